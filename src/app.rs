@@ -92,7 +92,8 @@ fn set_log(logs: &Logs) -> SetLog {
 /// What a worker ends with is on its deck too, so that its report has it: the terminal may be nobody's.
 fn note_failure(failure: &Failure) {
     if !failure.message.is_empty() {
-        let (at, message) = (time::rfc3339(time::wall_ms()), failure.message.replace('\n', " "));
+        let at = time::rfc3339(time::wall_ms());
+        let message = failure.message.replace('\n', " ");
         flight::note_line(format!("{at} ERROR ringfort: {message}").as_bytes());
     }
 }

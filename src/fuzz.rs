@@ -250,7 +250,8 @@ pub fn names(bytes: &[u8]) {
 /// A path in the first line, then a routing table, which is written as it was read.
 pub fn routes(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
-    let (path, table) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let path = parts.next().unwrap_or_default();
+    let table = parts.next().unwrap_or_default();
     let Ok(table) = Table::parse(table) else { return };
     assert_eq!(Table::parse(table.text().as_bytes()).map(|read| read.text()), Ok(table.text()));
     let sent = String::from_utf8_lossy(path);
@@ -269,7 +270,9 @@ pub fn simple_request(bytes: &[u8]) {
 pub fn frame(bytes: &[u8]) {
     for trusted in [false, true] {
         let read = |step: usize| {
-            let (mut decoder, mut frames, mut came) = (Decoder::default(), Vec::new(), 0);
+            let mut decoder = Decoder::default();
+            let mut frames = Vec::new();
+            let mut came = 0;
             if trusted {
                 decoder.trust();
             }
@@ -297,7 +300,8 @@ pub fn frame(bytes: &[u8]) {
 
 /// HTTP/1 bytes: spoilt at the same place whether they come at once or one by one, and at most once.
 pub fn framing(bytes: &[u8]) {
-    let (mut whole, mut single) = (bytes.to_vec(), bytes.to_vec());
+    let mut whole = bytes.to_vec();
+    let mut single = bytes.to_vec();
     Framing::default().inspect(&mut whole);
     let mut framing = Framing::default();
     single.chunks_mut(1).for_each(|byte| framing.inspect(byte));

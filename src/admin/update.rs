@@ -126,7 +126,8 @@ impl Updates {
     ) -> Result<Option<UpdateView>, NodeError> {
         let missing =
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
-        let (vendor, data) = (self.configuration.now().vendor.clone().ok_or_else(missing)?, self.disk.dir().to_owned());
+        let vendor = self.configuration.now().vendor.clone().ok_or_else(missing)?;
+        let data = self.disk.dir().to_owned();
         // Into a file of its own, so that a slow vendor does not hold up a release that somebody uploads.
         let fetched = worker::block(RECEIVING, move || {
             let mut file = data_dir::unnamed(&data).map_err(io_error)?;
@@ -215,7 +216,8 @@ impl Updates {
         let file = worker::block(RECEIVING, strip).await?;
         let release =
             self.unpack().await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
-        let (control, preview) = (&self.control, Preview { release, file });
+        let control = &self.control;
+        let preview = Preview { release, file };
         if !waits {
             begin(control, caller, preview).await?;
         } else if control
@@ -231,7 +233,8 @@ impl Updates {
 
     /// Checks what came in, and puts it in its place. The inner error is for people.
     async fn unpack(&self) -> Result<Result<String, String>, NodeError> {
-        let (data, keys) = (self.disk.dir().to_owned(), self.configuration.now().update_keys.clone());
+        let data = self.disk.dir().to_owned();
+        let keys = self.configuration.now().update_keys.clone();
         worker::block("unpacking a release", move || {
             let incoming = slots::directory(&data, "incoming");
             let unpacked = archive::unpack(&incoming, &incoming.join("upload"), &release_keys::trusted(&keys));
@@ -288,7 +291,8 @@ async fn begin(control: &Control, caller: &Caller, Preview { release, file }: Pr
 }
 
 fn about(path: &Path) -> io::Result<ReleaseFile> {
-    let (mut file, mut hash) = (File::open(path)?, Sha256::new());
+    let mut file = File::open(path)?;
+    let mut hash = Sha256::new();
     let bytes = io::copy(&mut file, &mut hash)?;
     Ok(ReleaseFile { bytes, sha256: hash.finalize().into() })
 }

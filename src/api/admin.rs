@@ -186,7 +186,8 @@ pub async fn add_token(
     let document: TokenDocument = body::document(&node, &parts.headers, body).await?;
     let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let rights = document.rights()?;
-    let (scopes, only) = (rights.scopes.clone(), rights.only.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let scopes = rights.scopes.clone();
+    let only = rights.only.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (id, secret) = node.access.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
     let warnings = node.control.state().warnings_of_token(&rights);
     let answer = json!({ "id": id, "name": document.name, "scopes": scopes, "only": only, "token": secret.reveal(), "warnings": warnings });
@@ -255,7 +256,8 @@ pub async fn change_own_password(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let document: PasswordDocument = body::document(&node, &parts.headers, body).await?;
-    let (current, new) = (Redacted::new(document.current), Redacted::new(document.new));
+    let current = Redacted::new(document.current);
+    let new = Redacted::new(document.new);
     let session = node.access.change_own_password(&caller, current, new).await?;
     let cookie = cookie::set(&session, peer.is_tls(), node.cluster.who.cluster);
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())

@@ -287,7 +287,8 @@ async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &Mutex<Room>) -> 
     match <[Reading; 1]>::try_from(values) {
         Ok([only]) => {
             let etag = Some(found.object.etag(found.now_ms));
-            let (context, unavailable_fields) = (Some(found.context), found.unavailable);
+            let context = Some(found.context);
+            let unavailable_fields = found.unavailable;
             Ok(Answer::Read(Reading { status: Some(200), context, etag, unavailable_fields, ..only }))
         }
         Err(none) if none.is_empty() => Err(absent()),

@@ -114,7 +114,8 @@ async fn read(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let (result, query) = (path::bucket_and_id(uri.path())?, query(&uri)?);
+    let result = path::bucket_and_id(uri.path())?;
+    let query = query(&uri)?;
     let wait = long_poll::wanted(&query, &headers)?.or(query.bytes("wait").is_none().then_some(WAIT));
     // Now, so that nobody computes a result that its PUT would refuse.
     query.ttl_ms("ttl")?;
@@ -140,7 +141,8 @@ async fn write(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Receipt>, Problem> {
-    let (result, ttl_ms) = (path::bucket_and_id(uri.path())?, query(&uri)?.ttl_ms("ttl")?);
+    let result = path::bucket_and_id(uri.path())?;
+    let ttl_ms = query(&uri)?.ttl_ms("ttl")?;
     let Some(ticket) = kv::text(&headers, &TICKET)? else {
         let detail = "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "ticket_needed", detail));
@@ -168,7 +170,8 @@ async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let ((bucket, id), _known) = (path::bucket_and_id(uri.path())?, query(&uri)?);
+    let (bucket, id) = path::bucket_and_id(uri.path())?;
+    let _known = query(&uri)?;
     match kv::text(&headers, &TICKET)? {
         Some(ticket) => node.cache.give_back(node.cache.redeem(&caller, (bucket, id), ticket).await?).await,
         None => node.cache.drop_result(&caller, (bucket, id)).await?,

@@ -45,7 +45,8 @@ async fn changes(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (bucket, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["prefix", "values"])?);
+    let bucket = path::segment(uri.path(), 2)?;
+    let query = Query::parse(&uri, &["prefix", "values"])?;
     let with_values = query.flag("values")?;
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
     if prefix.len() > KEY_BYTES_MAX {

@@ -143,13 +143,16 @@ pub(crate) async fn read(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let (name, query) = (name(&uri)?, Query::parse(&uri, &["at", "wait"])?);
-    let (at_ms, wait) = (time_of(&query, "at")?, long_poll::wanted(&query, &headers)?);
+    let name = name(&uri)?;
+    let query = Query::parse(&uri, &["at", "wait"])?;
+    let at_ms = time_of(&query, "at")?;
+    let wait = long_poll::wanted(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
         return Err(Problem::bad_request("bad_parameter", "give `at` or `wait`, not both"));
     }
     let found = node.documents.in_force(&caller, &name, at_ms).await?;
-    let (seen, is_final) = (found.version.as_ref().map(|version| version.number), found.is_final);
+    let seen = found.version.as_ref().map(|version| version.number);
+    let is_final = found.is_final;
     let mut response = answer(&node, &name, found, &headers).await?;
     if at_ms.is_some() {
         response.headers_mut().insert(FINAL, header_value(&is_final.to_string()));
@@ -229,7 +232,8 @@ pub(crate) async fn write(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let (name, query) = (name(&uri)?, Query::parse(&uri, &["from", "empty"])?);
+    let name = name(&uri)?;
+    let query = Query::parse(&uri, &["from", "empty"])?;
     caller.check(ringfort_features::documents::need_to_change(&name))?;
     if kv::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
         return Err(Problem::bad_request(
@@ -237,7 +241,8 @@ pub(crate) async fn write(
             "send a document without Content-Encoding; nothing was changed",
         ));
     }
-    let (terms, sent_type) = (terms(&query, &headers)?, kv::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default());
+    let terms = terms(&query, &headers)?;
+    let sent_type = kv::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let sent = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
     let content = content::check(&name, sent_type, &sent.bytes, query.text("empty")? == Some("yes"))?;
     let mut notes = Vec::new();

@@ -72,7 +72,8 @@ pub async fn events(
     let after = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(EventId::parse));
     // What is no id of ours is one of which nothing is known.
     let after = after.map(|id| id.unwrap_or(EventId { node: node.cluster.who.node, start: 0, seq: u64::MAX }));
-    let (events, beat) = (node.timeline.new_events(), node.sampler.beat());
+    let events = node.timeline.new_events();
+    let beat = node.sampler.beat();
     let stream = Stream { node, caller, after, events, beat, follows, begun: false, ended: false, _place: place };
     let pieces = stream::unfold(stream, |mut stream| async {
         let piece = stream.next().await?;

@@ -67,7 +67,8 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
-    let ((bucket, name), definition) = (names(&uri)?, body::document(&node, &headers, body).await?);
+    let (bucket, name) = names(&uri)?;
+    let definition = body::document(&node, &headers, body).await?;
     let Defined { is_new, warnings } = node.indexes.put(&caller, &bucket, &name, definition).await?;
     let index = IndexView { warnings, ..node.indexes.view(&bucket, &name).await? };
     Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(index)))

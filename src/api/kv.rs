@@ -121,7 +121,8 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     let options = ReadOptions { r: query.number("r")?, consistency };
     if let Some(wait) = long_poll::wanted(&query, request.headers())? {
         let is_plain = options == ReadOptions::default() && query.bytes("sibling").is_none();
-        let (head, is_required) = (request.headers().clone(), query.bytes("wait").is_some());
+        let head = request.headers().clone();
+        let is_required = query.bytes("wait").is_some();
         let caller = request.extensions().get::<Caller>().cloned();
         match caller.filter(|_| is_plain) {
             Some(caller) => {

@@ -83,7 +83,8 @@ fn spelled(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
 fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> Row {
     let mut siblings: Vec<Reading> =
         object.iter().flat_map(|it| &it.siblings).filter_map(|it| Reading::listed(it, now_ms)).collect();
-    let ((key, key_b64), value) = (spelled(key), if siblings.len() == 1 { siblings.pop() } else { None });
+    let (key, key_b64) = spelled(key);
+    let value = if siblings.len() == 1 { siblings.pop() } else { None };
     let etag = object.map(|it| it.etag(now_ms));
     let expires_ms = object.and_then(|it| it.live(now_ms).filter_map(|sibling| sibling.expires_ms).min());
     let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
@@ -91,7 +92,8 @@ fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Page>, Problem> {
-    let (bucket, query) = (path::bucket(uri.path())?, Query::parse(&uri, &PARAMETERS)?);
+    let bucket = path::bucket(uri.path())?;
+    let query = Query::parse(&uri, &PARAMETERS)?;
     // Before the read, so that no value ends between the read and its row.
     let now_ms = time::wall_ms();
     let (found, (next, next_b64)) = if let Some(index) = query.text("index")? {
@@ -152,8 +154,9 @@ fn by_index(index: &str, query: &Query) -> Result<query::Query, Problem> {
 }
 
 fn describe_list() -> Described {
-    let (mut described, text, flag) =
-        (kv::describe_list(), || describe::text(KEY_BYTES_MAX), || json!({ "enum": ["true", "false"] }));
+    let mut described = kv::describe_list();
+    let text = || describe::text(KEY_BYTES_MAX);
+    let flag = || json!({ "enum": ["true", "false"] });
     described.parameters.extend([
         describe::query("from", "Only keys from this one on; with `index`, values", text(), "EDDA"),
         describe::query("before", "Only keys before this one; with `index`, values", text(), "EDDZ"),

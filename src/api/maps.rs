@@ -78,7 +78,8 @@ fn describe_patch() -> Described {
         ("application/json", schema::reference("RecordPatch"), operations),
         (MERGE_PATCH, schema::of("{ *: any }"), json!({ "name": "Ann", "nickname": null })),
     ];
-    let (mut parameters, mut responses) = (kv::write_parameters(), kv::written());
+    let mut parameters = kv::write_parameters();
+    let mut responses = kv::written();
     parameters.retain(|parameter| !parameter["name"].as_str().is_some_and(|name| name.starts_with("If-")));
     responses.retain(|(status, ..)| ![200, 409, 412, 422, 428, 429].contains(status));
     responses.extend([

@@ -103,19 +103,22 @@ async fn renew(
 }
 
 async fn sign_off(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
-    let ((bucket, id), _none) = (bucket_and_id(&uri)?, Query::parse(&uri, &[])?);
+    let (bucket, id) = bucket_and_id(&uri)?;
+    let _none = Query::parse(&uri, &[])?;
     node.presence.sign_off(&bucket, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
-    let ((bucket, id), _none) = (bucket_and_id(&uri)?, Query::parse(&uri, &[])?);
+    let (bucket, id) = bucket_and_id(&uri)?;
+    let _none = Query::parse(&uri, &[])?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "not_present", "this id is not present");
     node.presence.get(&bucket, &id).await?.map(Json).ok_or_else(absent)
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Problem> {
-    let (bucket, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["prefix", "after", "limit", "count"])?);
+    let bucket = path::segment(uri.path(), 2)?;
+    let query = Query::parse(&uri, &["prefix", "after", "limit", "count"])?;
     let limit = query.number("limit")?.unwrap_or(LIST_PAGE_MAX);
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
@@ -125,7 +128,8 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Probl
         Some("true" | "") => 0,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`count` is true or false")),
     };
-    let (prefix, after) = (query.text("prefix")?.unwrap_or_default(), query.text("after")?.unwrap_or_default());
+    let prefix = query.text("prefix")?.unwrap_or_default();
+    let after = query.text("after")?.unwrap_or_default();
     Ok(Json(node.presence.list(&bucket, prefix, after, limit).await?))
 }
 

@@ -203,7 +203,8 @@ async fn save(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let ((name, id), fence) = (subject(&uri)?, fence_of(&headers)?);
+    let (name, id) = subject(&uri)?;
+    let fence = fence_of(&headers)?;
     let Some(etags) = kv::text(&headers, &header::IF_MATCH)? else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "etag_needed", detail));
@@ -273,9 +274,11 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem
 
 /// Serves both lists: of one id, and of the whole register.
 async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
-    let (name, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["after", "limit"])?);
+    let name = path::segment(uri.path(), 2)?;
+    let query = Query::parse(&uri, &["after", "limit"])?;
     let id = uri.path().starts_with(path::REGISTER).then(|| path::register_and_id(uri.path())).transpose()?;
-    let (after, limit) = (query.text("after")?.unwrap_or_default(), kv::limit(&query, REFUSED_PAGE_MAX)?);
+    let after = query.text("after")?.unwrap_or_default();
+    let limit = kv::limit(&query, REFUSED_PAGE_MAX)?;
     let (states, next) = node.registers.refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
     Ok(Json(json!({ "refused": states, "next": next })))
 }
@@ -302,7 +305,8 @@ async fn restore(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let ((name, id), query) = (path::register_and_id(uri.path())?, Query::parse(&uri, &["kept"])?);
+    let (name, id) = path::register_and_id(uri.path())?;
+    let query = Query::parse(&uri, &["kept"])?;
     let missing = || Problem::bad_request("bad_parameter", "`kept` names the refused state; nothing was changed");
     let if_match = kv::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
     node.registers.restore(&caller, &name, &id, query.text("kept")?.ok_or_else(missing)?, if_match).await?;

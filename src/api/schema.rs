@@ -216,7 +216,9 @@ impl<'t> Notation<'t> {
 
     /// The fields behind the brace of an object.
     fn object(&mut self) -> Option<Value> {
-        let (mut fields, mut required, mut others) = (Map::new(), Vec::new(), Some(json!(false)));
+        let mut fields = Map::new();
+        let mut required = Vec::new();
+        let mut others = Some(json!(false));
         while !self.takes("}") {
             if self.takes("..") {
                 others = None;

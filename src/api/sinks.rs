@@ -245,7 +245,8 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<WithSecret>), Problem> {
-    let (name, document) = (name(&uri)?, body::document(&node, &headers, body).await?);
+    let name = name(&uri)?;
+    let document = body::document(&node, &headers, body).await?;
     let defined = node.sinks.put(&caller, &name, document).await?;
     let status = if defined.is_new { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(WithSecret { sink: node.sinks.view(&name, true).await?, secret: defined.secret })))
@@ -288,8 +289,10 @@ async fn next(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let (name, query) = (name(&uri)?, Query::parse(&uri, &["wait", "limit", "lease"])?);
-    let (wait, limit) = (long_poll::wanted(&query, &headers)?, limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?);
+    let name = name(&uri)?;
+    let query = Query::parse(&uri, &["wait", "limit", "lease"])?;
+    let wait = long_poll::wanted(&query, &headers)?;
+    let limit = limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
     let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
     let lease =
         Duration::from_millis(lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?);
@@ -303,21 +306,25 @@ async fn next(
 }
 
 async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
-    let (name, Confirmation { batch, refused }) = (name(&uri)?, with_ids(&node, &headers, body).await?);
+    let name = name(&uri)?;
+    let Confirmation { batch, refused } = with_ids(&node, &headers, body).await?;
     node.sinks.done(&name, &batch, refused.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
-    let (name, query) = (name(&uri)?, Query::parse(&uri, &["from", "to"])?);
+    let name = name(&uri)?;
+    let query = Query::parse(&uri, &["from", "to"])?;
     let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, time::wall_ms())?;
     Ok(Json(json!({ "hours": node.sinks.balance(&name, from_ms, to_ms).await? })))
 }
 
 async fn ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
-    let (name, query) = (name(&uri)?, Query::parse(&uri, &["hour", "after", "limit"])?);
+    let name = name(&uri)?;
+    let query = Query::parse(&uri, &["hour", "after", "limit"])?;
     let missing = || Problem::bad_request("bad_parameter", "`hour` is missing; write it as 2026-12-01T14");
-    let (hour, limit) = (query.text("hour")?.ok_or_else(missing)?, limit(&query, IDS_PAGE, IDS_PAGE_MAX)?);
+    let hour = query.text("hour")?.ok_or_else(missing)?;
+    let limit = limit(&query, IDS_PAGE, IDS_PAGE_MAX)?;
     Ok(Json(node.sinks.ids(&name, hour, query.text("after")?, limit).await?))
 }
 

@@ -123,7 +123,8 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
-    let (name, document) = (name(&uri)?, body::document(&node, &headers, body).await?);
+    let name = name(&uri)?;
+    let document = body::document(&node, &headers, body).await?;
     let status = if node.sources.put(&caller, &name, document).await? { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(node.sources.view(&name, true).await?)))
 }
@@ -154,7 +155,8 @@ async fn approve(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<SourceView>, Problem> {
-    let (name, Approval { sha256 }) = (name(&uri)?, body::document(&node, &headers, body).await?);
+    let name = name(&uri)?;
+    let Approval { sha256 } = body::document(&node, &headers, body).await?;
     node.sources.approve(&caller, &name, &sha256).await?;
     Ok(Json(node.sources.view(&name, true).await?))
 }

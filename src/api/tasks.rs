@@ -256,7 +256,8 @@ pub async fn take(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (name, query) = (name(&uri)?, Query::parse(&uri, &["as", "wait", "create"])?);
+    let name = name(&uri)?;
+    let query = Query::parse(&uri, &["as", "wait", "create"])?;
     let life = Life::parse("as", query.text("as")?.unwrap_or_default())?;
     let wait_ms = duration_ms("wait", query.text("wait")?.unwrap_or("0s"), 0..=TASK_WAIT_MS_MAX)?;
     match query.text("create")? {
@@ -300,7 +301,8 @@ pub async fn beat_program(
     body: Body,
 ) -> Result<Json<Value>, Problem> {
     let ProgramBeat { life, patience, url } = body::document(&node, &headers, body).await?;
-    let (name, is_new) = (name(&uri)?, life.is_none());
+    let name = name(&uri)?;
+    let is_new = life.is_none();
     let patience_ms = patience.map(|text| duration_ms("patience", &text, PATIENCE_MS)).transpose()?;
     let life = match life {
         Some(text) => Life::parse("life", &text)?,

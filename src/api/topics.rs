@@ -55,7 +55,8 @@ struct Appended {
 
 async fn append(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let (bucket, query) = (path::bucket(parts.uri.path())?, Query::parse(&parts.uri, &["prefix", "w", "ttl"])?);
+    let bucket = path::bucket(parts.uri.path())?;
+    let query = Query::parse(&parts.uri, &["prefix", "w", "ttl"])?;
     let prefix = query.text("prefix")?.unwrap_or_default();
     if prefix.len() > PREFIX_BYTES_MAX {
         return Err(Problem::bad_request("bad_parameter", format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes")));
@@ -71,8 +72,8 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
         Some((key, operation)) => topic::name_of_retries(key.as_bytes(), operation),
         None => node.topics.next_name().await?,
     };
-    let (key, action) =
-        (format!("{prefix}{name}"), Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None });
+    let key = format!("{prefix}{name}");
+    let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     let receipt =
         node.keys.put(&bucket, Key::new(key.clone().into_bytes()).map_err(NodeError::from)?, action, options).await?;
     Ok((StatusCode::CREATED, Json(Appended { key, receipt })).into_response())

@@ -115,7 +115,8 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
 impl Launcher {
     fn choose(&self) -> Choice {
         let mut slots = Slots::read(&self.data);
-        let (before, mut choice) = (slots.clone(), slots.choose(release::own()));
+        let before = slots.clone();
+        let mut choice = slots.choose(release::own());
         if slots != before
             && let Err(error) = slots.write(&self.data)
         {
@@ -157,7 +158,8 @@ impl Launcher {
         // The watchdog of systemd listens to the new supervisor, and while that is on probation to this process too.
         command.env(LAUNCHED_BY, std::process::id().to_string()).env_remove("WATCHDOG_PID").kill_on_drop(true);
         let mut beat = trial.and_then(|_trial| Beat::begin());
-        let (mut output, began) = (Output::of(&mut command), time::mono());
+        let mut output = Output::of(&mut command);
+        let began = time::mono();
         let started = command.spawn();
         // It holds the writing end of the pipe.
         drop(command);
@@ -173,44 +175,45 @@ impl Launcher {
         let mut is_judged = trial.is_none();
         loop {
             tokio::select! {
-                biased;
-                status = child.wait() => {
-                    let (status, lived) = (status?, began.elapsed());
-                    output.end().await;
-                    if is_judged && !supervisor::is_crash(status) {
-                        let code = code_of(status);
-                        self.lives = Lives::default();
-                        return Ok(if code == Exit::Switched.code() { End::Next } else { End::Over(code) });
-                    }
-                    let reason = output.report(&self.data, release, status, lived);
-                    if !is_judged {
-                        return Ok(self.give_up(&format!("it ended by itself ({reason})")));
-                    }
-                    return Ok(self.after_crash(status, lived, &reason).await);
-                }
-                signal = self.signals.next() => {
-                    send(&child, signal);
-                    if signal == Signal::TERM {
-                        // A stop says nothing about the release: its probation begins anew.
-                        if !is_judged {
-                            self.decide(|slots| slots.trial.iter_mut().for_each(|trial| trial.starts -= 1)).await;
+                            biased;
+                            status = child.wait() => {
+                                let status = status?;
+            let lived = began.elapsed();
+                                output.end().await;
+                                if is_judged && !supervisor::is_crash(status) {
+                                    let code = code_of(status);
+                                    self.lives = Lives::default();
+                                    return Ok(if code == Exit::Switched.code() { End::Next } else { End::Over(code) });
+                                }
+                                let reason = output.report(&self.data, release, status, lived);
+                                if !is_judged {
+                                    return Ok(self.give_up(&format!("it ended by itself ({reason})")));
+                                }
+                                return Ok(self.after_crash(status, lived, &reason).await);
+                            }
+                            signal = self.signals.next() => {
+                                send(&child, signal);
+                                if signal == Signal::TERM {
+                                    // A stop says nothing about the release: its probation begins anew.
+                                    if !is_judged {
+                                        self.decide(|slots| slots.trial.iter_mut().for_each(|trial| trial.starts -= 1)).await;
+                                    }
+                                    let code = code_of(child.wait().await?);
+                                    output.end().await;
+                                    return Ok(End::Over(code));
+                                }
+                            }
+                            verdict = &mut judging, if !is_judged => {
+                                is_judged = true;
+                                drop(beat.take());
+                                if let Err(reason) = verdict {
+                                    stop(&mut child).await;
+                                    return Ok(self.give_up(&reason));
+                                }
+                                tracing::info!("the new release has proved itself");
+                                self.decide(Slots::approve).await;
+                            }
                         }
-                        let code = code_of(child.wait().await?);
-                        output.end().await;
-                        return Ok(End::Over(code));
-                    }
-                }
-                verdict = &mut judging, if !is_judged => {
-                    is_judged = true;
-                    drop(beat.take());
-                    if let Err(reason) = verdict {
-                        stop(&mut child).await;
-                        return Ok(self.give_up(&reason));
-                    }
-                    tracing::info!("the new release has proved itself");
-                    self.decide(Slots::approve).await;
-                }
-            }
         }
     }
 

@@ -148,7 +148,8 @@ impl Live {
         let shown = self.certificate_for(&next)?;
         let certificate_changed = self.show(shown)?;
         // From here on nothing fails.
-        let (changed, changes) = (self.in_force.differing(&next), self.in_force.changes_to(&next));
+        let changed = self.in_force.differing(&next);
+        let changes = self.in_force.changes_to(&next);
         let needs_restart = next.differing(&read);
         (self.set_log)(next.log());
         self.node.disk.set_reserve(next.disk_reserve());
@@ -220,7 +221,9 @@ impl Live {
 
     /// Tells the node, for everyone who asks it.
     fn note(&self) {
-        let (in_force, read, certificate) = (self.in_force.clone(), self.read.clone(), self.certificate.clone());
+        let in_force = self.in_force.clone();
+        let read = self.read.clone();
+        let certificate = self.certificate.clone();
         self.node
             .configuration
             .change_machine(|machine| *machine = Machine { in_force, read, certificate, refused: None });

@@ -60,7 +60,10 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
     let mut signals = Signals::listen()?;
     let told = RescueHandover::parse(told).unwrap_or_default();
     let ends = told.ends;
-    let (data, name, names, reserve) = (config.data(), config.name(), config.names(), config.disk_reserve());
+    let data = config.data();
+    let name = config.name();
+    let names = config.names();
+    let reserve = config.disk_reserve();
     let vendor_key = config.support_key().or_else(|| support::kept_key(&data));
     let rescue = Rescue::open(RescueOptions { data, name, names, reserve, told, vendor_key });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
@@ -93,7 +96,8 @@ async fn bind(config: &Config) -> Result<Listeners, Failure> {
     let files = files.or_else(|| certificate::uploaded::files(&config.data()));
     let shown = certificate::of_stopped(&config.data(), files.as_ref());
     let tls = shown.and_then(|shown| Tls::new(shown.certified, config.tls_record_bytes()).ok());
-    let (wanted, socket) = (config.listen(), config.control_socket());
+    let wanted = config.listen();
+    let socket = config.control_socket();
     let (can, cannot): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|listen| !listen.tls || tls.is_some());
     if !cannot.is_empty() {
         tracing::error!(?cannot, "there is no certificate: the rescue console is not served there");

@@ -52,15 +52,16 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn jitter_takes_at_most_half(random in any::<u64>(), failures in 0..10) {
-            let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-            for _ in 0..failures {
-                backoff.wait(0);
+            #[test]
+            fn jitter_takes_at_most_half(random in any::<u64>(), failures in 0..10) {
+                let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+                for _ in 0..failures {
+                    backoff.wait(0);
+                }
+                let mut other = backoff;
+                let whole = other.wait(0);
+    let jittered = backoff.wait(random);
+                assert!(jittered <= whole && jittered >= whole / 2);
             }
-            let mut other = backoff;
-            let (whole, jittered) = (other.wait(0), backoff.wait(random));
-            assert!(jittered <= whole && jittered >= whole / 2);
         }
-    }
 }

@@ -27,7 +27,8 @@ impl Busy {
 }
 
 fn percent(before: Ticks, now: Ticks) -> u8 {
-    let (all, idle) = (now.all.saturating_sub(before.all), now.idle.saturating_sub(before.idle));
+    let all = now.all.saturating_sub(before.all);
+    let idle = now.idle.saturating_sub(before.idle);
     let used = all.saturating_sub(idle).saturating_mul(100).checked_div(all).unwrap_or(0);
     u8::try_from(used).unwrap_or(100)
 }

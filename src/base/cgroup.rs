@@ -75,8 +75,10 @@ fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
     let found = mounts.lines().find_map(|line| {
         // 36 35 0:30 /root /where/it/is rw,nosuid - cgroup cgroup rw,memory
         let (mount, system) = line.split_once(" - ")?;
-        let (mut mount, mut system) = (mount.split(' ').skip(3), system.split(' '));
-        let (root, top) = (mount.next()?, Path::new(mount.next()?));
+        let mut mount = mount.split(' ').skip(3);
+        let mut system = system.split(' ');
+        let root = mount.next()?;
+        let top = Path::new(mount.next()?);
         let is_it = match (system.next()?, old) {
             ("cgroup", Some(_)) => system.next_back()?.split(',').any(|controller| controller == what),
             (kind, None) => kind == "cgroup2",
@@ -107,7 +109,8 @@ pub struct ProcessorLimit {
 #[must_use]
 pub fn processor_limit() -> Option<ProcessorLimit> {
     groups_for("cpu").iter().find_map(|group| {
-        let (old, new) = (read(group.join("cpu.cfs_quota_us")), read(group.join("cpu.max")));
+        let old = read(group.join("cpu.cfs_quota_us"));
+        let new = read(group.join("cpu.max"));
         let told = if new.is_empty() { old + " " + &read(group.join("cpu.cfs_period_us")) } else { new };
         let (quota_us, period_us) = quota(&told)?;
         let times = number(&read(group.join("cpu.stat")), "nr_throttled").unwrap_or(0);
@@ -207,7 +210,8 @@ mod tests {
             let found = groups_in(groups, &mounts, what);
             assert_eq!((found.first(), found.len()), (Some(&group), 1 + around), "{case}: {found:?}");
         }
-        let (old, new) = (Group(top.join("memory")), Group(top.join("unified")));
+        let old = Group(top.join("memory"));
+        let new = Group(top.join("unified"));
         std::fs::write(old.path().join("memory.limit_in_bytes"), "268435456\n").unwrap();
         std::fs::write(old.path().join("memory.oom_control"), "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n").unwrap();
         std::fs::write(new.path().join("memory.max"), "1048576\n").unwrap();

@@ -123,7 +123,8 @@ impl Rights {
     /// What others may do that they must not, and the mode that would do. Who changes a configuration or a certificate
     /// decides whom the node believes, so a group of several is as good as strangers.
     fn open_to(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
-        let (world_writes, group_writes) = (self.mode & 0o002 != 0, self.mode & 0o020 != 0);
+        let world_writes = self.mode & 0o002 != 0;
+        let group_writes = self.mode & 0o020 != 0;
         match privacy {
             Privacy::Public if world_writes || (group_writes && !self.group_is_private()) => Some(("changed", "644")),
             Privacy::Secret if self.mode & 0o004 != 0 => Some(("read", "600")),
@@ -138,7 +139,8 @@ fn check_mode(path: &Path, metadata: &std::fs::Metadata, privacy: Privacy) -> Re
     if let Some((done, wanted)) = rights.open_to(privacy) {
         return Err(FileError::Open { path: path.to_owned(), done, mode: rights.mode, wanted });
     }
-    let (owner, me) = (rights.owner, rustix::process::geteuid().as_raw());
+    let owner = rights.owner;
+    let me = rustix::process::geteuid().as_raw();
     if privacy == Privacy::Secret && owner != 0 && owner != me {
         return Err(FileError::Foreign { path: path.to_owned(), owner, me });
     }

@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn only_an_error_about_the_size_of_a_file_is_told_as_the_limit() {
-        let (large, full) = (io::Error::from(Errno::FBIG), io::Error::from(Errno::NOSPC));
+        let large = io::Error::from(Errno::FBIG);
+        let full = io::Error::from(Errno::NOSPC);
         assert_eq!([super::behind(&large, None), super::behind(&full, Some(1))], [None, None]);
         assert!(super::behind(&large, Some(16_384)).is_some_and(|words| words.contains("larger than 16384 bytes")));
     }

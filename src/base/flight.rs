@@ -324,7 +324,8 @@ impl Board {
         let max = usize::try_from(size / 2).unwrap_or(0);
         let line = line.get(..max).unwrap_or(line);
         let Some(end) = self.word(word) else { return };
-        let (length, newline) = (line.len() as u64, u64::from(!line.ends_with(b"\n")));
+        let length = line.len() as u64;
+        let newline = u64::from(!line.ends_with(b"\n"));
         let begin = end.fetch_add(length + newline, Ordering::Relaxed);
         self.put(begin, at, size, line);
         if newline > 0 {

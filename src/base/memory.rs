@@ -95,7 +95,8 @@ mod tests {
     fn words_are_shared_with_the_file_and_a_short_file_is_refused() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4096).unwrap();
-        let (one, other) = (shared_words(&file, 512).unwrap(), shared_words(&file, 512).unwrap());
+        let one = shared_words(&file, 512).unwrap();
+        let other = shared_words(&file, 512).unwrap();
         one[7].store(42, Ordering::SeqCst);
         assert_eq!(other[7].load(Ordering::SeqCst), 42);
         assert!(shared_words(&file, 513).is_none());

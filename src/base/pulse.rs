@@ -66,7 +66,8 @@ pub(crate) fn beat(polls: &mut u64) {
 /// How often this process has stood still so far: what came in under another number is of before.
 #[must_use]
 pub fn standstills() -> u64 {
-    let (last, now) = (LAST_BEAT.load(Ordering::SeqCst), now_ms());
+    let last = LAST_BEAT.load(Ordering::SeqCst);
+    let now = now_ms();
     let still = last != 0 && now.saturating_sub(last) > time::millis(STANDSTILL);
     // Only one of those who notice counts it.
     if still && LAST_BEAT.compare_exchange(last, now, Ordering::SeqCst, Ordering::SeqCst).is_ok() {

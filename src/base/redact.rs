@@ -102,7 +102,8 @@ pub fn removed_parameters(address: &str) -> Vec<&str> {
 
 /// Of whole addresses everything between the scheme and the host goes, whatever letters a password has, and every query.
 fn bare(text: &str) -> String {
-    let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
+    let mut shown = String::with_capacity(text.len());
+    let mut rest = text;
     while let Some((before, behind)) = rest.split_once("://") {
         shown.push_str(before);
         shown.push_str("://");

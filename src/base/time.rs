@@ -57,7 +57,8 @@ pub fn millis(duration: Duration) -> u64 {
 /// `civil_from_days`.
 #[must_use]
 pub fn rfc3339(wall_ms: u64) -> String {
-    let (days, in_day) = (wall_ms / 86_400_000, wall_ms % 86_400_000);
+    let days = wall_ms / 86_400_000;
+    let in_day = wall_ms % 86_400_000;
     let z = days + 719_468;
     let era = z / 146_097;
     let doe = z % 146_097;
@@ -67,7 +68,10 @@ pub fn rfc3339(wall_ms: u64) -> String {
     let day = doy - (153 * mp + 2) / 5 + 1;
     let month = if mp < 10 { mp + 3 } else { mp - 9 };
     let year = yoe + era * 400 + u64::from(month <= 2);
-    let (h, m, s, ms) = (in_day / 3_600_000, in_day / 60_000 % 60, in_day / 1000 % 60, in_day % 1000);
+    let h = in_day / 3_600_000;
+    let m = in_day / 60_000 % 60;
+    let s = in_day / 1000 % 60;
+    let ms = in_day % 1000;
     format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}.{ms:03}Z")
 }
 
@@ -79,7 +83,8 @@ pub fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
         return None;
     }
     let y = if month <= 2 { year.saturating_sub(1) } else { year };
-    let (era, yoe) = (y / 400, y % 400);
+    let era = y / 400;
+    let yoe = y % 400;
     let doy = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
     let doe = yoe * 365 + yoe / 4 - yoe / 100 + doy;
     Some((era * 146_097 + doe).saturating_sub(719_468))
@@ -89,8 +94,12 @@ pub fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
 #[must_use]
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let number = |from: usize, to: usize| text.get(from..to)?.parse::<u64>().ok();
-    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
-    let (h, m, s) = (number(11, 13)?, number(14, 16)?, number(17, 19)?);
+    let year = number(0, 4)?;
+    let month = number(5, 7)?;
+    let day = number(8, 10)?;
+    let h = number(11, 13)?;
+    let m = number(14, 16)?;
+    let s = number(17, 19)?;
     let fraction = text.get(19..)?.strip_suffix('Z').or_else(|| text.get(19..)?.strip_suffix("+00:00"))?;
     let digits = if fraction.is_empty() { "0" } else { fraction.strip_prefix('.')? };
     let is_number = (1..=9).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());

@@ -276,7 +276,8 @@ fn check_directories(path: &Path) -> io::Result<()> {
 
 /// The file that a chain of symbolic links ends at. It need not exist.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
-    let (mut path, mut strangers) = (path.to_owned(), Vec::new());
+    let mut path = path.to_owned();
+    let mut strangers = Vec::new();
     for _ in 0..LINKS_MAX {
         check_directories(&path)?;
         let link = fs::symlink_metadata(&path).ok().filter(Metadata::is_symlink);

@@ -161,7 +161,8 @@ async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
     let made = client.tell(Method::POST, "/v1/sign-in-links", &request).await?;
     let text = |at: &str| made.get(at).and_then(Value::as_str);
     // A node of an earlier release says the path only.
-    let (url, expires) = (text("url").or(text("path")).unwrap_or_default(), text("expires").unwrap_or_default());
+    let url = text("url").or(text("path")).unwrap_or_default();
+    let expires = text("expires").unwrap_or_default();
     if as_json {
         output::json(&json!({ "url": url, "expires": expires }));
     } else {

@@ -76,7 +76,8 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     if let Some(status) = guard::process::run_role(arguments).await.map_err(failed)? {
         return Ok(status);
     }
-    let (name, usage) = (&arguments.name, |error: TaskError| Failure::new(Exit::Usage, error.to_string()));
+    let name = &arguments.name;
+    let usage = |error: TaskError| Failure::new(Exit::Usage, error.to_string());
     state::check_name(name).map_err(usage)?;
     let patience_ms = duration_ms("--patience", &arguments.patience, PATIENCE_MS).map_err(usage)?;
     let random = rng::nonzero_u64().map_err(failed)?;
@@ -116,7 +117,9 @@ async fn run(
     turn: Turn,
 ) -> std::io::Result<(ExitStatus, Causes)> {
     guard.start(arguments.command.clone(), turn.fence, turn.until_ms).await?;
-    let (grace_ms, until_ms, is_fenced) = (task.grace_ms(), Cell::new(turn.until_ms), Cell::new(false));
+    let grace_ms = task.grace_ms();
+    let until_ms = Cell::new(turn.until_ms);
+    let is_fenced = Cell::new(false);
     let mut renewing = Box::pin(task.renew(turn.fence, &until_ms));
     let mut causes = Causes::default();
     loop {
@@ -186,8 +189,8 @@ impl TaskClient<'_> {
                 // Looked for each time: at boot this service may start before Ringfort.
                 None => connect::connect(self.global, &RunArguments::default().load()?)?.open().await?,
             };
-            let (path, body) =
-                (format!("/v1/tasks/{}/{rest}", self.name), document.map(|it| it.to_string()).unwrap_or_default());
+            let path = format!("/v1/tasks/{}/{rest}", self.name);
+            let body = document.map(|it| it.to_string()).unwrap_or_default();
             let answer = connection.send(Method::POST, &path, &[], full(body)).await?.json().await?;
             self.connection = Some(connection);
             let number = |field| answer.get(field).and_then(Value::as_u64);
@@ -201,7 +204,8 @@ impl TaskClient<'_> {
     async fn await_turn(&mut self, signals: &mut Signals) -> Result<Option<Turn>, Failure> {
         let take = format!("take?as={}&create=always&wait={}ms", self.life, ASK_EVERY.as_millis());
         loop {
-            let (pause, answer) = (sleep(ASK_EVERY), self.post(&take, None).await);
+            let pause = sleep(ASK_EVERY);
+            let answer = self.post(&take, None).await;
             if signals.next().now_or_never().is_some_and(|signal| STOP_SIGNALS.contains(&signal)) {
                 if let Ok(Some(turn)) = answer {
                     self.report(turn, Outcome::Ok, "not started: stopped on request").await;

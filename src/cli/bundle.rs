@@ -195,7 +195,8 @@ fn keep_names(made: &Value, beside: Option<&Path>) -> Done {
     let Some(table) = made.get("names").filter(|table| **table != json!({})) else { return Ok(()) };
     let stem = beside.filter(|path| !user_file::is_stream(path)).map(|path| path.with_extension(""));
     let stem = stem.unwrap_or_else(|| format!("ringfort-{}", cell(made, "/id")).into());
-    let (names, table) = (user_file::with_suffix(&stem, ".names.json"), table.to_string());
+    let names = user_file::with_suffix(&stem, ".names.json");
+    let table = table.to_string();
     if !fs::read_to_string(&names).is_ok_and(|kept| kept == table) {
         write_new(&names, table.as_bytes())?;
     }
@@ -248,7 +249,8 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
     let manifest: Value = serde_json::from_slice(&listing).map_err(|error| bad(error.to_string()))?;
     let mut files = vec![("manifest.json".to_owned(), listing)];
     for listed in manifest.pointer("/files").and_then(Value::as_array).into_iter().flatten() {
-        let (name, wanted) = (cell(listed, "/path"), cell(listed, "/sha256"));
+        let name = cell(listed, "/path");
+        let wanted = cell(listed, "/sha256");
         if wanted.is_empty() {
             continue;
         }

@@ -278,7 +278,8 @@ pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> 
         row("copying", handoff(&ring)),
     ]);
     if ring.get("pause").is_some_and(|pause| !pause.is_null()) {
-        let (until, reason) = (text("/pause/until"), text("/pause/reason"));
+        let until = text("/pause/until");
+        let reason = text("/pause/reason");
         output::note(format_args!("copying is paused until {until}: {reason}; `ringfort ring resume` continues it"));
     }
     let transfers = [
@@ -343,7 +344,8 @@ fn health(ring: &Value, of: &str) -> String {
 
 fn handoff(ring: &Value) -> String {
     let number = |at: &str| ring.pointer(at).and_then(Value::as_u64);
-    let (node, came) = (cell(ring, "/handoff/node"), number("/handoff/bytes").unwrap_or(0) >> 20);
+    let node = cell(ring, "/handoff/node");
+    let came = number("/handoff/bytes").unwrap_or(0) >> 20;
     match (number("/handoff/partitions").unwrap_or(0), number("/handoff/eta_s")) {
         (0, _) => format!("machine {node} has all its data"),
         (left, None) => format!("machine {node} waits for {left} partitions, {came} MiB were copied"),

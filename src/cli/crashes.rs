@@ -101,7 +101,8 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
     ];
     output::table(&rows(&crashes, "/crashes", &columns));
     for unheard in crashes.get("unheard").and_then(Value::as_array).into_iter().flatten() {
-        let (node, reason) = (cell(unheard, "/node"), cell(unheard, "/reason"));
+        let node = cell(unheard, "/node");
+        let reason = cell(unheard, "/reason");
         output::note(format_args!("node {node} did not tell all ({reason}); what only it keeps is missing"));
     }
     for damaged in crashes.get("damaged").and_then(Value::as_array).into_iter().flatten() {

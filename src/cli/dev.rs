@@ -117,8 +117,10 @@ impl DevNode {
     fn of(arguments: &DevArguments, number: u8) -> Self {
         let port = |offset: u8| arguments.port.saturating_add(u16::from(offset));
         // Behind all that there could be: with more nodes none of them moves.
-        let (http, peers) = (port(number - 1), port(NODES_MOST + number - 1));
-        let (data, url) = (arguments.data.join(format!("n{number}")), format!("http://127.0.0.1:{http}"));
+        let http = port(number - 1);
+        let peers = port(NODES_MOST + number - 1);
+        let data = arguments.data.join(format!("n{number}"));
+        let url = format!("http://127.0.0.1:{http}");
         Self { number, data, url, http, peers, child: None, log: None }
     }
 
@@ -148,7 +150,8 @@ impl DevNode {
 
     /// The machine leads its own process group and dies with us.
     fn start(&mut self, join: Option<&Path>, verbose: bool) -> io::Result<()> {
-        let (name, peer_listen) = (self.name(), format!("127.0.0.1:{}", self.peers));
+        let name = self.name();
+        let peer_listen = format!("127.0.0.1:{}", self.peers);
         let words = ["run", "--name", &name, "--listen", &self.url, "--peer-listen", &peer_listen, "--data"];
         let mut words: Vec<OsString> = words.map(OsString::from).to_vec();
         words.push((&self.data).into());
@@ -191,14 +194,17 @@ impl DevNode {
             }
             None => None,
         };
-        let (name, log) = (self.name(), self.log_path());
+        let name = self.name();
+        let log = self.log_path();
         let why = why.map_or_else(|| format!("it {how}"), |why| format!("{why} (it {how})"));
         Failure::new(exit, format!("{name} did not come up: {why}; its log is {}", log.display()))
     }
 
     /// That it ended after it had served.
     fn is_over(&self, called: &str, status: Option<ExitStatus>) -> String {
-        let (how, data, log) = (how(status), self.data.display(), self.log_path());
+        let how = how(status);
+        let data = self.data.display();
+        let log = self.log_path();
         let again = format!("`ringfort run --data {data}` starts it again");
         format!("{called} {how}; what it confirmed is on disk; {again}; its log is {}", log.display())
     }
@@ -346,7 +352,8 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
 
 /// Waits until a node serves, and says so.
 async fn serving(node: &mut DevNode) -> Done {
-    let (local, pid) = (node.local(), node.pid());
+    let local = node.local();
+    let pid = node.pid();
     let trouble = tokio::select! {
         ready = wait_until_ready(&local, pid) => ready.err().map(|Failure { exit, message }| {
             let waited = || format!("is not ready after {} s: {message}", READY_TIMEOUT.as_secs());
@@ -370,7 +377,8 @@ async fn settled(nodes: &[DevNode]) -> Done {
                 Ok(true) => break,
                 Ok(false) | Err(_) if time::mono() < deadline => tokio::time::sleep(READY_POLL).await,
                 Ok(false) => {
-                    let (name, log) = (node.name(), node.log_path());
+                    let name = node.name();
+                    let log = node.log_path();
                     let message = format!("{name} does not see all others in time; its log is {}", log.display());
                     return Err(Failure::new(Exit::Unavailable, message));
                 }
@@ -445,7 +453,8 @@ async fn prepare(
     verbose: bool,
 ) -> Result<Value, Failure> {
     let Some(first) = nodes.first() else { return Ok(Value::Null) };
-    let (url, local) = (&first.url, first.local());
+    let url = &first.url;
+    let local = first.local();
     let known = match before {
         Some(before) if is_valid(url, &before.admin_token).await? => Some((before.admin_token, before.device_token)),
         Some(_) | None => None,

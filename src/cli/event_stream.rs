@@ -39,7 +39,8 @@ impl EventStream {
             let message = format!("the node answered {}", answer.head.status);
             return answer.bytes().await.and(Err(Failure::new(Exit::Internal, message)));
         }
-        let (id, last_id) = (last_id.to_owned(), last_id.to_owned());
+        let id = last_id.to_owned();
+        let last_id = last_id.to_owned();
         Ok(Self { answer, unread: Bytes::new(), line: Vec::new(), name: String::new(), id, last_id })
     }
 

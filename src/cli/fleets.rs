@@ -220,7 +220,8 @@ fn keygen(private: &Path, public: &Path) -> Done {
 
 fn tokens(devices: &Devices, key: &Path, ttl_ms: Option<u64>, as_json: bool) -> Done {
     let factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?).map_err(|why| bad(key.display(), &why))?;
-    let (expires_ms, is_one) = (ttl_ms.map(|ms| time::wall_ms().saturating_add(ms)), devices.id.len() == 1);
+    let expires_ms = ttl_ms.map(|ms| time::wall_ms().saturating_add(ms));
+    let is_one = devices.id.len() == 1;
     for id in devices.read()? {
         let token = factory.token(&devices.name, &id, expires_ms).map_err(|why| bad(&id, &why))?;
         let line = match (as_json, is_one) {
@@ -234,7 +235,8 @@ fn tokens(devices: &Devices, key: &Path, ttl_ms: Option<u64>, as_json: bool) -> 
 }
 
 async fn block(client: &Client, devices: &Devices, verb: &str) -> Result<Value, Failure> {
-    let (ids, path) = (devices.read()?, path(&devices.name));
+    let ids = devices.read()?;
+    let path = path(&devices.name);
     for (done, some) in (0..).step_by(IDS_PER_REQUEST).zip(ids.chunks(IDS_PER_REQUEST)) {
         let told = client.tell(Method::POST, &format!("{path}/{verb}"), &json!({ "ids": some })).await;
         told.inspect_err(|_| {

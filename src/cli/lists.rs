@@ -97,7 +97,8 @@ async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str
         escape(prefix.as_bytes()),
         given.collect::<String>()
     );
-    let (mut after, mut left) = (String::new(), limit.unwrap_or(usize::MAX));
+    let mut after = String::new();
+    let mut left = limit.unwrap_or(usize::MAX);
     while left > 0 {
         let path = format!("{path}&limit={}{after}", left.min(LIST_PAGE_MAX));
         let bytes = client.send(Method::GET, &path, &[], full("")).await?.bytes().await?;

@@ -193,7 +193,8 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     if let Some(fleet) = &work.fleet {
         fleet.remove(client).await;
     }
-    let (tally, waited) = (measured?, waiters.report(arguments.waiting));
+    let tally = measured?;
+    let waited = waiters.report(arguments.waiting);
     if as_json {
         let mut document = tally.json();
         if let Some(members) = document.as_object_mut() {
@@ -293,7 +294,8 @@ async fn show_progress(run: &Run<'_>, length: Duration) -> std::convert::Infalli
         }
         bar.set_position(time::millis(run.elapsed()));
         let figures = run.so_far(|tally| {
-            let (answers, p99) = (tally.answers(), milliseconds(tally.latency_us(99.0)));
+            let answers = tally.answers();
+            let p99 = milliseconds(tally.latency_us(99.0));
             format!("{answers} answered, {:.0}/s, p99 {p99}, {} failed", tally.rate(), tally.failures())
         });
         if plain && look.is_multiple_of(PLAIN_EVERY) {

@@ -143,7 +143,8 @@ fn show(line: &Value, as_json: bool) {
 }
 
 fn tell_silent(silent: &Value) {
-    let (name, reason) = (text::one_line(&cell(silent, "/name")), text::one_line(&cell(silent, "/reason")));
+    let name = text::one_line(&cell(silent, "/name"));
+    let reason = text::one_line(&cell(silent, "/reason"));
     let from = match silent.get("from_box_on_name").and_then(Value::as_str) {
         Some(on) => {
             let until = cell(silent, "/box_until");

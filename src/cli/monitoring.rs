@@ -20,7 +20,8 @@ pub async fn refused(client: &Client, as_json: bool) -> Done {
         return Ok(());
     }
     let row = |it: RefusalView| {
-        let (token, state) = (it.token_in_words(), if it.keeps_failing { "keeps failing" } else { "" }.to_owned());
+        let token = it.token_in_words();
+        let state = if it.keeps_failing { "keeps failing" } else { "" }.to_owned();
         [it.code, token, text(it.bucket), it.count.to_string(), it.first, it.last, text(it.from), state]
     };
     let head = ["CODE", "TOKEN", "BUCKET", "COUNT", "FIRST", "LAST", "LAST FROM", "STATE"];
@@ -37,7 +38,8 @@ pub async fn availability(client: &Client, as_json: bool) -> Done {
         output::json(&answer);
         return Ok(());
     }
-    let (percent, since) = (answer.get("percent").and_then(Value::as_f64), answer.get("since").and_then(Value::as_str));
+    let percent = answer.get("percent").and_then(Value::as_f64);
+    let since = answer.get("since").and_then(Value::as_str);
     output::line(format_args!(
         "All data could be read and written {} % of the time since {}.",
         text(percent),

@@ -216,7 +216,8 @@ pub async fn reload(client: &Client, as_json: bool) -> Done {
 fn show(config: &Config, as_json: bool) {
     if as_json {
         let row = |row: Row<'_>| {
-            let (key, source) = (row.key, row.source.to_string());
+            let key = row.key;
+            let source = row.source.to_string();
             json!({ "key": key, "value": row.value, "source": source, "live": row.live, "help": row.help })
         };
         output::json(&config.rows().map(row).collect());

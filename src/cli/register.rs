@@ -139,7 +139,8 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
 
 /// The rows of a whole list. Single pages would mislead, because a filter can leave one empty.
 async fn all_pages(client: &Client, path: &str, filter: &[(&str, Option<&str>)], list: &str) -> Result<Value, Failure> {
-    let (mut rows, mut page) = (Vec::new(), Value::Null);
+    let mut rows = Vec::new();
+    let mut page = Value::Null;
     loop {
         let field = |name| page.get(name).and_then(Value::as_str);
         let path = with_query(path, &[filter, &[("after", field("next")), ("after_b64", field("next_b64"))]].concat());

@@ -159,8 +159,8 @@ fn print_one(answer: &Value) -> Done {
 
 fn print_all(answer: &Value) -> Done {
     let row = |it: Setting| {
-        let (value, locked) =
-            (it.shown(), it.locked.iter().map(|lock| lock.machine.as_str()).collect::<Vec<_>>().join(", "));
+        let value = it.shown();
+        let locked = it.locked.iter().map(|lock| lock.machine.as_str()).collect::<Vec<_>>().join(", ");
         [it.group, it.key, value, if it.is_set { "cluster" } else { "default" }.to_owned(), locked]
     };
     tasks::print_table(answer.get("settings"), ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"], row, "")?;

@@ -286,8 +286,9 @@ async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
 
 fn print_sinks(answer: &Value) -> Done {
     let row = |it: SinkView| {
-        let (buckets, waiting, parked) =
-            (it.definition.buckets.join(","), it.waiting.to_string(), it.parked.to_string());
+        let buckets = it.definition.buckets.join(",");
+        let waiting = it.waiting.to_string();
+        let parked = it.parked.to_string();
         [it.name, buckets, it.definition.to, it.state, waiting, parked, text(it.oldest), text(it.last_error)]
     };
     let head = ["NAME", "BUCKETS", "TO", "STATE", "WAITING", "PARKED", "OLDEST", "ERROR"];

@@ -155,7 +155,8 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
 
 fn print_sources(answer: &Value) -> Done {
     let row = |it: SourceView| {
-        let (last, mode) = (it.runs.first(), it.definition.mode.unwrap_or_default().name().to_owned());
+        let last = it.runs.first();
+        let mode = it.definition.mode.unwrap_or_default().name().to_owned();
         let result = last.map(|run| run.failure.clone().unwrap_or_else(|| run.counts.to_string()));
         [
             it.name,
@@ -198,7 +199,8 @@ fn print_source(answer: &Value) -> Done {
         let Counts { added, changed, removed, unchanged, rejected } = it.counts;
         let [added, changed, removed, unchanged, rejected] =
             [added, changed, removed, unchanged, rejected].map(|count| count.to_string());
-        let (took, remarks) = (it.took(), it.remarks());
+        let took = it.took();
+        let remarks = it.remarks();
         [it.tick, it.outcome, it.by, added, changed, removed, unchanged, rejected, took, remarks]
     };
     let head = ["TICK", "OUTCOME", "BY", "ADDED", "CHANGED", "REMOVED", "UNCHANGED", "REJECTED", "TOOK", "NOTE"];

@@ -91,7 +91,8 @@ fn table(machines: &Value, asked: Option<&Value>) -> Vec<Vec<String>> {
             _ if !is_there => String::new(),
             other => format!(", {other}"),
         };
-        let (state, age) = (word(machine, "/state"), ago(machine, "/since"));
+        let state = word(machine, "/state");
+        let age = ago(machine, "/since");
         let lasts = if machine.get("id") == asked { format!("for {age}") } else { format!("(noticed {age} ago)") };
         vec![
             word(machine, "/name"),

@@ -177,8 +177,11 @@ pub(crate) fn print_table<T: DeserializeOwned, const N: usize>(
 
 fn print_tasks(answer: &Value) -> Done {
     let row = |it: TaskView| {
-        let (by, last) = (text(it.by()), it.last.as_ref());
-        let (tick, result, took) = (last.map(|run| &run.tick), last.map(RunView::result), last.and_then(RunView::took));
+        let by = text(it.by());
+        let last = it.last.as_ref();
+        let tick = last.map(|run| &run.tick);
+        let result = last.map(RunView::result);
+        let took = last.and_then(RunView::took);
         [it.name, it.schedule, it.state, by, text(it.next), text(tick), text(result), text(took)]
     };
     let head = ["NAME", "SCHEDULE", "STATE", "BY", "NEXT", "LAST", "OUTCOME", "TOOK"];

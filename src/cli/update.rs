@@ -92,7 +92,8 @@ async fn order(client: &Client, order: &str) -> Result<Value, Failure> {
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let view = client.ask(Method::GET, "/v1/update").await?;
     if view.pointer("/update/is_preview") == Some(&Value::Bool(true)) {
-        let (release, way_back) = (cell(&view, "/update/release"), cell(&view, "/way_back"));
+        let release = cell(&view, "/update/release");
+        let way_back = cell(&view, "/way_back");
         let again = if way_back == "-" { String::new() } else { format!("; run this again to go back to {way_back}") };
         output::note(format_args!("this cancels the update to {release}, which has not begun{again}"));
     }
@@ -124,7 +125,8 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
 
 /// Tells of every step, and of what it waits for, until the update is over.
 async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
-    let (mut told, mut silent) = (Vec::new(), 0);
+    let mut told = Vec::new();
+    let mut silent = 0;
     while ["going", "waiting"].contains(&cell(&view, "/update/state").as_str()) {
         let steps = machines(&view).map(|machine| format!("{}: {}", cell(machine, "/name"), cell(machine, "/state")));
         let waits_for = view.pointer("/update/waits_for").and_then(Value::as_str);
@@ -182,7 +184,8 @@ fn show(view: &Value) {
         output::line(format_args!("This machine runs release {}. There was no update yet.", text("/release")));
         return;
     }
-    let (what, state) = (if is_rollback(view) { "Rollback" } else { "Update" }, text("/update/state"));
+    let what = if is_rollback(view) { "Rollback" } else { "Update" };
+    let state = text("/update/state");
     output::line(format_args!("{what} from {} to {}: {state}", text("/update/before"), text("/update/release")));
     if view.pointer("/update/is_preview") == Some(&Value::Bool(true)) {
         return output::line(

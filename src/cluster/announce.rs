@@ -55,7 +55,8 @@ pub struct Declaration {
 impl Membership {
     /// Tells the cluster what it does not know, again whenever it knows otherwise, until the node stops.
     pub async fn announce(self: Arc<Self>, said: Declaration) {
-        let (mut moved, mut said) = (self.control.moved(), said);
+        let mut moved = self.control.moved();
+        let mut said = said;
         self.note_said_at(&said);
         loop {
             if said.look_again() {
@@ -138,14 +139,16 @@ impl Membership {
 
     /// Where the cluster takes this node to be, and it is no more.
     pub(crate) fn left(&self) -> Vec<String> {
-        let (state, said) = (self.control.state(), self.said_at());
+        let state = self.control.state();
+        let said = self.said_at();
         let known = state.member(self.cluster.who.node).map(|member| member.addresses.clone()).unwrap_or_default();
         known.into_iter().filter(|address| !said.is_empty() && !said.contains(address)).collect()
     }
 
     /// Where the cluster knows otherwise.
     fn untold(&self, said: &Declaration) -> Vec<Change> {
-        let (state, who) = (self.control.state(), &self.cluster.who);
+        let state = self.control.state();
+        let who = &self.cluster.who;
         let node = who.node;
         let Some(known) = state.member(node) else { return Vec::new() };
         let Declaration { addresses, zone, weight, layout_commit, .. } = said.clone();

@@ -138,7 +138,8 @@ impl Durability {
     /// What this node says of itself.
     pub fn durable_positions(&self) -> Option<DurablePositions> {
         // First how far it is: what becomes durable later is said later.
-        let (data, control) = (self.store.journal().durable_group(), self.control.group.durable_group());
+        let data = self.store.journal().durable_group();
+        let control = self.control.group.durable_group();
         let (own_data, own_control) = self.cluster.memory.read(|known| (known.data, known.control));
         let opened = *self.opened.lock();
         let certain_of_control =
@@ -307,7 +308,8 @@ impl Checker {
     }
 
     fn everyone(&self) -> BTreeSet<NodeId> {
-        let (state, me) = (self.durability.control.state(), self.durability.cluster.who.node);
+        let state = self.durability.control.state();
+        let me = self.durability.cluster.who.node;
         let mut all: BTreeSet<NodeId> =
             state.members.keys().copied().filter(|id| state.member(*id).is_some()).collect();
         all.extend(self.durability.control.group.voters());
@@ -349,7 +351,8 @@ impl Checker {
     }
 
     async fn judge_control(&self) -> Result<(), NodeError> {
-        let (me, group) = (self.durability.cluster.who.node, &self.durability.control.group);
+        let me = self.durability.cluster.who.node;
+        let group = &self.durability.control.group;
         let others: BTreeSet<NodeId> = group.voters().into_iter().filter(|node| *node != me).collect();
         let verdict = self.durability.doubts.lock().control.as_ref().map(|doubt| doubt.verdict(&others, now_ms()));
         match verdict {
@@ -426,7 +429,8 @@ impl Checker {
         if contact.is_none_or(|at| at < self.contact_since) {
             return Ok(());
         }
-        let (view, me) = (durability.control.view(), durability.cluster.who.node);
+        let view = durability.control.view();
+        let me = durability.cluster.who.node;
         if view.state.member(me).is_none() {
             return Ok(());
         }

@@ -138,7 +138,8 @@ impl Handoff {
     /// How far this node is with the partitions that it is to own.
     #[must_use]
     pub fn progress(&self) -> Progress {
-        let (view, me) = (self.control.view(), self.cluster.who.node);
+        let view = self.control.view();
+        let me = self.cluster.who.node;
         let numbers = view.state.numbers();
         let partitions = view
             .state
@@ -182,7 +183,8 @@ impl Handoff {
 
     /// Looks after this node's part in the ring until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (mut moved, mut mover) = (self.control.moved(), Mover::new());
+        let mut moved = self.control.moved();
+        let mut mover = Mover::new();
         loop {
             mover.look(&self).await;
             if self.store.is_burnt()
@@ -248,7 +250,8 @@ impl Mover {
     fn pull(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         self.turns.pause(handoff.pause().is_some());
         let numbers = view.state.numbers();
-        let (me, refills) = (handoff.cluster.who.node, handoff.durability.is_refilling());
+        let me = handoff.cluster.who.node;
+        let refills = handoff.durability.is_refilling();
         let done = handoff.cluster.marks.read(|marks| marks.synced.clone());
         let mut left = 0;
         for (partition, assignment) in view.state.layout.assignments() {
@@ -321,7 +324,9 @@ impl Mover {
             self.forgotten_at = Some(began_at);
         }
         if self.forgotten_at != Some(version) && view.state.layout.is_at_rest() && view.state.members.len() > 1 {
-            let (handoff, view, renewed_for) = (handoff.clone(), Arc::clone(view), Arc::clone(&self.renewed_for));
+            let handoff = handoff.clone();
+            let view = Arc::clone(view);
+            let renewed_for = Arc::clone(&self.renewed_for);
             self.forgetting = Some(worker::spawn("giving up partitions", async move {
                 let done = forget(&handoff, &view, &renewed_for).await;
                 match done {
@@ -358,7 +363,8 @@ impl Mover {
 
 /// Notes durably what this node has adopted and who missed what, where it is not noted yet.
 async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
-    let (version, missed) = (view.state.layout.version, handoff.cluster.hints.marked());
+    let version = view.state.layout.version;
+    let missed = handoff.cluster.hints.marked();
     let noted = handoff.cluster.marks.read(|marks| marks.adopted >= version && marks.missed == missed);
     if noted {
         return Ok(());
@@ -375,13 +381,15 @@ async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
 /// Removes what others own now. Before the first key goes another actor mints, once for a version of the layout. Ends
 /// where that changes: another look goes by the new one.
 async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Option<u64>>) -> Result<(), NodeError> {
-    let (me, version) = (handoff.cluster.who.node, view.state.layout.version);
+    let me = handoff.cluster.who.node;
+    let version = view.state.layout.version;
     for partition in PartitionId::all() {
         for bucket in view.state.buckets.values() {
             if !view.state.layout.may_forget(me, partition, bucket.numbers) {
                 continue;
             }
-            let (looker, id) = (handoff.clone(), bucket.id);
+            let looker = handoff.clone();
+            let id = bucket.id;
             let index_keys = worker::block("looking what to give up", move || keys_of(&looker, partition, id)).await?;
             if index_keys.is_empty() {
                 continue;
@@ -500,7 +508,8 @@ mod tests {
 
     #[test]
     fn the_rest_takes_as_long_as_what_came_did() {
-        let (mut pace, began) = (Pace::default(), time::mono());
+        let mut pace = Pace::default();
+        let began = time::mono();
         let after = |seconds| began + Duration::from_secs(seconds);
         pace.left(0, began);
         assert_eq!(pace.eta(after(1)), None, "nothing is to come");

@@ -43,7 +43,8 @@ impl<'g> Invites<'g> {
     /// [`NodeError::NoControl`].
     pub async fn list(&self) -> Result<Vec<InviteView>, NodeError> {
         self.group.catch_up().await?;
-        let (state, now_ms) = (self.group.state(), time::wall_ms());
+        let state = self.group.state();
+        let now_ms = time::wall_ms();
         let view = |(id, invite): (&u64, &Invite)| {
             let maker = Maker::of_invite(&state, invite)?;
             maker.still_backs(&state, invite.made_ms, now_ms).then(|| InviteView {
@@ -97,7 +98,8 @@ impl<'g> Invites<'g> {
     /// Removes the invites that have ended with their maker. That frees their slots, and nodes of an older release refuse
     /// them too. A failure is only logged, because [`Invites::check`] refuses them anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
-        let (state, now_ms) = (self.group.state(), time::wall_ms());
+        let state = self.group.state();
+        let now_ms = time::wall_ms();
         for (&id, invite) in state.invites.iter() {
             if now_ms >= invite.expires_ms || !maker::is_revoked(&state, invite, now_ms) {
                 continue;

@@ -42,7 +42,8 @@ pub fn last_words(reason: &str) {
     let (Some(ends), reason) = (SPEAKER.get(), cut(reason.to_owned(), LAST_WORDS_BYTES_MAX)) else { return };
     let (never, silent) = mpsc::sync_channel::<()>(1);
     let said = thread::Builder::new().name("last-words".to_owned()).spawn(move || {
-        let (word, blackbox_peers) = (Notice::LastWords { reason }, ends.blackbox_peers());
+        let word = Notice::LastWords { reason };
+        let blackbox_peers = ends.blackbox_peers();
         let is_heard = !blackbox_peers.is_empty();
         blackbox_peers.into_iter().for_each(|peer| ends.cluster.say(peer, &word));
         if is_heard {
@@ -157,7 +158,8 @@ impl Ends {
     /// then all others.
     #[must_use]
     pub fn blackbox_peers(&self) -> Vec<NodeId> {
-        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let state = self.control.state();
+        let me = self.cluster.who.node;
         let zone = |node: NodeId| state.member(node).map(|member| member.zone.clone());
         let own = zone(me);
         let mut others: Vec<NodeId> = state.members.keys().copied().filter(|node| *node != me).collect();

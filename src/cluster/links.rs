@@ -104,7 +104,8 @@ impl Reach {
         breaks.entry(view.node).or_default().look(view, time::mono());
         drop(breaks);
         let is = |state| view.lanes.iter().filter(|lane| lane.state == state).count();
-        let (up, down) = (is(LaneState::Up), is(LaneState::Down));
+        let up = is(LaneState::Up);
+        let down = is(LaneState::Down);
         if down == 0 {
             self.broken().remove(&view.node);
             return if up == view.lanes.len() { Link::Good } else { Link::Unknown };
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_link_of_which_a_part_stands_is_told_apart_from_one_that_is_gone() {
-        let (reach, [up, down]) = (Reach::default(), [LaneState::Up, LaneState::Down]);
+        let reach = Reach::default();
+        let [up, down] = [LaneState::Up, LaneState::Down];
         assert_eq!(reach.note(&link([up; 4])), Link::Good);
         assert_eq!(reach.why(NodeId(2)), "");
         assert_eq!(reach.note(&link([up, LaneState::Dialling, up, up])), Link::Unknown);
@@ -193,7 +195,8 @@ mod tests {
 
     #[test]
     fn connections_that_break_off_again_and_again_are_counted_and_those_of_one_moment_once() {
-        let (mut breaks, start) = (Breaks::default(), time::mono());
+        let mut breaks = Breaks::default();
+        let start = time::mono();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
         let view = |since: Instant| {
             let mut view = link([LaneState::Up; 4]);
@@ -213,7 +216,8 @@ mod tests {
 
     #[test]
     fn who_is_called_and_does_not_call_is_known_until_it_does() {
-        let (reach, up) = (Reach::default(), LaneState::Up);
+        let reach = Reach::default();
+        let up = LaneState::Up;
         let unheard = |state| {
             let mut view = link([state; 4]);
             view.lanes.iter_mut().for_each(|lane| lane.inbound = false);

@@ -188,7 +188,8 @@ impl Membership {
     /// All nodes that are not removed, in order.
     #[must_use]
     pub fn list(&self) -> Vec<MemberView> {
-        let (state, peer_status) = (self.control.state(), self.cluster.peer_status());
+        let state = self.control.state();
+        let peer_status = self.cluster.peer_status();
         let voters = self.control.group.voters();
         let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         there.map(|(id, member)| self.member_view(*id, member, peer_status.get(id), voters.contains(id))).collect()
@@ -207,7 +208,8 @@ impl Membership {
             None => ("down", time::rfc3339(member.admitted_ms), "it was not heard yet".to_owned()),
         };
         let waits = (state == "up" && member.state == MemberState::Joining).then(|| self.waits_beside(id)).flatten();
-        let (waits, reason) = (waits.is_some(), waits.unwrap_or(reason));
+        let reason = waits.unwrap_or(reason);
+        let waits = waits.is_some();
         MemberView {
             id,
             name: member.name.clone(),
@@ -347,7 +349,8 @@ struct Gossiper {
 
 impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
-        let (mut moved, mut changes) = (self.membership.control.moved(), self.peers.changes());
+        let mut moved = self.membership.control.moved();
+        let mut changes = self.peers.changes();
         let mut tick = tokio::time::interval(MEMBERS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         self.follow();
@@ -438,7 +441,8 @@ impl Gossiper {
         self.beat = now;
         self.detector.health(time::millis(lag), now_ms());
         self.membership.lateness.lock().look(time::millis(MEMBERS_TICK), time::millis(lag));
-        let (view, figures) = (self.membership.control.view(), self.membership.cluster.own_load());
+        let view = self.membership.control.view();
+        let figures = self.membership.cluster.own_load();
         let news = News {
             serving: self.membership.serving(),
             release: release::own().to_owned(),

@@ -11,7 +11,8 @@ impl Membership {
     pub fn look_for(&self, node: NodeId, said: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node).filter(|_| node != self.cluster.who.node) else { return };
-        let (known, wire) = (&member.addresses, self.cluster.wire());
+        let known = &member.addresses;
+        let wire = self.cluster.wire();
         let fits = |address: &String| address.len() <= PEER_ADDRESS_BYTES_MAX && !known.contains(address);
         let mut all: Vec<String> = said.into_iter().filter(fits).take(PEER_ADDRESSES_MAX / 2).collect();
         if let Some(wire) = wire.filter(|_| !all.is_empty()) {

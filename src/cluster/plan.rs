@@ -174,7 +174,8 @@ impl Ring {
 
     /// Bytes of one replica of one partition, on average over those who hold some; none where one did not say.
     fn partition_bytes(&self, state: &State) -> Option<u64> {
-        let (mut bytes, mut replicas) = (0_u64, 0_u64);
+        let mut bytes = 0_u64;
+        let mut replicas = 0_u64;
         for node in state.layout.nodes.keys() {
             let holds =
                 state.layout.assignments().filter(|(_, assignment)| assignment.read_from().is_synced(*node)).count()

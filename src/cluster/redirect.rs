@@ -35,7 +35,9 @@ impl Membership {
     /// this node is, unless it says another zone.
     #[must_use]
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
-        let (state, peer_status, me) = (self.control.state(), self.cluster.peer_status(), self.cluster.who.node);
+        let state = self.control.state();
+        let peer_status = self.cluster.peer_status();
+        let me = self.cluster.who.node;
         let mine = state.member(me).map_or(&[][..], |member| &member.addresses);
         let serves = |node: NodeId, member: &Member| {
             if node != me && !is_reached(member.url.as_deref()?, &member.addresses, mine) {
@@ -96,7 +98,8 @@ mod tests {
     #[test]
     fn nobody_is_sent_to_the_loopback_of_another_machine() {
         let at = |address: &str| vec![address.to_owned()];
-        let (here, there) = (at("10.0.0.1:7400"), at("10.0.0.2:7400"));
+        let here = at("10.0.0.1:7400");
+        let there = at("10.0.0.2:7400");
         assert!(!is_reached("http://127.0.0.1:7480", &there, &here));
         assert!(!is_reached("https://[::1]:7480", &there, &here));
         assert!(!is_reached("http://127.0.0.1:7480", &there, &[]));

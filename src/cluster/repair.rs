@@ -125,7 +125,8 @@ impl Repair {
         }
         let surveys = self.surveys.lock();
         let survey = surveys.get(&partition)?;
-        let (assignment, me) = (view.assignment(partition), self.cluster.who.node);
+        let assignment = view.assignment(partition);
+        let me = self.cluster.who.node;
         let counts = |id: BucketId| view.bucket(id).is_some_and(|known| assignment.shares(me, other, known.numbers));
         Some(Root { sum: survey.sum_of(counts), settled: survey.as_of >= self.store.changed(partition) })
     }

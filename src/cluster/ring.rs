@@ -190,7 +190,8 @@ impl Ring {
     /// In how many partitions no other machine that is up has all of the data that this one has.
     #[must_use]
     pub fn lost_with(&self, node: NodeId) -> usize {
-        let (state, live) = (self.control.state(), self.cluster.live());
+        let state = self.control.state();
+        let live = self.cluster.live();
         let elsewhere = |assignment: &Assignment| {
             assignment
                 .now
@@ -205,7 +206,8 @@ impl Ring {
     /// How many copies of the data there are, of those that there should be.
     #[must_use]
     pub fn copies(&self) -> Copies {
-        let (state, live) = (self.control.state(), self.cluster.live());
+        let state = self.control.state();
+        let live = self.cluster.live();
         let mut copies = Copies { wanted: 0, there: 0, each: 0 };
         for (_, assignment) in state.layout.assignments() {
             let owners = assignment.now.owners.iter().take(COUNTED);
@@ -224,7 +226,8 @@ impl Ring {
         let stands = health_of(layout, &self.cluster.live(), &view.state.user_numbers());
         let partition = |((id, assignment), stands): ((PartitionId, &Assignment), &PartitionHealth)| {
             let next = assignment.next.as_ref().map(|next| list_view(&next.list));
-            let (strict, weak) = (stands.strict.map(in_word), stands.weak.map(in_word));
+            let strict = stands.strict.map(in_word);
+            let weak = stands.weak.map(in_word);
             PartitionView {
                 id,
                 epoch: assignment.epoch,
@@ -253,9 +256,13 @@ impl Ring {
             adopted: layout.adopted.get(&id).copied(),
         };
         let nodes = nodes.into_iter().map(share).collect();
-        let (phases, handoff) = (phases_of(layout), self.handoff_view());
-        let (version, planned, at_rest) = (layout.version, layout.planned, layout.is_at_rest());
-        let (strict, weak) = (counts(stands.iter().map(|one| one.strict)), counts(stands.iter().map(|one| one.weak)));
+        let phases = phases_of(layout);
+        let handoff = self.handoff_view();
+        let version = layout.version;
+        let planned = layout.planned;
+        let at_rest = layout.is_at_rest();
+        let strict = counts(stands.iter().map(|one| one.strict));
+        let weak = counts(stands.iter().map(|one| one.weak));
         let transfers = self.transfers(&view);
         let pause = self.handoff.pause().map(|pause| PauseView {
             reason: pause.reason,
@@ -267,7 +274,8 @@ impl Ring {
 
     /// What each node has still to merge: how much is seen from the layout, how fast it comes it says itself.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
-        let (numbers, live) = (view.state.user_numbers(), self.cluster.live());
+        let numbers = view.state.user_numbers();
+        let live = self.cluster.live();
         let left = |node: NodeId| {
             view.state
                 .layout
@@ -318,7 +326,8 @@ fn in_word(health: Health) -> &'static str {
 }
 
 fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
-    let (mut counts, mut any) = (HealthCounts::default(), false);
+    let mut counts = HealthCounts::default();
+    let mut any = false;
     for health in all.flatten() {
         any = true;
         *match health {

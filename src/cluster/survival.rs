@@ -34,7 +34,8 @@ impl Ring {
     /// The loss of how many machines this cluster survives.
     #[must_use]
     pub fn survives(&self) -> Survives {
-        let (state, live) = (self.control.state(), self.cluster.reached());
+        let state = self.control.state();
+        let live = self.cluster.reached();
         let margins = survives::survives(&state.layout, &live, &state.user_numbers());
         let data = margins.strict.or(margins.weak).map(|margins| margins.machines);
         let voters = self.control.group.voters();

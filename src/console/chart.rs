@@ -185,7 +185,8 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
 /// The path of one line, with a gap where there is nothing to show.
 fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
     let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
-    let (mut path, mut drawing) = (String::new(), false);
+    let mut path = String::new();
+    let mut drawing = false;
     let together = values.len().div_ceil(POINTS_MAX).max(1);
     for (instants, values) in plot.instants.chunks(together).zip(values.chunks(together)) {
         // Of several the highest: a peak is what people look for.

@@ -115,7 +115,8 @@ impl View {
         let mut groups = grouped(found.crashes);
         let more = groups.len().saturating_sub(GROUPS_MAX);
         groups.truncate(GROUPS_MAX);
-        let (unheard, damaged) = (found.unheard, found.damaged);
+        let unheard = found.unheard;
+        let damaged = found.damaged;
         Ok(Self { asked, groups, more, unheard, damaged, refused: String::new() })
     }
 }

@@ -46,7 +46,8 @@ impl Names {
 
     /// Empty fields are left out.
     pub fn document<T: DeserializeOwned>(&self, form: &Form) -> Result<T, NodeError> {
-        let (fields, mut json) = (self.typed(form), Map::new());
+        let fields = self.typed(form);
+        let mut json = Map::new();
         let is_given = |field: &&&str| !fields.get(field).is_empty();
         json.extend(self.texts.iter().filter(is_given).map(|field| ((*field).to_owned(), fields.get(field).into())));
         for field in self.numbers.iter().filter(is_given) {

@@ -89,7 +89,8 @@ fn name_of(uri: &Uri) -> Result<String, Problem> {
 
 impl Editor {
     fn of(form: &Form, name: &str) -> Self {
-        let (has_crlf, text) = (form.text("lines") == "crlf", form.text("text"));
+        let has_crlf = form.text("lines") == "crlf";
+        let text = form.text("text");
         let text = if has_crlf { text.to_owned() } else { text.replace("\r\n", "\n") };
         let [content_type, from] = ["content_type", "from"].map(|field| form.text(field).trim().to_owned());
         Self { name: name.to_owned(), text, content_type, from, has_crlf, wrong: String::new() }
@@ -168,7 +169,8 @@ impl One {
     }
 
     async fn read(&mut self, node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<(), NodeError> {
-        let (documents, caller) = (&node.documents, &visit.caller);
+        let documents = &node.documents;
+        let caller = &visit.caller;
         let DocumentView { current, staged, .. } = documents.view(caller, name).await?;
         // The numbers may have gaps.
         let latest_before = async |before| {
@@ -247,7 +249,8 @@ async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
 
 /// `POST /documents/{name}` and `POST /routes`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, form) = (name_of(&uri)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let name = name_of(&uri)?;
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let based_on = form.text("based_on").parse().ok();
     if let Ok(number) = form.text("cancel").parse() {
         node.documents.cancel(&visit.caller, &name, number).await?;

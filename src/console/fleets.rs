@@ -111,7 +111,8 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 /// `GET /fleets/{name}?after=`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let (name, query) = (path::segment(uri.path(), 1)?, Query::parse(&uri, &["after", "done"])?);
+    let name = path::segment(uri.path(), 1)?;
+    let query = Query::parse(&uri, &["after", "done"])?;
     page::render(&Fleets {
         done: page::done_of(&query, DONE)?,
         ..Fleets::of(&node, &visit, Some(&name), query.text("after")?.unwrap_or_default()).await?
@@ -136,7 +137,8 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 
 /// `POST /fleets/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let name = path::segment(uri.path(), 1)?;
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let before = Fleets::of(&node, &visit, Some(&name), "").await?;
     let changed = async { node.fleets.put(&visit.caller, &name, &document(&form)?).await };
     match changed.await {
@@ -147,7 +149,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 
 /// `POST /fleets/{name}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let name = path::segment(uri.path(), 1)?;
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     if form.text("confirm").trim() != name {
         return Err(
             Problem::unprocessable("not_confirmed", "type the fleet's name to remove it; nothing was changed").into()
@@ -159,7 +162,8 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 
 /// `GET /fleets/{name}/device?id=`.
 pub async fn device(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let (name, query) = (path::segment(uri.path(), 1)?, Query::parse(&uri, &["id", "done"])?);
+    let name = path::segment(uri.path(), 1)?;
+    let query = Query::parse(&uri, &["id", "done"])?;
     let device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
     page::render(&Device {
         page: Page::new(&node, &visit, Section::Access, format!("Device {}", device.id)),
@@ -170,8 +174,10 @@ pub async fn device(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
 
 /// `POST /fleets/{name}/device`: blocks it, or lets it in again.
 pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
-    let (id, done) = (form.text("id"), if form.text("do") == "unblock" { "unblock" } else { "block" });
+    let name = path::segment(uri.path(), 1)?;
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    let id = form.text("id");
+    let done = if form.text("do") == "unblock" { "unblock" } else { "block" };
     node.fleets.set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;
     Ok(page::see_other(&format!("{LIST}/{name}/device?id={}&done={done}", data::escape(id.as_bytes()))))
 }

@@ -247,7 +247,8 @@ pub async fn stream(
 ) -> Answer {
     let view = View::of(&uri, &visit.caller)?;
     let place = node.permits.enter_live(&visit.caller)?;
-    let (beat, sent) = (node.sampler.beat(), Pieces::default());
+    let beat = node.sampler.beat();
+    let sent = Pieces::default();
     let live = Live { beat, node, visit, view, drawn, sent, begun: false, ended: false, _place: place };
     let events = stream::unfold(live, |mut live| async {
         let events = live.next().await?;
@@ -322,7 +323,8 @@ mod tests {
 
     #[test]
     fn what_many_watch_is_drawn_once_in_a_beat() {
-        let (drawn, mut times) = (Drawn::default(), 0);
+        let drawn = Drawn::default();
+        let mut times = 0;
         let mut look = |id, name: &str, anew| {
             let draw = || {
                 times += 1;

@@ -66,7 +66,8 @@ fn whole_page(headers: &HeaderMap) -> Response {
 pub async fn sign_in(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let (name, next) = (form.text("name"), page::local_path(form.text("next")));
+    let name = form.text("name");
+    let next = page::local_path(form.text("next"));
     let password = Redacted::new(form.text("password").to_owned());
     match node.access.sign_in(name, password, visit.caller.from).await {
         Ok(session) => Ok(signed_in(&node, &visit, &session, next)),
@@ -138,7 +139,8 @@ pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
 pub async fn claim(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let (code, name) = (form.text("code"), form.text("name"));
+    let code = form.text("code");
+    let name = form.text("name");
     let claimed = match repeated(&form) {
         Ok(password) => node.access.claim(code, name, password, visit.caller.from).await.map_err(Problem::from),
         Err(problem) => Err(problem),
@@ -147,7 +149,8 @@ pub async fn claim(State(node): State<Node>, visit: Visit, request: Request) -> 
         Ok(session) => Ok(signed_in(&node, &visit, &session, "/")),
         Err(problem) => {
             let page = Page::new(&node, &visit, Section::Outside, "Welcome");
-            let (code, name) = (code.to_owned(), name.to_owned());
+            let code = code.to_owned();
+            let name = name.to_owned();
             let claim = Claim { page, code, name, wrong: show::sentence(&problem.detail) };
             page::render_refused(&problem, &claim)
         }

@@ -291,8 +291,11 @@ pub fn used_percent(figures: &FiguresView) -> u64 {
 }
 
 fn row(me: NodeId, member: MemberView) -> Row {
-    let (state, link, serving) = (state(&member), link(&member), serving(&member));
-    let (why, drain) = (why(&member), drain(&member));
+    let state = state(&member);
+    let link = link(&member);
+    let serving = serving(&member);
+    let why = why(&member);
+    let drain = drain(&member);
     let low = member.figures.as_ref().is_some_and(is_low);
     let good = |light: Light| matches!(light.kind, "ok" | "");
     Row {
@@ -332,7 +335,8 @@ fn view_of(mut all: Vec<Row>, choice: &Choice) -> View {
     let notes = notes(&all);
     let troubled = all.iter().filter(|row| row.needs_a_look).count();
     let is_full = |row: &&Row| row.needs_a_look && row.figures.as_ref().is_some_and(is_low);
-    let (machines, full) = (all.len(), all.iter().filter(is_full).count());
+    let machines = all.len();
+    let full = all.iter().filter(is_full).count();
     let (kind, sentence) = match (machines, troubled) {
         (_, 1) if full == 1 => {
             let name = all.iter().find(is_full).map_or("", |row| row.name.as_str());
@@ -442,7 +446,8 @@ pub async fn invite(State(node): State<Node>, visit: Visit, request: Request) ->
     match made {
         Ok(lines) => page::render(&Members { invite: Some(lines), ..blank(&node, &visit, Choice::default()) }),
         Err(problem) => {
-            let (lifetime, wrong) = (form.text("ttl").to_owned(), show::sentence(&problem.detail));
+            let lifetime = form.text("ttl").to_owned();
+            let wrong = show::sentence(&problem.detail);
             page::render_refused(&problem, &Members { lifetime, wrong, ..blank(&node, &visit, Choice::default()) })
         }
     }
@@ -458,7 +463,8 @@ async fn try_invite(
 ) -> Result<Lines, Problem> {
     let gone_for_good = form.text("gone") == "yes";
     let ttl = Duration::from_millis(query::ttl_ms("ttl", form.text("ttl"))?);
-    let (expires, devices) = (String::new(), String::new());
+    let expires = String::new();
+    let devices = String::new();
     let mut lines = Lines { commands: Vec::new(), expires, seeds: Vec::new(), devices };
     for _each in 0..count {
         let made = node.joins.invite(&visit.caller, ttl, replaces, gone_for_good).await?;

@@ -167,13 +167,16 @@ pub fn range(query: &Query) -> Result<Range, Refused> {
 }
 
 async fn view(node: &Node, range: Range) -> View {
-    let (activity, names) = (node.activities.recent(range).await, node.control.node_names());
-    let (mut alarms, availability) = (node.alarms.list(), node.availability.recent_view().await);
+    let activity = node.activities.recent(range).await;
+    let names = node.control.node_names();
+    let mut alarms = node.alarms.list();
+    let availability = node.availability.recent_view().await;
     if alarms.iter().any(|alarm| alarm.code.is_of_use()) {
         alarms = node.alarms.with_causes(alarms).await;
     }
     let alarms = alarms::of(&alarms, &names);
-    let (slots, survives) = (Slots::of(&activity, range, time::wall_ms()), node.ring.survives());
+    let slots = Slots::of(&activity, range, time::wall_ms());
+    let survives = node.ring.survives();
     let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
     let mut tiles: Vec<Tile> =
         node.membership.list().into_iter().map(|member| tile(node.cluster.who.node, member)).collect();
@@ -215,7 +218,8 @@ fn verdict(node: &Node, alarms: &[AlarmView]) -> Verdict {
 }
 
 fn tile(me: NodeId, member: MemberView) -> Tile {
-    let (state, serving) = (members::state(&member), members::serving(&member));
+    let state = members::state(&member);
+    let serving = members::serving(&member);
     // Where it is there, what it does for devices says more.
     let state = if state.kind == "ok" && serving.kind != "ok" && !serving.kind.is_empty() { serving } else { state };
     Tile {
@@ -231,7 +235,8 @@ fn tile(me: NodeId, member: MemberView) -> Tile {
 }
 
 fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
-    let (mut keys, mut bytes) = (0, 0);
+    let mut keys = 0;
+    let mut bytes = 0;
     let buckets = node.control.buckets();
     for size in buckets.iter().filter_map(|(_, bucket)| activity.sizes.get(&bucket.id)) {
         (keys, bytes) = (keys + size.keys, bytes + size.bytes);
@@ -265,7 +270,8 @@ fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
 }
 
 fn row((name, class): (&'static str, &'static str), activity: &Activity, index: usize) -> Row {
-    let (mut all, mut rate) = (OperationSample::default(), 0.0);
+    let mut all = OperationSample::default();
+    let mut rate = 0.0;
     for minute in activity.machines.values().filter_map(|machine| machine.minute) {
         let operation = minute.operations.get(index).copied().unwrap_or_default();
         rate += minute.per_second(operation.count.into());
@@ -303,8 +309,8 @@ pub fn command(node: &Node, what: &str, place: &str) -> String {
 }
 
 async fn first_steps(node: &Node) -> Option<FirstSteps> {
-    let (bucket, has_token) =
-        (node.control.buckets().first().map(|(name, _)| name.to_string()), !node.access.tokens().is_empty());
+    let bucket = node.control.buckets().first().map(|(name, _)| name.to_string());
+    let has_token = !node.access.tokens().is_empty();
     let has_data = node.activities.recent(Range::Fine).await.sizes.values().any(|size| size.keys > 0);
     let settings = node.configuration.now();
     let has_mail = settings.mail.as_ref().is_some_and(|mail| !mail.to.is_empty());

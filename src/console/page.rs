@@ -498,7 +498,8 @@ pub(super) fn title(problem: &Problem) -> &'static str {
 }
 
 fn draw_refusal(page: Page, problem: &Problem) -> Response {
-    let (heading, sentence) = (heading(problem.status), show::sentence(&problem.detail));
+    let heading = heading(problem.status);
+    let sentence = show::sentence(&problem.detail);
     let drawn = render_as(problem.status, &RefusedPage { page, problem, heading, sentence });
     let mut response = drawn.unwrap_or_else(|Refused(problem)| problem.into_response());
     if let Some(seconds) = problem.retry_after_s {

@@ -28,9 +28,11 @@ struct Online {
 
 /// `GET /presence`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let (query, buckets) = (Query::parse(&uri, &["bucket", "prefix", "after"])?, node.presence.bucket_names());
+    let query = Query::parse(&uri, &["bucket", "prefix", "after"])?;
+    let buckets = node.presence.bucket_names();
     let bucket = query.text("bucket")?.or(buckets.first().map(String::as_str)).unwrap_or_default().to_owned();
-    let (prefix, after) = (query.text("prefix")?.unwrap_or_default(), query.text("after")?.unwrap_or_default());
+    let prefix = query.text("prefix")?.unwrap_or_default();
+    let after = query.text("after")?.unwrap_or_default();
     let listing = if bucket.is_empty() {
         Listing::default()
     } else {
@@ -38,6 +40,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     };
     let first = format!("{PATH}?bucket={}&prefix={}", show::escaped(&bucket), show::escaped(prefix));
     let next = listing.next.as_ref().map(|next| format!("{first}&after={}", show::escaped(next)));
-    let (page, first) = (Page::new(&node, &visit, Section::Data, "Presence"), (!after.is_empty()).then_some(first));
+    let page = Page::new(&node, &visit, Section::Data, "Presence");
+    let first = (!after.is_empty()).then_some(first);
     page::render(&Online { page, buckets, bucket, prefix: prefix.to_owned(), listing, first, next })
 }

@@ -144,7 +144,8 @@ async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Nex
 
 fn refuse(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
     let page = Frame::new(rescue, visit, "", page::title(problem));
-    let (heading, sentence) = (page::heading(problem.status), show::sentence(&problem.detail));
+    let heading = page::heading(problem.status);
+    let sentence = show::sentence(&problem.detail);
     let drawn = page::render_refused(problem, &RefusedPage { page, problem, heading, sentence });
     drawn.unwrap_or_else(|Refused(problem)| problem.into_response())
 }

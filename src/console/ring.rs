@@ -156,7 +156,8 @@ fn names(node: &Node) -> BTreeMap<NodeId, String> {
 }
 
 fn view(node: &Node, choice: Choice, may: bool) -> View {
-    let (ring, names) = (node.ring.view(), names(node));
+    let ring = node.ring.view();
+    let names = names(node);
     let chosen_node = choice.node.map(NodeId).filter(|id| names.contains_key(id));
     let looks = draw::looks(&ring, &node.cluster.live());
     let drawing = draw::draw(&ring, &looks, &names, chosen_node);
@@ -268,14 +269,16 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     } else {
         Vec::new()
     };
-    let (asked, what_if) = (KeyLookup { buckets, ..KeyLookup::default() }, WhatIf::of(node, query)?);
+    let asked = KeyLookup { buckets, ..KeyLookup::default() };
+    let what_if = WhatIf::of(node, query)?;
     Ok(Ring { page, view, asked, what_if, wrong: String::new(), done: "" })
 }
 
 /// `GET /ring?p=&node=&bucket=&key=&if=`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &[&["p", "node", "bucket", "key", "done"][..], &what_if::PARAMETERS].concat())?;
-    let (mut choice, done) = (Choice::of(&query)?, page::done_of(&query, &DONE)?);
+    let mut choice = Choice::of(&query)?;
+    let done = page::done_of(&query, &DONE)?;
     let asked = ask(&node, &query).await?;
     if let Some(found) = &asked.found {
         choice.partition = choice.partition.or(Some(found.partition.0));
@@ -290,7 +293,8 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
     let (Some(bucket), Some(bytes)) = (query.text("bucket")?, query.bytes("key")) else {
         return Ok(KeyLookup::default());
     };
-    let (bucket, key) = (bucket.trim().to_owned(), String::from_utf8_lossy(bytes).into_owned());
+    let bucket = bucket.trim().to_owned();
+    let key = String::from_utf8_lossy(bytes).into_owned();
     if bucket.is_empty() && bytes.is_empty() {
         return Ok(KeyLookup::default());
     }

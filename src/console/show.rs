@@ -17,7 +17,8 @@ const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 #[must_use]
 pub fn size(bytes: impl Borrow<u64>) -> String {
     let bytes = *bytes.borrow();
-    let (mut unit, mut scale) = (0, 1_u64);
+    let mut unit = 0;
+    let mut scale = 1_u64;
     while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
         (unit, scale) = (unit + 1, scale * 1024);
     }
@@ -83,7 +84,8 @@ pub fn lasts(at: &str) -> String {
 }
 
 fn age(at_ms: u64, now_ms: u64) -> String {
-    let (before, after) = (now_ms.saturating_sub(at_ms) / 1000, at_ms.saturating_sub(now_ms) / 1000);
+    let before = now_ms.saturating_sub(at_ms) / 1000;
+    let after = at_ms.saturating_sub(now_ms) / 1000;
     match (before, after) {
         (0..5, 0..5) => "just now".to_owned(),
         (0, seconds) => format!("in {}", duration(seconds)),

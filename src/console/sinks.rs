@@ -131,13 +131,15 @@ impl Detail {
     /// A part that fails says why, so that the rest of the page still works while machines are down.
     async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
         let sink = node.sinks.view(name, may_define(caller)).await?;
-        let (from, to) = (query.text("from")?.unwrap_or_default(), query.text("to")?.unwrap_or_default());
+        let from = query.text("from")?.unwrap_or_default();
+        let to = query.text("to")?.unwrap_or_default();
         let why = |problem: Problem| show::sentence(&problem.detail);
         let hours = async {
             let (from_ms, to_ms) = span(given(from), given(to), time::wall_ms())?;
             Ok(node.sinks.balance(name, from_ms, to_ms).await?.into_iter().rev().collect())
         };
-        let (hours, mut parked) = (hours.await.map_err(why), None);
+        let hours = hours.await.map_err(why);
+        let mut parked = None;
         if sink.parked > 0 && caller.may(Need::Data) {
             let page = node.sinks.list(name, Listing::Parked, query.text("after")?, PARKED_PAGE).await;
             parked = Some(page.map_err(|error| why(error.into())));
@@ -153,17 +155,22 @@ impl Detail {
 
 impl Frame {
     async fn of(node: &Node, visit: &Visit, name: Option<&str>, query: &Query) -> Result<Self, Problem> {
-        let (rights, mut page) = (Rights::of(&visit.caller), Page::new(node, visit, Section::Jobs, "Sinks"));
+        let rights = Rights::of(&visit.caller);
+        let mut page = Page::new(node, visit, Section::Jobs, "Sinks");
         page.live = "/live?view=sinks".to_owned();
         let (detail, fields, live) = if let Some(name) = name {
             let detail = Box::pin(Detail::of(node, &visit.caller, name, query)).await?;
             (page.title, page.live) = (format!("Sink {name}"), format!("/live?view=sinks&id={name}"));
-            let (fields, live) = (detail.sink.definition.clone(), One { sink: &detail.sink, rights }.render().ok());
+            let fields = detail.sink.definition.clone();
+            let live = One { sink: &detail.sink, rights }.render().ok();
             (Some(detail), fields, live)
         } else {
             (None, Document::default(), live(node, None, rights).await)
         };
-        let (live, done, name, wrong) = (live.unwrap_or_default(), String::new(), String::new(), String::new());
+        let live = live.unwrap_or_default();
+        let done = String::new();
+        let name = String::new();
+        let wrong = String::new();
         Ok(Self { page, done, gone: 0, secret: None, live, rights, detail, name, fields, wrong })
     }
 
@@ -195,12 +202,14 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 
 /// `POST /sinks/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, form) = (name(&uri, 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let name = name(&uri, 1)?;
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     define(&node, visit, Some(&name), &form).await
 }
 
 async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Form) -> Answer {
-    let (name, no_query) = (existing.unwrap_or_else(|| form.text("name").trim()), Query::default());
+    let name = existing.unwrap_or_else(|| form.text("name").trim());
+    let no_query = Query::default();
     let defined = async {
         check_name(name)?;
         match (existing, node.sinks.view(name, false).await) {
@@ -227,7 +236,8 @@ async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Fo
 
 /// `POST /sinks/{name}/{action}`.
 pub async fn act(State(node): State<Node>, mut visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, action) = (name(&uri, 1)?, path::segment(uri.path(), 2)?);
+    let name = name(&uri, 1)?;
+    let action = path::segment(uri.path(), 2)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     match Box::pin(carry_out(&node, &visit.caller, &name, &action, &form)).await {
         Ok(_) if action == "remove" => Ok(page::see_other(&format!("{LIST}?done=remove"))),

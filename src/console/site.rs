@@ -56,7 +56,8 @@ pub async fn live(node: &Node) -> Option<String> {
 
 impl Frame {
     async fn of(node: &Node, visit: &Visit) -> Self {
-        let (mut page, site) = (Page::new(node, visit, Section::Jobs, "Second site"), node.site.view().await);
+        let mut page = Page::new(node, visit, Section::Jobs, "Second site");
+        let site = node.site.view().await;
         page.live = "/live?view=site".to_owned();
         let may = |need| visit.caller.may(need);
         Self {
@@ -95,7 +96,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 /// `POST /site/invite`.
 pub async fn invite(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    let (buckets, addresses) = (words(&form, "buckets"), words(&form, "addresses"));
+    let buckets = words(&form, "buckets");
+    let addresses = words(&form, "addresses");
     let asked =
         InviteRequest { buckets, addresses, direction: Direction::named(form.text("direction")), ..Default::default() };
     match node.site.invite(&visit.caller, asked, &node.authority).await {
@@ -110,7 +112,8 @@ pub async fn link(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
     let linked = async {
         let no_line = || Reason::Invalid.because("paste the whole line of the invite");
         let (buckets, direction, code) = invite::split_line(form.text("line")).ok_or_else(no_line)?;
-        let (addresses, merge) = (words(&form, "via"), !form.text("merge").is_empty());
+        let addresses = words(&form, "via");
+        let merge = !form.text("merge").is_empty();
         let asked = LinkRequest { invite: Secret::new(code.to_owned()), buckets, direction, addresses, merge };
         node.site.link(&visit.caller, asked).await
     };

@@ -101,7 +101,8 @@ pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<Str
 
 impl Frame {
     async fn of(node: &Node, visit: &Visit, name: Option<&str>) -> Result<Self, NodeError> {
-        let (rights, mut page) = (Rights::of(&visit.caller), Page::new(node, visit, Section::Jobs, "Sources"));
+        let rights = Rights::of(&visit.caller);
+        let mut page = Page::new(node, visit, Section::Jobs, "Sources");
         page.live = "/live?view=sources".to_owned();
         let mut source = None;
         if let Some(name) = name {
@@ -152,7 +153,8 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 
 /// `POST /sources/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let name = path::segment(uri.path(), 1)?;
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let frame = Frame::of(&node, &visit, Some(&name)).await?;
     let changed = async { node.sources.put(&visit.caller, &name, document(&form)?).await };
     match changed.await {
@@ -163,7 +165,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 
 /// `POST /sources/{name}/{action}`.
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, action) = (path::segment(uri.path(), 1)?, path::segment(uri.path(), 2)?);
+    let name = path::segment(uri.path(), 1)?;
+    let action = path::segment(uri.path(), 2)?;
     match action.as_str() {
         "approve" => {
             let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;

@@ -107,11 +107,9 @@ impl Frame {
         if before.is_none() {
             page.live = format!("/live?view=tasks&id={name}");
         }
-        let (live, fields, is_source) = (
-            one.render().unwrap_or_default(),
-            FIELDS.stored(&one.task.definition),
-            node.control.state().source(name).is_ok(),
-        );
+        let live = one.render().unwrap_or_default();
+        let fields = FIELDS.stored(&one.task.definition);
+        let is_source = node.control.state().source(name).is_ok();
         Ok(Self { page, done: "", live, task: Some(one.task), is_source, fields, wrong: String::new() })
     }
 
@@ -136,7 +134,8 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 /// `GET /tasks/{name}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let (name, query) = (path::segment(uri.path(), 1)?, Query::parse(&uri, &["before", "done"])?);
+    let name = path::segment(uri.path(), 1)?;
+    let query = Query::parse(&uri, &["before", "done"])?;
     page::render(&Frame {
         done: page::done_of(&query, DONE)?,
         ..Frame::of_task(&node, &visit, &name, query.text("before")?).await?
@@ -161,7 +160,8 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 
 /// `POST /tasks/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?);
+    let name = path::segment(uri.path(), 1)?;
+    let form = Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?;
     let frame = Frame::of_task(&node, &visit, &name, None).await?;
     let changed = async { node.tasks.put(&visit.caller, &name, &FIELDS.document(&form)?).await };
     match changed.await {
@@ -172,7 +172,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 
 /// `POST /tasks/{name}/{action}`.
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let (name, action) = (path::segment(uri.path(), 1)?, path::segment(uri.path(), 2)?);
+    let name = path::segment(uri.path(), 1)?;
+    let action = path::segment(uri.path(), 2)?;
     if action == "remove" {
         node.tasks.act(&visit.caller, &name, TaskAction::Remove).await?;
         return Ok(page::see_other(&format!("{LIST}?done=remove")));

@@ -189,7 +189,8 @@ mod tests {
         headers.insert("content-type", HeaderValue::from_static("multipart/form-data; boundary=XyZ"));
         let mut upload = Upload::begin(&headers, pieces).unwrap();
         let fields = upload.fields().await;
-        let (mut file, mut broken) = (Vec::new(), false);
+        let mut file = Vec::new();
+        let mut broken = false;
         let mut pieces = upload.file();
         while let Some(piece) = pieces.recv().await {
             match piece {

@@ -196,7 +196,8 @@ impl Group {
         }
         let writer = Arc::new(Writer::new(dir));
         let machine = Machine::new(known, Arc::clone(&writer), Arc::clone(&matched), log.level_mark.clone());
-        let (view, live) = (machine.watch(), machine.live());
+        let view = machine.watch();
+        let live = machine.live();
         let link = Arc::new(Link::new(lane, view.clone(), Arc::clone(&matched)));
         let network = Network(Arc::clone(&link));
         let raft = Raft::new(me.0, Arc::new(config()), network, log.clone(), machine).await.map_err(ended)?;
@@ -257,7 +258,8 @@ impl Group {
     /// The ballot under which this node leads, and how long ago a majority confirmed that ballot.
     #[must_use]
     pub fn lead(&self) -> Option<(Ballot, Duration)> {
-        let (ballot, now) = (self.0.leads()?, time::mono());
+        let ballot = self.0.leads()?;
+        let now = time::mono();
         let held = self.0.matched.held_since(ballot, &self.0.members(), now)?;
         Some((ballot, now.saturating_duration_since(held)))
     }

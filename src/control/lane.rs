@@ -169,7 +169,8 @@ impl RaftNetwork<Types> for Peer {
     ) -> Result<InstallSnapshotResponse<u64>, RpcError<InstallSnapshotError>> {
         let ballot = Ballot::from(rpc.vote);
         let last = rpc.meta.last_log_id.map(Id::from);
-        let (offset, done) = (rpc.offset, rpc.done);
+        let offset = rpc.offset;
+        let done = rpc.done;
         let membership = (&rpc.meta.last_membership).into();
         let ask = Request::Piece { ballot, last, membership, offset, bytes: Blob(rpc.data.into()), done };
         let asked = time::mono();

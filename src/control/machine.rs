@@ -226,7 +226,9 @@ pub struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     /// Best effort: without it the log only stays longer. The last one is then returned once more.
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, Failed> {
-        let (last, membership, state) = (self.last, self.membership.clone(), Arc::clone(&self.state));
+        let last = self.last;
+        let membership = self.membership.clone();
+        let state = Arc::clone(&self.state);
         let written = write(&self.writer, last, move || snapshot::encode(last, &membership, &state)).await;
         match written {
             Ok(()) => self.matched.snapshot_is(self.last.map(|id| id.index)),

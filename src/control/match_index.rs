@@ -101,7 +101,8 @@ impl Matched {
         if members.voters.is_empty() || members.is_majority(has) {
             return Ok(());
         }
-        let (index, voters) = (committed.index, &members.voters);
+        let index = committed.index;
+        let voters = &members.voters;
         Err(format!(
             "entry {index} counts as committed, but of voters {voters:?} only these have it: {own:?} {:?}",
             table.nodes

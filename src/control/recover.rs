@@ -175,7 +175,8 @@ pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result
         Err(error) => (Snapshot::default(), Some(error)),
     };
     let Snapshot { mut last, mut state, .. } = snapshot;
-    let (mut ballot, mut purged) = (None, None);
+    let mut ballot = None;
+    let mut purged = None;
     let mut entries = BTreeMap::new();
     let mut lost: Vec<String> = unreadable.iter().map(|error| format!("the control snapshot ({error})")).collect();
     for (group, records) in &salvaged.groups {

@@ -137,7 +137,8 @@ impl Writer {
             WriterState::Writing(thread) => Some(thread),
             WriterState::Free => None,
         };
-        let (dir, newest) = (self.dir.clone(), Arc::clone(&self.written));
+        let dir = self.dir.clone();
+        let newest = Arc::clone(&self.written);
         let (tell, told) = oneshot::channel();
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
             if let Some(before) = before {

@@ -102,7 +102,9 @@ impl Activities {
 
     /// As [`Self::activity`], but of now, and it waits for every machine that answers.
     pub(super) async fn look_at_all(self: Arc<Self>, range: Range) -> Arc<Activity> {
-        let (begun, me, span) = (time::mono(), self.cluster.who.node, range.span());
+        let begun = time::mono();
+        let me = self.cluster.who.node;
+        let span = range.span();
         let mut asked: BTreeMap<NodeId, Partitions> =
             self.cluster.live().into_iter().map(|node| (node, Partitions::default())).collect();
         asked.entry(me).or_default();

@@ -236,7 +236,8 @@ impl Alarms {
         found.extend(self.findings_of_this_node());
         found.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.own_findings(self.me())));
         // Read on another node's screen, "here" is nowhere.
-        let (me, called) = (self.me(), self.called());
+        let me = self.me();
+        let called = self.called();
         for finding in found.iter_mut().filter(|finding| finding.key.subject == me) {
             finding.cause = format!("{called}: {}", finding.cause);
         }
@@ -259,7 +260,8 @@ impl Alarms {
 
     fn findings_of_the_disk(&self) -> Vec<Finding> {
         let Health { space, disk_full, gone, .. } = self.disk.health();
-        let (me, there) = (self.me(), self.disk.dir().display());
+        let me = self.me();
+        let there = self.disk.dir().display();
         let mut found = Vec::new();
         if let Some(gone) = gone {
             found.push(roots::of_roots(&gone, me));
@@ -276,7 +278,8 @@ impl Alarms {
             );
             found.push(Finding::new(Code::DiskFull, me, cause, to_do));
         } else if disk_full {
-            let (free, reserve) = (mib(space.map_or(0, |space| space.free)), mib(self.disk.reserve()));
+            let free = mib(space.map_or(0, |space| space.free));
+            let reserve = mib(self.disk.reserve());
             let cause = format!(
                 "The disk is almost full: {free} MiB are free, and {reserve} MiB must stay free. Writes are refused; reads \
                  and deletes still work."
@@ -290,7 +293,8 @@ impl Alarms {
         if let Forecast::In { seconds, bytes_per_day, .. } = self.sampler.history(Range::Fine).forecast
             && seconds < FORECAST_ALARM.as_secs()
         {
-            let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+            let hours = seconds / 3600;
+            let minutes = seconds / 60 % 60;
             let cause = format!(
                 "If the disk fills as fast as in the last hours ({} MiB a day), it is full in {hours} h {minutes} min.{}",
                 mib(bytes_per_day),
@@ -321,7 +325,8 @@ impl Alarms {
     }
 
     fn findings_of_the_store(&self) -> Vec<Finding> {
-        let (me, mut found) = (self.me(), Vec::new());
+        let me = self.me();
+        let mut found = Vec::new();
         let progress = self.store.progress();
         if let Some(failure) = progress.failure() {
             let to_do = match self.disk.health().index_lacked_room {
@@ -362,7 +367,8 @@ impl Alarms {
     }
 
     fn findings_of_this_node(&self) -> Vec<Finding> {
-        let (me, mut found) = (self.me(), self.findings_of_twins());
+        let me = self.me();
+        let mut found = self.findings_of_twins();
         if let Some(LossView { why: Some(why), merged, partitions }) = self.durability.loss() {
             let cause = format!(
                 "This machine lost data that it had confirmed: {why}. It copies the data back from the other machines, and \
@@ -430,7 +436,8 @@ impl Alarms {
         let mut found = self.of_quorums(&state);
         found.extend(self.of_members(&state));
         if let Some(pause) = self.handoff.pause().filter(|_| !is_synced(&state)) {
-            let (reason, until) = (pause.reason, time::rfc3339(pause.until_ms));
+            let reason = pause.reason;
+            let until = time::rfc3339(pause.until_ms);
             let cause =
                 format!("Copying is paused until {until} ({reason}), and some machines do not have all of their data.");
             let to_do = "Let it go on: `ringfort ring resume`.";
@@ -441,8 +448,10 @@ impl Alarms {
     }
 
     fn of_members(&self, state: &State) -> Vec<Finding> {
-        let (peer_status, called, mut found, mut doubts) =
-            (self.cluster.peer_status(), self.called(), Vec::new(), BTreeMap::new());
+        let peer_status = self.cluster.peer_status();
+        let called = self.called();
+        let mut found = Vec::new();
+        let mut doubts = BTreeMap::new();
         for (node, member) in state.members.iter().filter(|(_, member)| member.state != MemberState::Removed) {
             if let Some(seen) = peer_status.get(node).filter(|_| *node != self.cluster.who.node) {
                 let told = self.ends.end_told(*node, seen);
@@ -465,7 +474,9 @@ impl Alarms {
     }
 
     fn of_clocks(&self) -> Vec<Finding> {
-        let (me, steady_ms, wall_ms) = (self.cluster.who.node, time::steady_ms().0, time::wall_ms());
+        let me = self.cluster.who.node;
+        let steady_ms = time::steady_ms().0;
+        let wall_ms = time::wall_ms();
         let ahead = |(node, seen): (&NodeId, &PeerState)| {
             let its_ms = seen.wall_ms(steady_ms).filter(|_| seen.status == Status::Up)?;
             let ahead = i64::try_from(its_ms).ok()?.saturating_sub(i64::try_from(wall_ms).ok()?);
@@ -521,7 +532,8 @@ fn of_loop(node: NodeId, member: &Member, told: &str) -> Finding {
 }
 
 fn of_clock(node: NodeId, off_ms: i64) -> Finding {
-    let (seconds, way) = (off_ms.unsigned_abs() / 1000, if off_ms > 0 { "ahead of" } else { "behind" });
+    let seconds = off_ms.unsigned_abs() / 1000;
+    let way = if off_ms > 0 { "ahead of" } else { "behind" };
     let cause = format!(
         "The clock of node {node} is {seconds} s {way} the others. {} s are allowed.",
         CLOCK_SKEW_MAX.as_secs()

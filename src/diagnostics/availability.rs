@@ -108,9 +108,13 @@ impl Availability {
 
     /// Looks until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (mut looked_ms, mut saved, mut saving) = (None, time::mono(), None::<tokio::task::JoinHandle<()>>);
+        let mut looked_ms = None;
+        let mut saved = time::mono();
+        let mut saving = None::<tokio::task::JoinHandle<()>>;
         loop {
-            let (boot_ms, now_ms, cause) = (time::since_boot_ms(), self.cluster.time_ms(), self.obstacle());
+            let boot_ms = time::since_boot_ms();
+            let now_ms = self.cluster.time_ms();
+            let cause = self.obstacle();
             let was_watching = looked_ms.replace(boot_ms).is_some_and(|before| boot_ms - before <= AWAY_MS);
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
             let since = if was_watching { Since::Watching } else { Since::Away };
@@ -133,7 +137,9 @@ impl Availability {
 
     /// Without a sync: the other machines have seen the same time.
     async fn save(self: Arc<Self>) {
-        let (file, record, doing) = (self.file.clone(), self.record(), "saving the availability");
+        let file = self.file.clone();
+        let record = self.record();
+        let doing = "saving the availability";
         let write = move || {
             let next = file.with_extension("next");
             let written =
@@ -147,7 +153,9 @@ impl Availability {
 
     /// Why some data cannot be read or written through this machine now.
     fn obstacle(&self) -> Option<String> {
-        let (state, peer_status, health) = (self.control.state(), self.cluster.peer_status(), self.disk.health());
+        let state = self.control.state();
+        let peer_status = self.cluster.peer_status();
+        let health = self.disk.health();
         if state.unfinished_restores().any(|restore| !restore.closed.is_empty()) {
             return Some("a restore kept buckets closed".to_owned());
         }

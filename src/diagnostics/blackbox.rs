@@ -130,7 +130,9 @@ impl BlackBox {
     /// Sends the tails of this node's logs to those who keep them, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let Some(logs) = self.logs().cloned() else { return };
-        let (mut written, mut moved, mut filled) = (logs.written(), self.control.moved(), self.filled.subscribe());
+        let mut written = logs.written();
+        let mut moved = self.control.moved();
+        let mut filled = self.filled.subscribe();
         let mut far: BTreeMap<(NodeId, &'static str), Progress> = BTreeMap::new();
         loop {
             written.mark_unchanged();
@@ -183,7 +185,8 @@ impl BlackBox {
         if reader.bytes().ok()? == 0 {
             return Some(true);
         }
-        let (position, mut known) = (progress.position, None);
+        let position = progress.position;
+        let mut known = None;
         if position.is_none() {
             let Ok(DiagnosisResponse::LogEnd(end)) =
                 self.cluster.diagnose(to, &DiagnosisRequest::LogEnd { log: log.to_owned() }, ASK_WITHIN).await
@@ -267,7 +270,9 @@ impl BlackBox {
         work: impl FnOnce(&mut Open) -> DiagnosisResponse + Send + 'static,
     ) -> DiagnosisResponse {
         let Some(log) = LOGS.into_iter().find(|known| *known == log) else { return DiagnosisResponse::Nothing };
-        let (boxes, dir, peers) = (Arc::clone(&self.open), self.box_of(of, log), self.blackbox_dir().join(PEERS_DIR));
+        let boxes = Arc::clone(&self.open);
+        let dir = self.box_of(of, log);
+        let peers = self.blackbox_dir().join(PEERS_DIR);
         let done = worker::block("keeping lines of another node", move || {
             let mut boxes = boxes.lock();
             if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((of, log)) {
@@ -425,7 +430,9 @@ mod tests {
         }
         log.writer.flush().unwrap();
         let reader = log.writer.reader();
-        let (mut position, mut got, mut begun) = (0, 0, None);
+        let mut position = 0;
+        let mut got = 0;
+        let mut begun = None;
         let known = loop {
             let tail = tail(&reader, position).unwrap();
             begun = begun.or_else(|| logs::read_mark(&tail.lines[0].0).map(|mark| mark.stamp));
@@ -449,7 +456,8 @@ mod tests {
             [("log", 36 << 20, 31 << 20), ("timeline", 9 << 20, 8 << 20), ("figures", 9 << 20, 8 << 20)]
         {
             let mut open = open(&dir.path().join(log), log).unwrap();
-            let (mut n, mut bytes) = (0, 0_u64);
+            let mut n = 0;
+            let mut bytes = 0_u64;
             let of_book = || -> u64 {
                 let files = std::fs::read_dir(dir.path().join(log)).unwrap();
                 files.map(|file| file.unwrap().metadata().unwrap().len()).sum()

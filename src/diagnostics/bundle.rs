@@ -329,8 +329,13 @@ impl Bundles {
     }
 
     async fn last_lines(&self, max: usize) -> Result<Value, String> {
-        let (mut pages, mut count, mut bytes, mut before, begun) = (Vec::new(), 0, 0, None, time::mono());
-        let (mut silent, mut more) = (BTreeMap::new(), true);
+        let mut pages = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut before = None;
+        let begun = time::mono();
+        let mut silent = BTreeMap::new();
+        let mut more = true;
         // What there is in time is better than nothing.
         while more && count < max && bytes < BUNDLE_LOG_BYTES && begun.elapsed() < BUNDLE_PART_BUDGET / 2 {
             let query = LogQuery { before, lines_max: 1000, ..LogQuery::default() };
@@ -385,7 +390,8 @@ fn pack(
     me: &str,
     vendor: Option<&VendorKey>,
 ) -> Result<Bundle, String> {
-    let (fields, now_ms) = (Fields::declared(), time::wall_ms());
+    let fields = Fields::declared();
+    let now_ms = time::wall_ms();
     let mut documents = BTreeMap::new();
     let mut origins = BTreeMap::new();
     for Part { name, source, said, took_ms } in parts {
@@ -415,8 +421,10 @@ fn pack(
         let id = format!("{}-{now_ms}", me.replace(' ', "-"));
         let zip = Bytes::from(zip);
         let sealed = vendor.map(|key| sealed::encrypt(key, &zip)).transpose()?;
-        let (encrypted, bytes) = (sealed.is_some(), sealed.map_or_else(|| zip.clone(), Bytes::from));
-        let (made, names) = (time::rfc3339(now_ms), names.table());
+        let encrypted = sealed.is_some();
+        let bytes = sealed.map_or_else(|| zip.clone(), Bytes::from);
+        let made = time::rfc3339(now_ms);
+        let names = names.table();
         let view = BundleView { id, made, bytes: bytes.len(), encrypted, files: listed, names: BTreeMap::new() };
         let findings = Findings::of(&documents).to_string();
         return Ok(Bundle { view, names, maker: None, bytes, zip, findings, part_bytes: Mutex::default() });

@@ -124,7 +124,8 @@ impl CrashReports {
         for tick in [&mut lists, &mut delivery] {
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         }
-        let (mut repeats, mut written) = (Repeats::default(), None);
+        let mut repeats = Repeats::default();
+        let mut written = None;
         loop {
             tokio::select! {
                 () = self.stopping.begun() => return,
@@ -144,7 +145,8 @@ impl CrashReports {
         if written.as_ref() == Some(&list) {
             return;
         }
-        let (data, wanted) = (self.disk.dir().to_owned(), list.clone());
+        let data = self.disk.dir().to_owned();
+        let wanted = list.clone();
         let done = worker::block("noting peers", move || {
             wanted.write(&data).map_err(|source| NodeError::Io { doing: "noting peers", source })
         });
@@ -172,7 +174,8 @@ impl CrashReports {
         report.open_files = procfs::open_files(me);
         report.disk = self.disk.space().map(|space| Disk { free: space.free, total: space.total });
         let report = report.finish();
-        let (id, crashes) = (report.id.clone(), self.crash_files());
+        let id = report.id.clone();
+        let crashes = self.crash_files();
         self.tell_crash(&report);
         let kept = worker::block("keeping a crash report", move || {
             let kept = crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id));
@@ -196,7 +199,8 @@ impl CrashReports {
     async fn deliver(&self, id: &CrashId) {
         let blackbox_peers = self.ends.blackbox_peers();
         let wanted = CRASH_COPIES.min(blackbox_peers.len());
-        let (crashes, read) = (self.crash_files(), id.clone());
+        let crashes = self.crash_files();
+        let read = id.clone();
         let report = worker::block("reading a crash report", move || {
             crashes.read(&read).map_err(|source| NodeError::Io { doing: "reading a crash report", source })
         });
@@ -360,7 +364,8 @@ mod tests {
 
     #[test]
     fn the_same_again_is_counted_and_told_with_the_next_report() {
-        let (mut repeats, now) = (Repeats::default(), time::mono());
+        let mut repeats = Repeats::default();
+        let now = time::mono();
         for _ in 0..PANICS_A_MINUTE {
             assert_eq!(repeats.admit("a", now), Some(0));
         }
@@ -370,7 +375,8 @@ mod tests {
 
     #[test]
     fn causes_without_end_take_no_memory_without_end() {
-        let (mut repeats, now) = (Repeats::default(), time::mono());
+        let mut repeats = Repeats::default();
+        let now = time::mono();
         let reported = (0..10_000).filter(|cause| repeats.admit(&cause.to_string(), now).is_some()).count();
         assert_eq!((reported, repeats.0.len()), (PANIC_KINDS, PANIC_KINDS));
         assert_eq!(repeats.admit("new", now + WINDOW + Duration::from_millis(1)), Some(0));

@@ -26,7 +26,9 @@ impl EventId {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(str::parse::<u64>);
-        let (node, start, seq) = (parts.next()?.ok()?, parts.next()?.ok()?, parts.next()?.ok()?);
+        let node = parts.next()?.ok()?;
+        let start = parts.next()?.ok()?;
+        let seq = parts.next()?.ok()?;
         parts.next().is_none().then_some(Self { node: NodeId(node), start, seq })
     }
 }
@@ -65,7 +67,8 @@ pub struct Following {
 impl Timeline {
     /// That this node read its configuration anew.
     pub(crate) fn record_reload(&self, by: &str, changed: &str) {
-        let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
+        let node = self.cluster.who.node;
+        let name = &self.cluster.who.name;
         let text = format!("node {node} ({name}) reloaded its configuration, by order of {by}: {changed}");
         let event = Event::of_node(Kind::ConfigReloaded, node, text);
         self.record_events(vec![Event { by: Some(by.to_owned()), ..event }]);

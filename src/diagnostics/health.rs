@@ -85,7 +85,9 @@ impl DiskMonitor {
         let index_slow = self.store.progress().busy_for() > INDEX_STALL_ALARM;
         let mut health = self.disk.health.write();
         if disk_full != health.disk_full {
-            let (free, reserve, files) = (space.free, self.disk.reserve(), space.files.map(|files| files.free));
+            let free = space.free;
+            let reserve = self.disk.reserve();
+            let files = space.files.map(|files| files.free);
             tracing::warn!(disk_full, free, reserve, files, "the disk's state changed");
         }
         *health = Health { space: Some(space), disk_full, index_slow, ..health.clone() };

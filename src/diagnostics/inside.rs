@@ -270,7 +270,8 @@ impl Introspection {
     }
 
     fn disk_inside(&self) -> DiskView {
-        let (dir, space) = (self.disk.dir(), self.disk.space());
+        let dir = self.disk.dir();
+        let space = self.disk.space();
         let parts = PARTS.iter().map(|part| ((*part).to_owned(), size_of(&dir.join(part))));
         DiskView {
             path: dir.display().to_string(),
@@ -317,7 +318,9 @@ fn files() -> (u64, u64) {
 
 /// Bytes of the files in a directory and those below it; of the first [`INSIDE_FILES_MAX`].
 fn size_of(dir: &Path) -> u64 {
-    let (mut open, mut bytes, mut seen) = (vec![dir.to_owned()], 0_u64, 0);
+    let mut open = vec![dir.to_owned()];
+    let mut bytes = 0_u64;
+    let mut seen = 0;
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             seen += 1;
@@ -336,7 +339,9 @@ fn size_of(dir: &Path) -> u64 {
 }
 
 fn tasks() -> (Vec<TaskView>, Duration) {
-    let (looked, before, now) = (tasks::look(), tasks::window(), time::mono());
+    let looked = tasks::look();
+    let before = tasks::window();
+    let now = time::mono();
     let window = before.as_ref().map_or(Duration::ZERO, |before| now.saturating_duration_since(before.at));
     let busy_since = |looked: &TaskStats| {
         let before = before.as_ref().and_then(|before| before.busy.get(looked.name)).copied().unwrap_or_default();

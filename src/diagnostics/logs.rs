@@ -356,7 +356,8 @@ impl Logs {
     #[must_use]
     pub fn counts(&self) -> LogCounts {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let (lost, unshown) = (count(&self.0.lost), count(&self.0.unshown));
+        let lost = count(&self.0.lost);
+        let unshown = count(&self.0.unshown);
         LogCounts { flooded: self.0.flood.lock().dropped(), lost, unshown }
     }
 
@@ -478,7 +479,8 @@ fn parse(quiet: &str, base: &str, raised: &[Raised]) -> EnvFilter {
 }
 
 fn show(wall_ms: u64, level: Level, words: &str, style: Style) -> String {
-    let (at, name) = (time::rfc3339(wall_ms), level.name().to_uppercase());
+    let at = time::rfc3339(wall_ms);
+    let name = level.name().to_uppercase();
     match style {
         Style::Plain => format!("{at} {name:>5} {words}\n"),
         Style::Terminal => {

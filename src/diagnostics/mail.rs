@@ -115,7 +115,8 @@ impl Mailer {
     /// # Errors
     /// Where mail is not configured, there is no such part, or the disk does not take it.
     pub(crate) async fn mail_bundle(&self, caller: &Caller, id: &str, only: Option<usize>) -> Result<(), NodeError> {
-        let (settings, bundle) = (self.configuration.now(), self.bundles.get(id)?);
+        let settings = self.configuration.now();
+        let bundle = self.bundles.get(id)?;
         let missing = "neither `support_url` nor `mail_server` with `support_mail` is set; nothing was sent";
         let options = settings.mail.as_ref().and_then(|mail| mail.for_bundles(&settings.support));
         let options = options.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))?;
@@ -134,7 +135,8 @@ impl Mailer {
             return Err(NodeError::Unsuitable(format!("its parts have the numbers 1 to {count}; nothing was sent")));
         }
         for number in only.map_or(1..=count, |number| number..=number) {
-            let (from, bundle) = (options.clone(), Arc::clone(&bundle));
+            let from = options.clone();
+            let bundle = Arc::clone(&bundle);
             let writing = move || mail_of(&from, &bundle, part_bytes, number).map_err(NodeError::Unsuitable);
             self.outbox.queue(&options, worker::block("writing a mail", writing).await?).await?;
         }
@@ -148,7 +150,8 @@ impl Mailer {
 
     /// Mails what is wrong, and sends what waits, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (mut settings, directory) = (self.configuration.watch(), self.outbox.directory.clone());
+        let mut settings = self.configuration.watch();
+        let directory = self.outbox.directory.clone();
         if settings.wait_for(|settings| settings.mail.is_some()).await.is_err() {
             return;
         }
@@ -287,7 +290,8 @@ impl Mailer {
         if !self.writes_mail() {
             return Ok(());
         }
-        let (alarms, names) = (self.alarms.with_causes(self.alarms.list()).await, self.control.node_names());
+        let alarms = self.alarms.with_causes(self.alarms.list()).await;
+        let names = self.control.node_names();
         let there = self.cluster.reached().into_iter().filter_map(|node| names.get(&node).cloned()).collect::<Vec<_>>();
         let subject = match alarms.len() {
             0 => "Ringfort: all is well".to_owned(),
@@ -331,7 +335,8 @@ fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
 
 /// The mail with part `number`, from 1.
 fn mail_of(options: &MailOptions, bundle: &Bundle, part_bytes: usize, number: usize) -> Result<Vec<u8>, String> {
-    let (mut file, count) = (bundle.name(), bundle.bytes.len().div_ceil(part_bytes));
+    let mut file = bundle.name();
+    let count = bundle.bytes.len().div_ceil(part_bytes);
     let mut text = if number == 1 { bundle.findings.clone() } else { String::new() };
     if count > 1 {
         file += &format!(".part{number:03}of{count:03}");

@@ -138,7 +138,8 @@ impl OperationSample {
     /// Both together: the median between theirs, by how many each has, and the worse of the slowest.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
-        let (mine, theirs) = (u64::from(self.count), u64::from(other.count));
+        let mine = u64::from(self.count);
+        let theirs = u64::from(other.count);
         let between = |one: u32, other: u32| {
             let sum = u64::from(one) * mine + u64::from(other) * theirs;
             u32::try_from(sum / (mine + theirs).max(1)).unwrap_or(u32::MAX)
@@ -180,7 +181,8 @@ pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Opt
     let mut below = 0;
     for (bucket, count) in latency.iter().enumerate() {
         if *count > 0 && below + count >= rank {
-            let (floor, ceiling) = (bucket_floor_us(bucket), bucket_floor_us(bucket + 1));
+            let floor = bucket_floor_us(bucket);
+            let ceiling = bucket_floor_us(bucket + 1);
             return Some(floor + (ceiling - floor) * (rank - below) / count);
         }
         below += count;
@@ -342,7 +344,8 @@ fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
 fn slope(points: &[(f64, f64)]) -> f64 {
     let n = points.len() as f64;
     let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / n;
-    let (x, y) = (mean(|point| point.0), mean(|point| point.1));
+    let x = mean(|point| point.0);
+    let y = mean(|point| point.1);
     let covariance: f64 = points.iter().map(|point| (point.0 - x) * (point.1 - y)).sum();
     let variance: f64 = points.iter().map(|point| (point.0 - x).powi(2)).sum();
     covariance / variance
@@ -460,7 +463,9 @@ impl Sampler {
     pub async fn run(self: Arc<Self>) {
         let mut every = tokio::time::interval(SAMPLE_EVERY);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut sampled, mut saved, mut stops): (Option<Instant>, _, _) = (None, time::mono(), false);
+        let mut sampled: Option<Instant> = None;
+        let mut saved = time::mono();
+        let mut stops = false;
         let mut saving: Option<JoinHandle<()>> = None;
         self.restore_history().await;
         loop {

@@ -66,7 +66,8 @@ fn gauge(number: u64) -> Value {
 /// What a manager asked for, by the names in its ranges.
 fn answer(tree: &Tree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
     let one = |range: &SearchRange| {
-        let (start, end) = (name_of(&range.start), name_of(&range.end));
+        let start = name_of(&range.start);
+        let end = name_of(&range.end);
         if *ty == Type::Get {
             let data = tree.get(&start).cloned().unwrap_or(Value::NoSuchInstance);
             return VarBind { name: range.start.clone(), data };
@@ -158,7 +159,8 @@ impl SnmpAgent {
     /// Answers the machine's `snmpd`, and tells it of alarms, until the node stops.
     pub async fn run(self: Arc<Self>) {
         // Empty, so that the alarms of the start are traps too.
-        let (mut settings, mut told) = (self.configuration.watch(), BTreeSet::new());
+        let mut settings = self.configuration.watch();
+        let mut told = BTreeSet::new();
         while !self.stopping.has_begun() {
             let master = settings.borrow_and_update().snmp.clone();
             *self.snmp_failure.0.lock() = None;
@@ -336,7 +338,8 @@ mod tests {
     fn a_walk_finds_everything_in_order_and_ends() {
         let tree = Tree::from([(vec![1, 3, 2], gauge(1)), (vec![1, 3, 10], gauge(2)), (vec![1, 4], gauge(3))]);
         let end = id(&[1, 4]).unwrap();
-        let (mut at, mut found) = (id(&[1, 3]).unwrap(), Vec::new());
+        let mut at = id(&[1, 3]).unwrap();
+        let mut found = Vec::new();
         loop {
             let [next] = answer(&tree, &Type::GetNext, &[SearchRange::new(at, end.clone())]).try_into().unwrap();
             if next.data == Value::EndOfMibView {

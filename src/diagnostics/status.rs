@@ -150,7 +150,8 @@ impl StatusReporter {
     }
 
     fn owned_partitions(&self) -> usize {
-        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let state = self.control.state();
+        let me = self.cluster.who.node;
         let owns = |assignment: &Assignment| assignment.lists().any(|list| list.owners.contains(&me));
         state.layout.assignments().filter(|(_, assignment)| owns(assignment)).count()
     }

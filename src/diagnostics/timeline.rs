@@ -219,10 +219,12 @@ impl Timeline {
 
     /// Numbers the events and queues the lasting ones for the disk. Counts those that find the queue full.
     pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
-        let (node, start) = (self.cluster.who.node, self.start_number());
+        let node = self.cluster.who.node;
+        let start = self.start_number();
         let mut recent = self.recent.lock();
         for event in events {
-            let (seq, at_ms) = (recent.last() + 1, time::wall_ms());
+            let seq = recent.last() + 1;
+            let at_ms = time::wall_ms();
             let mut numbered = NumberedEvent { seq, at_ms, stamp: Stamp::of_ms(at_ms), lost_before: 0, event };
             if numbered.event.kind.is_kept() {
                 let clock = self.cluster.stamp().max(numbered.stamp.0);
@@ -289,7 +291,8 @@ impl Timeline {
         let read = worker::block("reading the timeline", move || {
             let reader = logs::reader(dir);
             let box_end = of.and_then(|_| reader.tail(1).ok()?.pop()).map(|line| Stamp(line.mark.stamp));
-            let (since, until) = (Stamp::of_ms(since_ms).0, until(box_end));
+            let since = Stamp::of_ms(since_ms).0;
+            let until = until(box_end);
             let want = Want { since, until, lines_max: TIMELINE_PAGE_MAX, ..Want::default() };
             let page = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything);
             page.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
@@ -316,7 +319,8 @@ impl Timeline {
     }
 
     fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
-        let (node, start) = (self.cluster.who.node, self.start_number());
+        let node = self.cluster.who.node;
+        let start = self.start_number();
         let recent = self.recent.lock();
         let fitting = recent.lasting().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
         fitting.map(|numbered| record_of(node, start, numbered).encode()).collect()
@@ -331,7 +335,8 @@ impl Timeline {
         let since_ms = since_ms.saturating_sub(TIMELINE_CAUSE_MS);
         let until_ms = until_ms.saturating_add(TIMELINE_CAUSE_MS).min(Filter::default().until_ms);
         let request = |of| DiagnosisRequest::Timeline { of, since_ms, until_ms };
-        let (mut entries, mut unanswered) = (Vec::new(), BTreeMap::new());
+        let mut entries = Vec::new();
+        let mut unanswered = BTreeMap::new();
         for said in self.cluster.diagnose_all(&request(None), self.answer_timeline(None, since_ms, until_ms)).await {
             match said.found {
                 Ok(DiagnosisResponse::Timeline(told)) => entries.extend(read_told(said.node, &told)),
@@ -365,7 +370,8 @@ fn record_of(teller: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     let Event { kind, node, code, text, epoch, by } = event;
     let text = if lost_before > 0 { format!("{text} ({lost_before} entries before this one are lost)") } else { text };
     let id = EventId { node: teller, start, seq }.to_string();
-    let (kind, code) = (kind.name().to_owned(), code.map(str::to_owned));
+    let kind = kind.name().to_owned();
+    let code = code.map(str::to_owned);
     Entry { id, stamp, teller, kind, node, code, epoch, by, text }.to_record(start, seq)
 }
 

@@ -145,7 +145,9 @@ impl Backups {
             .map_err(failed)?;
         manage::saved(&state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        let (keys, documents, sinks) = (self.keys.clone(), Arc::clone(&self.documents), Arc::clone(&self.sinks));
+        let keys = self.keys.clone();
+        let documents = Arc::clone(&self.documents);
+        let sinks = Arc::clone(&self.sinks);
         let permits = Arc::clone(&self.permits);
         worker::feed("backup", to.clone(), async move {
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;

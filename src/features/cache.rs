@@ -183,7 +183,8 @@ impl Cache {
     /// The hit, or else the basis for a computation.
     async fn read(&self, question: &Question) -> Result<ControlFlow<Lookup, Basis>, NodeError> {
         let (state, stored) = Box::pin(try_join(self.state(question), self.keys.read_key(&question.key, None))).await?;
-        let (stored, now_ms) = (stored.unwrap_or_default(), time::wall_ms());
+        let stored = stored.unwrap_or_default();
+        let now_ms = time::wall_ms();
         let hit = stored.siblings.iter().find_map(|sibling| {
             let (marked, body) = sibling.live(now_ms)?;
             let found = Found {

@@ -184,7 +184,8 @@ impl DocumentService {
         let change = async {
             while self.control.recheck(caller).is_ok() && !self.cluster.sends_away() {
                 let documents = self.all();
-                let (now_ms, document) = (self.settled_now_ms(&documents).await, documents.all.get(name));
+                let now_ms = self.settled_now_ms(&documents).await;
+                let document = documents.all.get(name);
                 let holds = document.and_then(|it| it.in_force(now_ms)).filter(|version| version.content.is_some());
                 if holds.map(|version| version.number) != seen {
                     return;

@@ -121,7 +121,8 @@ impl Exports {
                 for _ in 0..LOOK_AT {
                     match walk.ready() {
                         Ready::Entry(entry) => {
-                            let (key, now_ms) = (Key::new(entry.key().to_vec())?, time::wall_ms());
+                            let key = Key::new(entry.key().to_vec())?;
+                            let now_ms = time::wall_ms();
                             if let Some(body) = only_value(&key, &entry.object, now_ms)? {
                                 columns.note(&key, body)?;
                             }
@@ -219,7 +220,8 @@ impl Job {
         while piece.len() < PIECE_BYTES {
             match self.walk.ready() {
                 Ready::Entry(entry) => {
-                    let (key, now_ms) = (Key::new(entry.key().to_vec())?, time::wall_ms());
+                    let key = Key::new(entry.key().to_vec())?;
+                    let now_ms = time::wall_ms();
                     self.line(&key, &entry.object, now_ms, piece)?;
                 }
                 Ready::Wanting => return Ok(Wants::More),

@@ -92,7 +92,8 @@ impl Fleets {
     /// # Errors
     /// [`ShutOut`].
     pub fn admit(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, ShutOut> {
-        let (state, hash) = (self.control.state(), checksum::sha256(&[bearer.as_bytes()]));
+        let state = self.control.state();
+        let hash = checksum::sha256(&[bearer.as_bytes()]);
         let is_current = |known: &Arc<Checked>| {
             state
                 .sections
@@ -139,8 +140,8 @@ impl Fleets {
 
 impl Subsystem for Fleets {
     fn gauges(&self) -> Vec<Gauge> {
-        let (signatures, blocked) =
-            (self.signatures.load(Ordering::Relaxed), self.control.state().blocked_devices() as u64);
+        let signatures = self.signatures.load(Ordering::Relaxed);
+        let blocked = self.control.state().blocked_devices() as u64;
         vec![
             Gauge {
                 name: "ringfort_fleet_checks_total",

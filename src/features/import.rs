@@ -200,7 +200,8 @@ impl Imports {
     /// The first reading.
     pub async fn survey(&self, file: File, options: ImportOptions) -> Result<Surveyed, NodeError> {
         let place = self.permits.long_job()?;
-        let (shape, disk) = (options.shape, Arc::clone(&self.disk));
+        let shape = options.shape;
+        let disk = Arc::clone(&self.disk);
         let read = worker::block("reading a file", move || {
             let unpack::Unpacked { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
             let (shape, mut survey) = Survey::of_any_layout(&file, shape)?;
@@ -266,7 +267,8 @@ impl Import {
         let Self { imports, lease, caller, bucket, options, file, survey, report, place } = self;
         let columns = merged(&bucket.columns, &survey.columns);
         let name = report.bucket.clone();
-        let (existing, shape) = (options.existing, options.shape);
+        let existing = options.existing;
+        let shape = options.shape;
         let storing = Storing::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).under(lease);
         let stored = worker::block("importing", move || {
             let _place = place;

@@ -97,7 +97,8 @@ impl Indexes {
 
     /// Tells the store which indexes there are.
     pub async fn run(self: Arc<Self>) {
-        let (mut moved, mut told) = (self.control.moved(), None);
+        let mut moved = self.control.moved();
+        let mut told = None;
         loop {
             moved.mark_unchanged();
             let state = self.control.state();
@@ -225,14 +226,17 @@ impl Indexes {
     }
 
     async fn search(&self, version: u64, search: Search) -> Result<IndexResponse, Why> {
-        let (view, me, partitions) = (self.control.view(), self.cluster.who.node, search.partitions);
+        let view = self.control.view();
+        let me = self.cluster.who.node;
+        let partitions = search.partitions;
         let known = view.bucket(search.index.bucket).filter(|_| self.cluster.is_serving()).ok_or(Why::NotYet)?;
         let is_foreign =
             |partition: &PartitionId| !view.assignment(*partition).reads(known.numbers).owners.contains(&me);
         let foreign: Partitions = partitions.iter().filter(is_foreign).collect();
         let found = if foreign.is_empty() {
             let turn = self.permits.rows_turn().await.map_err(|_busy| Why::NotYet)?;
-            let (keys, store) = (self.keys.clone(), Arc::clone(&self.store));
+            let keys = self.keys.clone();
+            let store = Arc::clone(&self.store);
             let found = worker::block("searching an index", move || {
                 let _turn = turn;
                 keys.wait_for_index().map(|()| store.search(&search))
@@ -266,8 +270,8 @@ impl Indexes {
 
 impl Subsystem for Indexes {
     fn gauges(&self) -> Vec<Gauge> {
-        let (gauge, total) =
-            (|name, help, value| Gauge { name, help, value }, |count: &AtomicU64| count.load(Ordering::Relaxed));
+        let gauge = |name, help, value| Gauge { name, help, value };
+        let total = |count: &AtomicU64| count.load(Ordering::Relaxed);
         vec![
             gauge(
                 "ringfort_indexes_building",
@@ -295,7 +299,8 @@ impl Subsystem for Indexes {
     /// Only counts: the names of fields are the customer's data.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("indexes", async {
-            let ((count, building), fields) = (self.counts(), self.store.fields());
+            let (count, building) = self.counts();
+            let fields = self.store.fields();
             let [queries, failed] = [&self.queries, &self.failed_queries].map(|count| count.load(Ordering::Relaxed));
             json!({ "count": count, "building": building, "bytes": fields.bytes(), "queries": queries, "failed": failed })
         }))

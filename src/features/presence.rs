@@ -132,7 +132,8 @@ impl Presence {
             sweeps_from_ms: AtomicU64::new(u64::MAX),
         });
         buckets.insert(bucket, Arc::clone(&tracked));
-        let (this, kept) = (Arc::clone(self), Arc::clone(&tracked));
+        let this = Arc::clone(self);
+        let kept = Arc::clone(&tracked);
         worker::keep("presence sweeper", move || Arc::clone(&this).keep(Arc::clone(&kept)));
         Some(tracked)
     }
@@ -232,7 +233,8 @@ impl Presence {
             return Ok(None);
         };
         let put = |row: Row| Action::Put { content_type: String::new(), body: Blob(row.encode().into()), ttl_ms: None };
-        let (bucket, action) = (presence::rows_bucket(tracked.bucket), row.map_or(Action::Delete, put));
+        let bucket = presence::rows_bucket(tracked.bucket);
+        let action = row.map_or(Action::Delete, put);
         self.keys.replace_internal(&bucket, &key, action, replaces).await?;
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(Some(Row::all_of(&stored)))

@@ -152,7 +152,8 @@ impl Registers {
     async fn find(&self, name: &str, id: &Key) -> Result<Found, NodeError> {
         let key = self.index_key(name, id).await?;
         let value = self.keys.strong().read(&key).await?;
-        let (view, row) = (self.control.view(), value.as_ref().map(from_json).transpose()?.unwrap_or_default());
+        let view = self.control.view();
+        let row = value.as_ref().map(from_json).transpose()?.unwrap_or_default();
         Ok(Found { floor: floor_of(&view, &key), view, key, etag: value.map(|value| operation::etag(value.dot)), row })
     }
 
@@ -174,7 +175,8 @@ impl Registers {
     /// # Errors
     /// [`NodeError`]. The request may be repeated: a life that holds the id gets the same fence.
     pub async fn take(&self, caller: &Caller, name: &str, id: &Key, life: &Life) -> Result<Take, NodeError> {
-        let (began_ms, own) = (now_ms(), life.to_string());
+        let began_ms = now_ms();
+        let own = life.to_string();
         if !caller.may(Need::Data) {
             Box::pin(self.programs.check_is_known(life, &own)).await?;
         }

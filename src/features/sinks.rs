@@ -159,7 +159,8 @@ impl SinkService {
         caller.check(Need::Data)?;
         let definition = document.parse()?;
         self.control.group.catch_up().await?;
-        let (view, mut made) = (self.control.view(), None);
+        let view = self.control.view();
+        let mut made = None;
         document.buckets.iter().try_for_each(|bucket| view.named(bucket).map(drop))?;
         let known = view.state.sink(name).ok();
         if let Some(url) = &definition.url {
@@ -176,8 +177,9 @@ impl SinkService {
                 self.check_delivered(name, &fed).await?;
             }
         }
-        let (name, buckets, secret) =
-            (name.to_owned(), document.buckets, document.secret.or(made.clone().map(Secret::new)));
+        let name = name.to_owned();
+        let buckets = document.buckets;
+        let secret = document.secret.or(made.clone().map(Secret::new));
         let command = SinkCommand::Put { name, buckets, definition, secret, paused: false };
         let is_new = self.control.order(caller, Command::Sink(command)).await? == Applied::Made;
         Ok(Defined { is_new, secret: made })

@@ -73,7 +73,8 @@ impl SiteService {
 
     /// What a purge must leave alone, of the buckets that this node owns. Blocks.
     pub fn unsent(&self, partition: PartitionId) -> Unsent {
-        let (view, me) = (self.control.view(), self.cluster.who.node);
+        let view = self.control.view();
+        let me = self.cluster.who.node;
         let sent = view.state.site_link().filter(|link| link.terms.direction.sends());
         let waiting = |name: &String| {
             let bucket =

@@ -62,7 +62,8 @@ impl Sources {
     /// # Errors
     /// [`NodeError`].
     pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<bool, NodeError> {
-        let (definition, task) = (document.parse()?, document.task(name)?);
+        let definition = document.parse()?;
+        let task = document.task(name)?;
         caller.check(Need::Data)?;
         if let Some(unknown) = definition.encoding.as_ref().filter(|name| Encoding::named(name).is_none()) {
             return Err(invalid("encoding", format!("`{unknown}` is no encoding such as utf-8 or windows-1252")).into());
@@ -81,7 +82,8 @@ impl Sources {
     /// [`NodeError`].
     pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
         self.state_with(name).await?;
-        let (owned, at_ms) = (name.to_owned(), self.cluster.time_ms());
+        let owned = name.to_owned();
+        let at_ms = self.cluster.time_ms();
         let (verb, command) = match action {
             TaskAction::Run => ("runs", Command::Source(SourceCommand::Run { name: owned, at_ms })),
             TaskAction::Pause => ("pauses", Command::Task(Change::Pause.of(name))),

@@ -177,7 +177,8 @@ impl TaskService {
     }
 
     async fn follow_definitions(&self) {
-        let (cluster, local) = (&self.shared, &self.local);
+        let cluster = &self.shared;
+        let local = &self.local;
         let _at_the_next_poll = local.follow(cluster.tasks(), self.cluster.time_ms()).await;
     }
 
@@ -254,10 +255,13 @@ impl TaskService {
         url: Option<String>,
         is_new: bool,
     ) -> Result<(u64, BTreeMap<String, u64>), NodeError> {
-        let (cluster, local) = (&self.shared, &self.local);
+        let cluster = &self.shared;
+        let local = &self.local;
         let request =
             TaskRequest::Program { program: Program { life, node: self.cluster.who.name.clone(), url }, is_new };
-        let (began, mut lease_ms, mut all) = (time::mono(), u64::MAX, BTreeMap::new());
+        let began = time::mono();
+        let mut lease_ms = u64::MAX;
+        let mut all = BTreeMap::new();
         for dispatcher in (!is_new && local.tasks().is_used()).then_some(local).into_iter().chain([cluster]) {
             match self.ask_scheduler(dispatcher, request.clone()).await {
                 Ok(TaskResponse::Program { good_for_ms, fences }) => {
@@ -307,8 +311,9 @@ impl TaskService {
 
     async fn ask_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
         let within = CONTROL_PATIENCE + CONTROL_COMMIT_WAIT;
-        let (steady_ms, left_ms, request) =
-            (time::steady_ms().0, time::millis(within), Request::Task(Box::new(request)));
+        let steady_ms = time::steady_ms().0;
+        let left_ms = time::millis(within);
+        let request = Request::Task(Box::new(request));
         let body =
             RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.cluster.stamp(), request }
                 .encode();

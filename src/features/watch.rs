@@ -99,7 +99,8 @@ impl Watches {
         }
         let watched = buckets.entry(bucket).or_insert_with(|| {
             let watched = Arc::new(Watched { id: draw(), bucket, clients: Mutex::default(), _started_by: started_by });
-            let (watches, driven) = (Arc::clone(self), Arc::clone(&watched));
+            let watches = Arc::clone(self);
+            let driven = Arc::clone(&watched);
             // After a panic it starts again, with a reset.
             worker::keep("watch", move || driver::run(Arc::clone(&watches), Arc::clone(&driven)));
             watched
@@ -110,7 +111,8 @@ impl Watches {
 
     /// Ends the watch of a bucket that is gone, or that nobody has watched for a while.
     fn try_to_end(&self, watched: &Watched, is_gone: bool) -> bool {
-        let (mut buckets, now_ms) = (self.buckets.lock(), now_ms());
+        let mut buckets = self.buckets.lock();
+        let now_ms = now_ms();
         let mut clients = watched.clients.lock();
         clients.audience.tick(now_ms);
         let is_idle = clients.audience.is_empty()

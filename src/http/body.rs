@@ -100,7 +100,8 @@ async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, ma
 /// # Errors
 /// 413, 408, 400.
 pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
-    let (mut arriving, mut all) = (Arriving::new(body), Vec::new());
+    let mut arriving = Arriving::new(body);
+    let mut all = Vec::new();
     while let Some(piece) = arriving.next_piece().await? {
         if all.len() + piece.len() > max {
             return Err(too_large(max));
@@ -255,7 +256,9 @@ fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
 
 /// Where the last colon is that is not within a text.
 fn colon_behind_a_name(bytes: &[u8]) -> Option<usize> {
-    let (mut in_text, mut escaped, mut colon) = (false, false, None);
+    let mut in_text = false;
+    let mut escaped = false;
+    let mut colon = None;
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,
@@ -282,7 +285,9 @@ fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
 
 /// Refuses deep nesting before a parser sees it.
 fn check_depth(bytes: &[u8]) -> Result<(), Problem> {
-    let (mut depth, mut in_text, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_text = false;
+    let mut escaped = false;
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,

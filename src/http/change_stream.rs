@@ -39,7 +39,8 @@ pub struct Keys {
 
 impl Source for Keys {
     async fn next(&mut self) -> String {
-        let (mut piece, mut next) = (String::new(), Some(self.subscription.next().await));
+        let mut piece = String::new();
+        let mut next = Some(self.subscription.next().await);
         while let Some(event) = next {
             let (name, data) = match event {
                 Event::Change(change) => ("change", change.json(self.with_values)),

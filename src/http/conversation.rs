@@ -45,9 +45,12 @@ impl Conversation {
     ) -> impl Future<Output = io::Result<Response<Answer>>> + Send + use<> {
         // It may have waited since before the process stood still; the owner waits as long as it takes.
         let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
-        let (exchange, version, peer) = (self.connection.begin(), request.version(), self.peer);
+        let exchange = self.connection.begin();
+        let version = request.version();
+        let peer = self.peer;
         request.extensions_mut().insert(peer);
-        let (served, connections) = (Arc::clone(&self.served), self.connections.clone());
+        let served = Arc::clone(&self.served);
+        let connections = self.connections.clone();
         async move {
             if outdated {
                 return Err(io::Error::other("this process stood still; its connections of before are dropped"));

@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn who_pings_now_and_then_does_so_for_ever() {
-        let (mut count, mut now) = (Count::default(), time::mono());
+        let mut count = Count::default();
+        let mut now = time::mono();
         for _ in 0..10 * MAX {
             assert!(!count.is_too_many(now));
             now += Duration::from_millis(100);

@@ -100,7 +100,8 @@ impl Gate {
         mut request: Request,
         run: impl AsyncFnOnce(Request) -> Response,
     ) -> Response {
-        let (gate, route) = (self, row.route);
+        let gate = self;
+        let route = row.route;
         let work = flight::begin_work(route.operation as usize);
         let _panics = PanicCounter { node: &gate.node, operation: route.operation, started };
         drill::meet_request();
@@ -228,7 +229,8 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     if peer == Some(Peer::Local) {
         return Ok(Caller::local());
     }
-    let (headers, from) = (request.headers(), peer.and_then(Peer::address).map(|address| address.ip()));
+    let headers = request.headers();
+    let from = peer.and_then(Peer::address).map(|address| address.ip());
     let secure = peer.is_some_and(Peer::is_tls);
     let is_change = !request.method().is_safe();
     if need == Need::Nothing {
@@ -304,7 +306,8 @@ fn note_not_enough(node: &Node, caller: &Caller, route: &Route) {
         node.refusals.note_token(TokenRefusal::NotEnough, caller.from);
     }
     if let Some(dropped) = node.refusals.not_enough.admit(time::mono()) {
-        let (caller, via) = (&*caller.name, caller.via);
+        let via = caller.via;
+        let caller = &*caller.name;
         tracing::info!(caller, ?via, method, path, ?need, dropped, "a caller's rights were not enough");
     }
 }

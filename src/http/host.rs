@@ -51,7 +51,8 @@ fn named<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Named<'r> {
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
     check_by(request, |name| node.configuration.is_called(name)).inspect_err(|problem| {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
-        let (code, text) = (problem.code, "it names another host than this node");
+        let code = problem.code;
+        let text = "it names another host than this node";
         node.refusals.note_rejection(Rejection { code, fault: Fault::Theirs, text, from, counted: false });
         if let Some(dropped) = node.refusals.misdirected.admit(time::mono()) {
             tracing::info!(dropped, "a request over plain HTTP named another host");

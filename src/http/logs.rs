@@ -48,7 +48,8 @@ pub fn read_by(
         since_ms: period(query, "since")?.map(|since| since.first_ms),
         until_ms: period(query, "until")?.map(|until| until.last_ms),
     };
-    let (after, before) = (cursor("after")?, cursor("before")?);
+    let after = cursor("after")?;
+    let before = cursor("before")?;
     if after.is_some() && before.is_some() {
         return Err(Problem::bad_request("bad_parameter", "`after` and `before` are for one direction each; give one"));
     }

@@ -52,7 +52,8 @@ pub(super) async fn serve<S>(stream: &mut S, conversation: &Conversation, mut st
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut came, stopped) = (BytesMut::new(), stop.clone());
+    let mut came = BytesMut::new();
+    let stopped = stop.clone();
     let mut overstayed = pin!(conversation.connection.overstayed());
     let mut stopping = pin!(asked_to_stop(&mut stop));
     let mut is_first = true;

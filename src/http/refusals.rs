@@ -36,7 +36,8 @@ impl Asked {
         if response.status().is_success() {
             return;
         }
-        let (Self { route, uri, shown, from }, status) = (self, response.status());
+        let Self { route, uri, shown, from } = self;
+        let status = response.status();
         let Some(ProblemNote { code, detail }) = response.extensions().get() else { return };
         if !is_of_token(status) {
             let Some(fault) = fault_of(status, code).filter(|_| is_for_devices(route.need)) else { return };

@@ -97,7 +97,8 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
     if peer == Some(Peer::Local) {
         return Ok(Caller::local());
     }
-    let (from, secure) = (peer.and_then(Peer::ip), peer.is_some_and(Peer::is_tls));
+    let from = peer.and_then(Peer::ip);
+    let secure = peer.is_some_and(Peer::is_tls);
     if !request.method().is_safe() {
         gate::check_origin(request, secure)?;
     }

@@ -52,7 +52,8 @@ impl<S> Route<S> {
         summary: &'static str,
         handler: fn() -> MethodRouter<S>,
     ) -> Self {
-        let (touches, operation) = (Touches::Everything, Operation::Other);
+        let touches = Touches::Everything;
+        let operation = Operation::Other;
         let stores = matches!(need, Need::WriteValues);
         Self { method, path, need, touches, operation, stores, summary, handler, direct: None }
     }

@@ -186,12 +186,14 @@ impl Listeners {
             Server { connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)), ..server.clone() };
         let mut accepting = Vec::new();
         for (listener, tls) in self.tcp {
-            let (server, listener) = (server.clone(), Arc::new(listener));
+            let server = server.clone();
+            let listener = Arc::new(listener);
             let accept = move || server.clone().accept_tcp(Arc::clone(&listener), tls.clone());
             accepting.push(worker::keep("accept", accept));
         }
         if let Some((listener, path)) = self.control {
-            let (owner, listener) = (owner.clone(), Arc::new(listener));
+            let owner = owner.clone();
+            let listener = Arc::new(listener);
             let accept = move || owner.clone().accept_control(Arc::clone(&listener), path.clone());
             accepting.push(worker::keep("accept-control", accept));
         }

@@ -36,7 +36,8 @@ pub fn take(came: &mut BytesMut) -> Option<Request> {
 
 /// The length of the head. `None` if it has not ended, or has a bare line feed, which the parser would take for a line end.
 fn head_bytes(came: &[u8]) -> Option<usize> {
-    let (mut last_four, mut rest) = (0_u32, came);
+    let mut last_four = 0_u32;
+    let mut rest = came;
     while let [byte, after @ ..] = rest {
         (last_four, rest) = (last_four << 8 | u32::from(*byte), after);
         if last_four == HEAD_ENDS {

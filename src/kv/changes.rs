@@ -52,8 +52,11 @@ impl Keys {
         if node == self.me() {
             return self.changes(node, bucket, after).await;
         }
-        let (request, left_ms) = (Request::Changes { bucket, after }, time::millis(ANSWER_BUDGET));
-        let (view, steady_ms, stamp) = (self.view().index, time::steady_ms().0, self.0.cluster.stamp());
+        let request = Request::Changes { bucket, after };
+        let left_ms = time::millis(ANSWER_BUDGET);
+        let view = self.view().index;
+        let steady_ms = time::steady_ms().0;
+        let stamp = self.0.cluster.stamp();
         let body = RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp, request }.encode();
         let answer = self.0.cluster.ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET).await.ok()?;
         if let Response::Changes(page) = answer.response { Some(*page) } else { None }

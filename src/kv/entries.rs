@@ -59,7 +59,8 @@ impl Keys {
     }
 
     pub(super) fn new_entry(&self, to: (BucketId, Addressees), partition: PartitionId, change: &Change) -> Logged {
-        let (id, mut context) = (self.next_entry(to, partition, change.logged_ms), Context::new());
+        let id = self.next_entry(to, partition, change.logged_ms);
+        let mut context = Context::new();
         context.add_run(id.number);
         let content = Content::Value { content_type: String::new(), body: change.encode() };
         let siblings = vec![Sibling { dot: id.number, stamp: change.version.stamp, expires_ms: None, content }];

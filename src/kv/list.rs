@@ -158,8 +158,10 @@ impl Keys {
         limit: usize,
         depth: Depth,
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
-        let (limit, mut keys, mut values, wall_ms) =
-            (limit.clamp(1, LIST_PAGE_MAX), Vec::new(), Vec::new(), time::wall_ms());
+        let limit = limit.clamp(1, LIST_PAGE_MAX);
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
+        let wall_ms = time::wall_ms();
         let take = |entry: Entry, listed| {
             if keys.len() == limit {
                 return Taken::Full;
@@ -198,8 +200,8 @@ impl Keys {
                 from.as_deref().map(key_before)
             }
         };
-        let (mut found, depth) =
-            (Found::new(limit, with_values), if with_values { Depth::Whole } else { Depth::Brief });
+        let mut found = Found::new(limit, with_values);
+        let depth = if with_values { Depth::Whole } else { Depth::Brief };
         let take =
             |entry: Entry, listed| if found.push(listed, Arc::new(entry.object)) { Taken::Yes } else { Taken::Full };
         found.next = self.walk_page(bucket, (range, end), (depth, limit), take).await?;
@@ -218,7 +220,8 @@ impl Keys {
         test: impl Fn(&[u8], &Object) -> bool,
     ) -> Result<(Found, u64), NodeError> {
         let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
-        let (mut found, mut read) = (Found::new(limit, true), 0);
+        let mut found = Found::new(limit, true);
+        let mut read = 0;
         let take = |entry: Entry, listed| {
             let is_hit = test(entry.key(), &entry.object);
             if is_hit && !found.push(listed, Arc::new(entry.object)) {
@@ -240,14 +243,20 @@ impl Keys {
         mut take: impl FnMut(Entry, Listed) -> Taken,
     ) -> Result<Option<Vec<u8>>, NodeError> {
         let turn = Arc::new(self.0.permits.list_turn().await?);
-        let (until_ms, skip_until_ms) = (now_ms() + time::millis(OPERATION_BUDGET), now_ms() + SKIPPING_MS_MAX);
-        let (way, wall_ms, mut has_skipped, mut passed, mut taken) = (range.way, time::wall_ms(), false, None, None);
+        let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
+        let skip_until_ms = now_ms() + SKIPPING_MS_MAX;
+        let way = range.way;
+        let wall_ms = time::wall_ms();
+        let mut has_skipped = false;
+        let mut passed = None;
+        let mut taken = None;
         // One more than are shown says whether there are more.
         let mut walk = Joined::new(self, bucket, range, depth, limit + 1, turn);
         loop {
             match walk.ready() {
                 Ready::Entry(entry) if end.as_ref().is_none_or(|end| way.is_before(entry.key(), end)) => {
-                    let (key, live) = (entry.key().to_vec(), entry.live(wall_ms));
+                    let key = entry.key().to_vec();
+                    let live = entry.live(wall_ms);
                     match live.map_or(Taken::No, |(size, at_ms)| take(*entry, Listed { key: key.clone(), size, at_ms }))
                     {
                         Taken::Full => return Ok(taken),

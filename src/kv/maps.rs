@@ -119,7 +119,8 @@ impl Keys {
         key: &Key,
         options: ReadOptions,
     ) -> Result<Option<Value>, NodeError> {
-        let (index_key, merged) = (IndexKey::new(bucket.id, key), self.get_from(view, bucket, key, options));
+        let index_key = IndexKey::new(bucket.id, key);
+        let merged = self.get_from(view, bucket, key, options);
         let Some((names, strong)) = view.state.strong_fields(bucket.id) else { return merged.await };
         let (merged, strong) = join(merged, self.read_strong(&IndexKey::new(strong.id, key))).await;
         let merged = merged?.unwrap_or_else(|| self.value_of(&index_key, Arc::default()));

@@ -92,7 +92,8 @@ impl Replica {
         let all: Vec<_> = all.into_iter().map(|one| one.and_then(held)).collect();
         // Meanwhile this node may have adopted a newer layout, and given the partition's new owners all that it had. The
         // object is not among that, and must not count under the old rules.
-        let (view, is_serving) = (self.control.view(), self.cluster.is_serving());
+        let view = self.control.view();
+        let is_serving = self.cluster.is_serving();
         let outcome = |one| match one {
             Ok((partition, epoch, _)) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
             _ if !is_serving => Merged::Refused,

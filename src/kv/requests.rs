@@ -190,7 +190,8 @@ impl Keys {
             (done, stores.then_some(etag), None)
         } else {
             let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(index_key.clone(), update, w) };
-            let (deadline_ms, counts) = (wanted.deadline_ms, bucket.definition.kind == Kind::Siblings);
+            let deadline_ms = wanted.deadline_ms;
+            let counts = bucket.definition.kind == Kind::Siblings;
             let done = self.write(view, wanted).await?;
             (done, None, if counts { Box::pin(self.count_siblings(&index_key, deadline_ms)).await } else { None })
         };
@@ -258,7 +259,8 @@ impl Keys {
     /// Reads a value of a bucket that no request can name.
     pub async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
         let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
-        let (object, wall_ms) = (self.read_key(&IndexKey::new(id, key), None).await?, time::wall_ms());
+        let object = self.read_key(&IndexKey::new(id, key), None).await?;
+        let wall_ms = time::wall_ms();
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
     }
 

@@ -179,7 +179,8 @@ impl Keys {
         };
         let Minted { version, pending } = self.mint(&view, &index_key, &update, Rule::Unless(&is_there))?;
         let effect = if version.is_some_and(|version| !version.is_repeat) { written.get() } else { Effect::Unchanged };
-        let (epoch, wanted) = (assignment.epoch, WriteRequest::new(index_key, update, None));
+        let epoch = assignment.epoch;
+        let wanted = WriteRequest::new(index_key, update, None);
         Ok(pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone { effect, pending, epoch, wanted }))
     }
 

@@ -95,7 +95,8 @@ pub struct Written {
 
 /// Who must answer for a key, and in which epoch; none if its bucket is gone.
 fn rules_of(view: &View, key: &IndexKey) -> Option<(Rules, u64)> {
-    let (numbers, assignment) = (view.bucket(key.bucket())?.numbers, view.assignment(key.partition()));
+    let numbers = view.bucket(key.bucket())?.numbers;
+    let assignment = view.assignment(key.partition());
     let rules =
         Rules { writes: assignment.writes(numbers).map(rule).collect(), reads: rule(assignment.reads(numbers)) };
     Some((rules, assignment.epoch))
@@ -172,8 +173,10 @@ impl Strong {
     /// Reads in one round.
     async fn fast_read(&self, key: &IndexKey) -> Result<Verdict, NodeError> {
         let (rules, epoch) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
-        let (me, owners) = (self.cluster.who.node, rules.owners());
-        let (mut core, mut known) = (FastRead::new(rules, now_ms()), None);
+        let me = self.cluster.who.node;
+        let owners = rules.owners();
+        let mut core = FastRead::new(rules, now_ms());
+        let mut known = None;
         if owners.contains(&me) {
             let verdict = match self.acceptor.look_here(key, epoch) {
                 Ok(own) => {
@@ -189,8 +192,8 @@ impl Strong {
         }
         let step = Step::Look { known: known.as_deref().and_then(|own| cell::settled(Some(own))) };
         let question = Question { key: WireKey::from(key), epoch, floor: 0, step };
-        let (to, (back, mut replies)) =
-            (owners.into_iter().filter(|owner| *owner != me).collect(), mpsc::channel(2 * usize::from(REPLICAS_MAX)));
+        let to = owners.into_iter().filter(|owner| *owner != me).collect();
+        let (back, mut replies) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
         self.batcher.send(Letter { to, question, ballot: Ballot::ZERO, known, back });
         while let Ok(Some(Mail::Reply(Reply { from, heard, .. }))) =
             timeout(Duration::from_millis(core.until_ms().saturating_sub(now_ms())), replies.recv()).await
@@ -236,8 +239,8 @@ impl Strong {
 
     fn why_failed(&self, key: &IndexKey) -> NodeError {
         let Some((rules, _)) = rules_of(&self.control.view(), key) else { return bucket_gone(key) };
-        let (need, reached) =
-            (rules.reads.need, rules.reads.owners.iter().filter(|owner| self.reaches(**owner)).count());
+        let need = rules.reads.need;
+        let reached = rules.reads.owners.iter().filter(|owner| self.reaches(**owner)).count();
         match self.store.read(key) {
             Err(damaged) if rules.reads.owners == [self.cluster.who.node] => damaged.into(),
             // Owners within reach may have refused, so it is not known which of them are to blame.
@@ -313,8 +316,9 @@ impl Strong {
 
     /// Another node that proposes for a contended key; none if this one does.
     fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
-        let ((rules, _), peer_status, me) =
-            (rules_of(&self.control.view(), key)?, self.cluster.peer_status(), self.cluster.who.node);
+        let (rules, _) = rules_of(&self.control.view(), key)?;
+        let peer_status = self.cluster.peer_status();
+        let me = self.cluster.who.node;
         let is_up = |node| peer_status.get(&node).is_some_and(|peer| peer.status == Status::Up);
         let is_live =
             |node: &NodeId| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node));
@@ -326,7 +330,8 @@ impl Strong {
     }
 
     fn note_rival(&self, key: &IndexKey) {
-        let (mut contended, now_ms) = (self.contended.lock(), time::steady_ms().0);
+        let mut contended = self.contended.lock();
+        let now_ms = time::steady_ms().0;
         if contended.len() == contended.capacity() {
             contended.retain(|_, until_ms| *until_ms > now_ms);
         }

@@ -556,7 +556,8 @@ impl Peer {
 
     /// Where it is looked for, the likeliest first.
     fn places(&self) -> Vec<String> {
-        let (found, mut places) = (self.found.lock().clone(), self.addresses());
+        let found = self.found.lock().clone();
+        let mut places = self.addresses();
         places.retain(|place| Some(place) != found.as_ref());
         found.into_iter().chain(places).collect()
     }
@@ -581,7 +582,8 @@ impl Peer {
         let lanes = Lane::ALL.map(|lane| {
             let seen = self.out.of(lane).seen();
             let inbound = self.inbound.of(lane).is_connected();
-            let (state, since) = (seen.link, seen.since);
+            let state = seen.link;
+            let since = seen.since;
             LaneView { lane, state, since, address: seen.address, inbound, why: seen.why }
         });
         LinkView { node: self.node, addresses: self.addresses(), lanes: lanes.to_vec(), last_heard: self.last_heard() }

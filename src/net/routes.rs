@@ -28,7 +28,9 @@ fn out_of(table: &str, address: Ipv4Addr) -> Option<&str> {
     let routes = table.lines().skip(1).filter_map(|line| {
         let parts: Vec<&str> = line.split_whitespace().collect();
         let number = |at: usize| u32::from_str_radix(parts.get(at)?, 16).ok();
-        let (to, flags, mask) = (number(1)?, number(3)?, number(7)?);
+        let to = number(1)?;
+        let flags = number(3)?;
+        let mask = number(7)?;
         let metric: u32 = parts.get(6)?.parse().ok()?;
         (flags & UP != 0 && address & mask == to).then_some((*parts.first()?, mask.count_ones(), metric))
     });

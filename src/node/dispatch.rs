@@ -53,8 +53,9 @@ impl Node {
                 (None, 0, Response::Refused(Why::NotYet))
             }
         };
-        let (view, steady_ms, durable_positions) =
-            (self.control.view().index, time::steady_ms().0, self.durability.durable_positions());
+        let view = self.control.view().index;
+        let steady_ms = time::steady_ms().0;
+        let durable_positions = self.durability.durable_positions();
         let purged = partition.and_then(|partition| self.store.purged(partition));
         ResponseFrame { view, steady_ms, durable_positions, floor, purged, stamp: self.cluster.stamp(), response }
             .encode()

@@ -233,7 +233,8 @@ mod tests {
 
     #[test]
     fn one_caller_has_a_lease_until_it_is_released_or_over() {
-        let (mut leases, job) = (Leases::default(), Job(1));
+        let mut leases = Leases::default();
+        let job = Job(1);
         assert!(leases.ask(job, Ask::Look, 0) && leases.ask(job, Ask::Take, 0) && leases.ask(Job(2), Ask::Take, 0));
         assert!(!leases.ask(job, Ask::Take, 1));
         leases.ask(job, Ask::Release, 2);

@@ -309,7 +309,8 @@ impl Documents {
 
     fn put(&mut self, name: String, draft: Draft, floor: u64) -> Result<Applied, Refused> {
         check_name(&name)?;
-        let (empty, now_ms) = (Document::default(), draft.at_ms.max(self.sealed_ms));
+        let empty = Document::default();
+        let now_ms = draft.at_ms.max(self.sealed_ms);
         let document = if draft.content.is_some() { self.named(&name).unwrap_or(&empty) } else { self.named(&name)? };
         if document.same_as(&draft, now_ms).is_some() {
             return Ok(Applied::Unchanged);
@@ -332,7 +333,8 @@ impl Documents {
 
     fn check_from(&self, draft: &Draft) -> Result<(), Refused> {
         let Some(from_ms) = draft.from_ms else { return Ok(()) };
-        let (from, now) = (tick_text(from_ms), tick_text(draft.at_ms));
+        let from = tick_text(from_ms);
+        let now = tick_text(draft.at_ms);
         if from_ms.saturating_add(LATE_MS_MAX) < draft.at_ms {
             return Err(Reason::Invalid
                 .because(format!("from: {from} is in the past (it is {now}), and history does not change")));

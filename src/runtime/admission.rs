@@ -107,7 +107,8 @@ impl Permits {
 
     /// `pauses` counts the pauses of the process. After one the client may have written a newer value through another node.
     async fn wait_in_line(&self, pauses: impl Fn() -> u64) -> Result<Permit, NodeError> {
-        let (_in_line, before) = (take(&self.waiting, 1)?, pauses());
+        let _in_line = take(&self.waiting, 1)?;
+        let before = pauses();
         let turn = timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned());
         turn.await.ok().and_then(Result::ok).filter(|_| pauses() == before).ok_or(NodeError::Busy)
     }
@@ -241,10 +242,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {
-        let (permits, pauses) = (Permits::new(super::ConnectionLimits::of(1)), Cell::new(0));
+        let permits = Permits::new(super::ConnectionLimits::of(1));
+        let pauses = Cell::new(0);
         let wait = || permits.wait_in_line(|| pauses.get());
         let mut at_work = take(&permits.requests, REQUESTS_MAX).unwrap();
-        let (mut first, mut second) = (pin!(wait()), pin!(wait()));
+        let mut first = pin!(wait());
+        let mut second = pin!(wait());
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
         let others = take(&permits.waiting, REQUESTS_WAITING_MAX - 2).unwrap();
         assert!(wait().now_or_never().unwrap().is_err(), "the line is full");

@@ -160,7 +160,8 @@ impl Cluster {
 
     /// The nodes of a list in the order in which they should be asked: this one first, those that were silent last.
     pub fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
-        let (me, now) = (self.who.node, time::mono());
+        let me = self.who.node;
+        let now = time::mono();
         let silent = self.silent.lock();
         owners.sort_by_key(|node| (*node != me, silent.get(node).is_some_and(|until| *until > now)));
         owners
@@ -230,7 +231,9 @@ impl Cluster {
 
     /// Sends a request that concerns no partition; none without an answer.
     pub async fn request(self: &Arc<Self>, to: NodeId, request: Request, within: Duration) -> Option<Response> {
-        let (view, steady_ms, left_ms) = (self.control.view().index, time::steady_ms().0, time::millis(within));
+        let view = self.control.view().index;
+        let steady_ms = time::steady_ms().0;
+        let left_ms = time::millis(within);
         let frame = RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request };
         Some(self.ask(to, Lane::Requests, frame.encode(), within).await.ok()?.response)
     }
@@ -344,7 +347,9 @@ impl Cluster {
 
     /// The wall clocks of the other members. That of a dead node runs on from its last report, and still outvotes a wrong one.
     fn other_clocks(&self) -> Vec<Option<u64>> {
-        let (state, peer_status, steady_ms) = (self.control.state(), self.peer_status(), time::steady_ms().0);
+        let state = self.control.state();
+        let peer_status = self.peer_status();
+        let steady_ms = time::steady_ms().0;
         let others = state
             .members
             .iter()

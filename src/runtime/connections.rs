@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn the_limit_follows_memory_and_files_unless_it_is_set() {
-        let (gib, files) = (1 << 30, 1 << 20);
+        let gib = 1 << 30;
+        let files = 1 << 20;
         assert_eq!(
             [None, Some(gib / 2), Some(4 * gib), Some(32 * gib)].map(|memory| most(None, memory, files)),
             [10_000, 10_000, 34_952, 279_620]

@@ -187,7 +187,8 @@ impl Control {
 
     /// A machine that is away may have missed `finish`, and could still fall back to a release below the level.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
-        let (state, peer_status) = (self.state(), Arc::clone(&self.peer_status.borrow()));
+        let state = self.state();
+        let peer_status = Arc::clone(&self.peer_status.borrow());
         let mut away = peer_status.iter().filter(|(_, peer)| peer.status != Status::Up);
         let Some(member) = away.find_map(|(node, _)| state.member(*node)) else { return Ok(()) };
         let why =

@@ -46,7 +46,8 @@ pub fn begin(peers: &Peers, node: NodeId) {
 }
 
 async fn follow(peers: Peers, node: NodeId, path: PathBuf) {
-    let (mut cut, mut lost) = (BTreeSet::new(), 0);
+    let mut cut = BTreeSet::new();
+    let mut lost = 0;
     let mut failures = fail::Failures::begin(&read(&path), node);
     loop {
         let text = read(&path);
@@ -56,7 +57,8 @@ async fn follow(peers: Peers, node: NodeId, path: PathBuf) {
         time::move_wall(clock_of(&text).saturating_mul(1000));
         let lines = number_of(&text, "storm=");
         let storm = tokio::task::spawn_blocking(move || storm(lines));
-        let (wanted, loss) = (listed(&text), loss_of(&text));
+        let wanted = listed(&text);
+        let loss = loss_of(&text);
         if loss != lost {
             tracing::warn!(percent = loss, "a drill changed how many messages are lost");
             peers.lose(loss);

@@ -126,7 +126,8 @@ pub fn kernel_on_memory(pid: u32) -> Vec<String> {
     };
     // One record for each read; those are shorter.
     let mut record = vec![0; 8192];
-    let (mut lines, ours) = (Vec::new(), format!("Killed process {pid} ("));
+    let mut lines = Vec::new();
+    let ours = format!("Killed process {pid} (");
     for _ in 0..KERNEL_RECORDS_MAX {
         let read = match log.read(&mut record) {
             Ok(read @ 1..) => read,

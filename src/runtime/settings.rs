@@ -157,12 +157,14 @@ impl Configuration {
 
     /// Follows the settings of the cluster.
     pub async fn run(self: Arc<Self>) {
-        let (mut moved, mut known) = (self.control.moved(), None);
+        let mut moved = self.control.moved();
+        let mut known = None;
         loop {
             let settings = self.control.state().sections.settings.clone();
             if known.as_ref() != Some(&settings) {
                 self.change_machine(|_| {});
-                let (data, key) = (self.data.clone(), settings.get("support_key").map(|key| key.reveal().to_owned()));
+                let data = self.data.clone();
+                let key = settings.get("support_key").map(|key| key.reveal().to_owned());
                 if let Err(error) =
                     worker::block("noting the vendor's key", move || support::keep_key(&data, key.as_deref())).await
                 {

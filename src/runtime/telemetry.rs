@@ -62,7 +62,8 @@ fn bucket_of(us: u64) -> usize {
 /// The least latency of a bucket in microseconds: the inverse of [`bucket_of`].
 #[must_use]
 pub fn bucket_floor_us(bucket: usize) -> u64 {
-    let (power, step) = (bucket / LATENCY_STEPS, (bucket % LATENCY_STEPS) as u64);
+    let power = bucket / LATENCY_STEPS;
+    let step = (bucket % LATENCY_STEPS) as u64;
     if power == 0 { step } else { (4 + step) << (power - 1) }
 }
 
@@ -150,7 +151,8 @@ impl Telemetry {
         writeln!(text, "# HELP ringfort_request_seconds Time from a request's head to its answer's head.")?;
         writeln!(text, "# TYPE ringfort_request_seconds histogram")?;
         for ((_, name), counters) in OPERATIONS.iter().zip(&self.operations) {
-            let (mut sum, mut power) = (0, 0);
+            let mut sum = 0;
+            let mut power = 0;
             for (bucket, counter) in counters.latency.iter().enumerate() {
                 // Prometheus gets the powers only: four times as many series would tell an alert nothing more.
                 while bucket_floor_us(bucket) >= 1 << power {

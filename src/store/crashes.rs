@@ -195,7 +195,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let crashes = Crashes::of(dir.path());
         assert!(crashes.list().unwrap().reports.is_empty(), "before there is a directory");
-        let (one, other) = (report(2, 1), report(1, 2));
+        let one = report(2, 1);
+        let other = report(1, 2);
         [&one, &other, &one].into_iter().for_each(|report| crashes.keep(report).unwrap());
         assert_eq!(crashes.list().unwrap().reports, [other.short(), one.short()]);
         assert_eq!(crashes.read(&one.id).unwrap(), Some(one));

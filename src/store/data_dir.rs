@@ -210,7 +210,8 @@ pub fn troubles(dir: &Path) -> Vec<String> {
 /// # Errors
 /// Of the operating system.
 pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
-    let (flags, mode) = (OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let mode = Mode::RUSR | Mode::WUSR;
     if let Ok(file) = rustix::fs::open(dir, flags, mode) {
         return Ok(file.into());
     }

@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn the_file_has_these_bytes() {
-        let (dir, served) = (tempfile::tempdir().unwrap(), Served { resets: 1, from_ms: 300 });
+        let dir = tempfile::tempdir().unwrap();
+        let served = Served { resets: 1, from_ms: 300 };
         write(dir.path(), served).unwrap();
         assert_eq!(codec::hex(&fs::read(dir.path().join(NAME)).unwrap()), "0101ac0263cfbe0c");
         assert_eq!(read(dir.path()), served);

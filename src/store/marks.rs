@@ -166,7 +166,8 @@ mod tests {
     #[test]
     fn marks_of_a_release_that_purged_nothing_are_read_and_written_anew() {
         let dir = tempfile::tempdir().unwrap();
-        let (synced, missed) = ([(PartitionId(3), 5)].into(), [(NodeId(2), [PartitionId(9)].into())].into());
+        let synced = [(PartitionId(3), 5)].into();
+        let missed = [(NodeId(2), [PartitionId(9)].into())].into();
         let before = MarksBefore { adopted: 7, synced, starts: 2, missed };
         fs::write(dir.path().join(NAME), codec::seal(VERSION_BEFORE, CONTEXT, &before)).unwrap();
         let MarksBefore { adopted, synced, starts, missed } = before;

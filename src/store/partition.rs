@@ -425,7 +425,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         let (ack, acked) = oneshot::channel();
         let mut pending = Pending::of(acked);
         let sequence = if let Some((key, entry)) = entry {
-            let (first, (first_ack, first_acked)) = (record::encode(&key, &entry), oneshot::channel());
+            let first = record::encode(&key, &entry);
+            let (first_ack, first_acked) = oneshot::channel();
             (bytes, pending.entry) = (bytes + first.len(), Some(first_acked));
             let last = self.journal.submit_all([(first, first_ack), (record, ack)])?;
             partition.overlay.entry(key).or_default().push(Entry { sequence: last - 1, object: Some(entry) });

@@ -65,7 +65,8 @@ impl Files {
     pub fn taken(&mut self, needed: impl Fn() -> Needed) -> Option<Taken> {
         let before = needed();
         self.0.retain(|path, _| before.journal.contains(path) || before.index.contains(path));
-        let (mut journal, mut index) = (before.journal, before.index);
+        let mut journal = before.journal;
+        let mut index = before.index;
         journal.retain(|path| self.is_taken(path));
         index.retain(|path| self.is_taken(path));
         if journal.is_empty() && index.is_empty() {

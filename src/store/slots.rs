@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn a_machine_falls_back_once_and_never_to_a_release_below_its_data() {
         let dir = tempfile::tempdir().unwrap();
-        let (data, identity_dir) = (dir.path(), dir.path().join("identity"));
+        let data = dir.path();
+        let identity_dir = dir.path().join("identity");
         std::fs::create_dir_all(data.join("slots/0.3.0")).unwrap();
         std::fs::create_dir(&identity_dir).unwrap();
         let who = identity::create(&identity_dir, "n1").unwrap();

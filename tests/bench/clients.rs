@@ -35,7 +35,8 @@ impl Certificate {
     }
 
     pub fn write(&self, dir: &Path) -> (PathBuf, PathBuf) {
-        let (certificate, key) = (dir.join("certificate.pem"), dir.join("key.pem"));
+        let certificate = dir.join("certificate.pem");
+        let key = dir.join("key.pem");
         fs::write(&certificate, self.made.cert.pem()).unwrap();
         fs::write(&key, self.made.signing_key.serialize_pem()).unwrap();
         fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();

@@ -76,7 +76,8 @@ fn take_varint(bytes: &mut &[u8]) -> u64 {
 /// The number behind a path of tags; 0 if it is absent, as protobuf has it.
 pub fn number_at(mut message: &[u8], path: &[u64]) -> u64 {
     while !message.is_empty() {
-        let (head, number) = (take_varint(&mut message), take_varint(&mut message));
+        let head = take_varint(&mut message);
+        let number = take_varint(&mut message);
         let inner = (head & 7 == 2).then(|| message.split_off(..number as usize).unwrap());
         if head >> 3 == path[0] {
             return inner.map_or(number, |inner| number_at(inner, &path[1..]));

@@ -40,7 +40,8 @@ pub fn compare(what: &str, ours: &[f64], peer: &str, theirs: &[f64]) {
 #[tokio::main]
 async fn main() -> ExitCode {
     let mut words = std::env::args().skip(1);
-    let (binary, wanted) = (words.next().map(PathBuf::from), words.collect::<Vec<_>>());
+    let binary = words.next().map(PathBuf::from);
+    let wanted = words.collect::<Vec<_>>();
     let binary = binary.and_then(|binary| binary.canonicalize().ok());
     let Some(binary) = binary.filter(|_| wanted.iter().all(|part| PARTS.contains(&part.as_str()))) else {
         eprintln!("usage: ringfort-bench BINARY [{}]...", PARTS.join("|"));

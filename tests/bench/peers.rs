@@ -15,11 +15,13 @@ pub struct Peer {
 }
 
 pub async fn etcd() -> Peer {
-    let (mut processes, mut ports) = (Processes::new(), free_ports(6));
+    let mut processes = Processes::new();
+    let mut ports = free_ports(6);
     let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
     let all = [0, 1, 2].map(|at| format!("e{at}={}", url(3 + at))).join(",");
     for at in 0..3 {
-        let (client, peer) = (url(at), url(3 + at));
+        let client = url(at);
+        let peer = url(3 + at);
         let line = format!(
             "--name e{at} --data-dir e{at} --initial-cluster {all} --listen-client-urls {client} --advertise-client-urls {client} \
              --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --logger zap --log-level error --quota-backend-bytes 8000000000"
@@ -35,7 +37,8 @@ pub async fn etcd() -> Peer {
 
 /// Its one port is that of the primary.
 pub async fn redis() -> Peer {
-    let (mut processes, mut ports) = (Processes::new(), free_ports(3));
+    let mut processes = Processes::new();
+    let mut ports = free_ports(3);
     for port in &ports {
         let role = if *port == ports[0] { String::new() } else { format!("--replicaof 127.0.0.1 {}", ports[0]) };
         fs::create_dir(processes.dir().join(port.to_string())).unwrap();
@@ -53,7 +56,8 @@ pub async fn redis() -> Peer {
 
 /// Serves one file, `/value`, with a worker for each core.
 pub async fn nginx(tls: Option<&Certificate>) -> Peer {
-    let (mut processes, ports) = (Processes::new(), free_ports(1));
+    let mut processes = Processes::new();
+    let ports = free_ports(1);
     let dir = processes.dir().to_owned();
     // Its workers are not root.
     fs::set_permissions(&dir, Permissions::from_mode(0o711)).unwrap();
@@ -65,7 +69,8 @@ pub async fn nginx(tls: Option<&Certificate>) -> Peer {
             key.display()
         )
     });
-    let (port, dir) = (ports[0], dir.display());
+    let port = ports[0];
+    let dir = dir.display();
     let configuration = format!(
         "daemon off; worker_processes auto; error_log stderr; pid nginx.pid; events {{ worker_connections 19000; }}
          http {{ access_log off; keepalive_requests 1000000000; keepalive_timeout 600; open_file_cache max=16;

@@ -25,7 +25,8 @@ pub fn output(mut command: Command) -> String {
 
 impl Ringfort {
     pub async fn start(binary: &Path, nodes: usize, tls: Option<&Certificate>) -> Self {
-        let (mut ports, scheme) = (free_ports(2 * nodes), if tls.is_some() { "https" } else { "http" });
+        let mut ports = free_ports(2 * nodes);
+        let scheme = if tls.is_some() { "https" } else { "http" };
         let peer_ports = ports.split_off(nodes);
         let mut this =
             Self { processes: Processes::new(), ports, token: String::new(), binary: binary.to_owned(), scheme };

@@ -31,7 +31,8 @@ pub async fn idle_connections(binary: &Path) {
         };
         let mut all: Vec<Option<Http>> = stream::iter(&tokens).map(open).buffer_unordered(64).collect().await;
         sleep(Duration::from_secs(3)).await;
-        let (grown, mut held) = (processes.memory_kib() - before, 0);
+        let grown = processes.memory_kib() - before;
+        let mut held = 0;
         for http in all.iter_mut().flatten() {
             held += u32::from(http.read(path).await.is_some());
         }
@@ -110,10 +111,12 @@ pub async fn backup(binary: &Path) {
 
 /// Each device has a token of its own, and writes and reads 100 bytes once, over HTTPS connections that stay.
 pub async fn million_devices(binary: &Path) {
-    let (ours, devices) = (Ringfort::start(binary, 1, Some(&Certificate::new())).await, setting("DEVICES", MILLION));
+    let ours = Ringfort::start(binary, 1, Some(&Certificate::new())).await;
+    let devices = setting("DEVICES", MILLION);
     let before = ours.processes.processor_us();
     let load = ours.remote(0, &format!("load --json --bucket bench --fleet --once --rate 0 --size 100 --connections 64 --seconds 3600 --devices {devices}"));
-    let (load, mut mib) = (spawn_blocking(|| output(load)), Vec::new());
+    let load = spawn_blocking(|| output(load));
+    let mut mib = Vec::new();
     while !load.is_finished() {
         mib.push(ours.processes.memory_kib() / 1024.0);
         sleep(Duration::from_millis(500)).await;
@@ -139,7 +142,8 @@ pub async fn million_devices(binary: &Path) {
 pub async fn storm(binary: &Path) {
     let tls = Certificate::new();
     let ours = Ringfort::start(binary, 3, Some(&tls)).await;
-    let (before, mut most) = (ours.processes.memory_kib(), 0.0_f64);
+    let before = ours.processes.memory_kib();
+    let mut most = 0.0_f64;
     let line = format!(
         "load --json --bucket bench --fleet --waiting {} --rate 10 --connections 2 --seconds 25",
         CONNECTIONS / 3

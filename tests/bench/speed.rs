@@ -98,10 +98,13 @@ impl<'a> Server<'a> {
     /// Requests a second, and the server's processor time for each. Any failure ends the benchmark.
     async fn round(self, writes: bool) -> (f64, f64) {
         let clients = join_all((0..CLIENTS).map(|number| self.open(number))).await;
-        let (from, span) = (Instant::now() + WARM_UP, Duration::from_secs(setting("SECONDS_EACH", 3)));
+        let from = Instant::now() + WARM_UP;
+        let span = Duration::from_secs(setting("SECONDS_EACH", 3));
         let start = |(number, client): (usize, Option<Client>)| {
             tokio::spawn(async move {
-                let (mut client, mut random, mut counted) = (client.unwrap(), number, 0.0);
+                let mut client = client.unwrap();
+                let mut random = number;
+                let mut counted = 0.0;
                 loop {
                     random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                     let key = (random >> 33) % KEYS;
@@ -136,7 +139,9 @@ async fn race(what: &str, writes: bool, ours: &Ringfort, peers: &[(&str, Server<
 }
 
 pub async fn cluster(binary: &Path) {
-    let (ours, etcd, redis) = (Ringfort::start(binary, 3, None).await, peers::etcd().await, peers::redis().await);
+    let ours = Ringfort::start(binary, 3, None).await;
+    let etcd = peers::etcd().await;
+    let redis = peers::redis().await;
     let peers = [("etcd", Server::Etcd(&etcd)), ("Redis", Server::Redis(&redis))];
     for server in [Server::Ringfort(&ours), peers[0].1, peers[1].1] {
         server.fill().await;
@@ -146,7 +151,8 @@ pub async fn cluster(binary: &Path) {
 }
 
 pub async fn node(binary: &Path) {
-    let (ours, nginx) = (Ringfort::start(binary, 1, None).await, peers::nginx(None).await);
+    let ours = Ringfort::start(binary, 1, None).await;
+    let nginx = peers::nginx(None).await;
     Server::Ringfort(&ours).fill().await;
     race("one node: reads", false, &ours, &[("nginx", Server::Nginx(&nginx))]).await;
     let (rate, cost) = Server::Ringfort(&ours).round(true).await;
@@ -156,7 +162,8 @@ pub async fn node(binary: &Path) {
 /// The same loads beside other binaries of Ringfort.
 pub async fn releases(binary: &Path, others: &[&str]) {
     for nodes in [3, 1].into_iter().filter(|nodes| setting("NODES", *nodes) == *nodes) {
-        let (ours, mut clusters) = (Ringfort::start(binary, nodes as usize, None).await, Vec::new());
+        let ours = Ringfort::start(binary, nodes as usize, None).await;
+        let mut clusters = Vec::new();
         Server::Ringfort(&ours).fill().await;
         for other in others {
             clusters.push(Ringfort::start(&Path::new(other).canonicalize().unwrap(), nodes as usize, None).await);
@@ -191,7 +198,8 @@ pub async fn new_connections(binary: &Path) {
         .await;
         (processes.processor_us() - before) / HANDSHAKES as f64
     };
-    let (mut own, mut theirs) = (Vec::new(), Vec::new());
+    let mut own = Vec::new();
+    let mut theirs = Vec::new();
     for tokens in tokens.chunks(HANDSHAKES) {
         own.push(cost(&ours.processes, ours.ports[0], "/v1/kv/bench/k0", tokens).await);
         theirs.push(cost(&nginx.processes, nginx.ports[0], "/value", tokens).await);

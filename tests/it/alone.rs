@@ -16,7 +16,9 @@ fn number(bytes: &[u8], at: usize, len: usize) -> usize {
 fn elf(bytes: &[u8]) -> (Vec<usize>, Vec<(usize, usize)>) {
     assert_eq!(&bytes[..6], b"\x7fELF\x02\x01", "64 bits, little-endian");
     let table = |offset, size, count| {
-        let (offset, size, count) = (number(bytes, offset, 8), number(bytes, size, 2), number(bytes, count, 2));
+        let offset = number(bytes, offset, 8);
+        let size = number(bytes, size, 2);
+        let count = number(bytes, count, 2);
         (0..count).map(move |n| offset + n * size)
     };
     let segments = table(0x20, 0x36, 0x38).map(|at| number(bytes, at, 4)).collect();

@@ -86,7 +86,8 @@ async fn every_change_says_who_made_it_and_from_where() {
     assert_eq!((&first["next"], &rest["next"], &rest["entries"][0]), (&json!(4), &json!(null), &told[4]));
     // Those of who gets in once more, numbered and chained by themselves.
     let access = call(&node.owner(), "GET", "/v1/audit?chain=access", &[], "").await.json();
-    let (access, anchor) = (access["entries"].as_array().unwrap(), &access["anchor"]["seq"]);
+    let anchor = &access["anchor"]["seq"];
+    let access = access["entries"].as_array().unwrap();
     let of_access =
         |entry: &&Value| ["user", "token"].iter().any(|word| entry["what"].as_str().unwrap().contains(word));
     let expected: Vec<&Value> = told.iter().filter(of_access).map(|entry| &entry["what"]).collect();

@@ -39,7 +39,8 @@ impl Bench {
         let names = [("RINGFORT_NAME", "n1"), ("RINGFORT_NAMES", "10.0.0.5,store.example")];
         let node = Node::start_with(&dir.path().join("data"), &[], &names).await;
         for (bucket, kind) in [("s", "siblings"), ("l", "lww"), ("good", "lww")] {
-            let (path, definition) = (format!("/v1/buckets/{bucket}"), json!({ "kind": kind }).to_string());
+            let path = format!("/v1/buckets/{bucket}");
+            let definition = json!({ "kind": kind }).to_string();
             let made = call(&node.owner(), "PUT", &path, &[], definition).await;
             assert_eq!(made.status, 201);
         }
@@ -67,7 +68,8 @@ impl Bench {
 
     /// Nothing has changed, and the process is the same.
     async fn unharmed(&self, what: &str, attack: impl AsyncFnOnce(&Self)) {
-        let (before, worker) = (self.state().await, self.worker().await);
+        let before = self.state().await;
+        let worker = self.worker().await;
         attack(self).await;
         assert_eq!(self.state().await, before, "{what}");
         assert_eq!(self.worker().await, worker, "{what}: the process is the same");
@@ -191,7 +193,9 @@ impl WellBehaved {
     pub fn check(&self, what: &str) {
         let at =
             |share: usize| self.micros[(self.micros.len() * share / 1000).min(self.micros.len() - 1)] as f64 / 1000.0;
-        let (median, p99, most) = (at(500), at(990), at(1000));
+        let median = at(500);
+        let p99 = at(990);
+        let most = at(1000);
         eprintln!("{what}: {} rounds, p50 {median:.1} ms, p99 {p99:.1} ms, max {most:.1} ms", self.micros.len());
         assert!(!self.micros.is_empty(), "{what}: nobody was served");
         assert_eq!(self.refused, 0, "{what}: of {}", self.micros.len());

@@ -84,7 +84,8 @@ async fn a_node_that_only_forwards_refuses_as_an_owner_does() {
         {
             for method in ["GET", "PUT", "DELETE", "POST"] {
                 let [owner, forwards] = [0, 1].map(|node| ask(node, token, method, path));
-                let (owner, forwards) = (owner.await, forwards.await);
+                let owner = owner.await;
+                let forwards = forwards.await;
                 // What is allowed may have other effects the second time; a refusal is the same.
                 let is_refused = matches!(owner.0, 401 | 403) || matches!(forwards.0, 401 | 403);
                 assert!(!is_refused || owner == forwards, "{method} {path} {token:?}: {owner:?} {forwards:?}");
@@ -141,7 +142,9 @@ impl Evil {
         let dir = data.join("identity");
         let who = identity::read(&dir).unwrap().unwrap();
         let files = identity::peer::read(&dir, &who).unwrap();
-        let (authority, certificate, key) = (files.authority, files.certificate, files.key);
+        let authority = files.authority;
+        let certificate = files.certificate;
+        let key = files.key;
         let proof = PeerIdentity { cluster: who.cluster, node: who.node, authority, certificate, key };
         let heard = Arc::new(RecordingInbox::default());
         let inbox = Arc::clone(&heard) as Arc<dyn Inbox>;
@@ -261,7 +264,8 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
     let bucket = BucketId(1);
     let index_key = |key: &str| IndexKey::new(bucket, &Key::new(key.as_bytes().to_vec()).unwrap());
     let ring = get(&nodes[0], "/v1/ring").await;
-    let (old, fresh) = (index_key("old"), index_key("fresh"));
+    let old = index_key("old");
+    let fresh = index_key("fresh");
     let told = eventually("the node is called", async || evil.ask(1, epoch(&ring, &old) - 1, &old, 1).await.ok()).await;
     assert_eq!(told, Response::Refused(Why::Stale));
     assert_eq!(evil.ask(1, 0, &old, 2).await, Ok(Response::Refused(Why::Stale)));

@@ -61,7 +61,8 @@ fn raw(url: &str, token: &str, path: &str) -> Vec<u8> {
 async fn a_body_that_breaks_off_by_a_panic_never_looks_whole_and_nobody_else_notices() {
     let dir = tempfile::tempdir().unwrap();
     let (node, file) = node_with_rows(&dir).await;
-    let (url, token) = (node.url().await, node.token("data", &["data"]).await);
+    let url = node.url().await;
+    let token = node.token("data", &["data"]).await;
     let path = "/v1/buckets/b/export?format=ndjson";
     let whole = call(&node.owner(), "GET", path, &[], "").await;
     assert_eq!((whole.status, whole.text().lines().count()), (200, ROWS));
@@ -86,7 +87,8 @@ async fn a_body_that_breaks_off_by_a_panic_never_looks_whole_and_nobody_else_not
         assert!(came < whole.body.len(), "{word}: {broken}");
         // On the wire: the last chunk, which is empty, never comes.
         drill(&node, &file, word, failure).await;
-        let (url, token) = (url.clone(), token.clone());
+        let url = url.clone();
+        let token = token.clone();
         let bytes = tokio::task::spawn_blocking(move || raw(&url, &token, path)).await.unwrap();
         assert!(bytes.starts_with(b"HTTP/1.1 200") && bytes.len() < whole.body.len(), "{word}: {} bytes", bytes.len());
         assert!(!bytes.ends_with(b"0\r\n\r\n"), "{word}");

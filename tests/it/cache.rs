@@ -66,7 +66,9 @@ async fn a_hundred_callers_cause_one_computation_and_get_no_result_of_changed_so
         assert_eq!((computations.into_inner(), quotes), (1, vec![price; 100]));
     }
 
-    let (acknowledged, is_done, computations) = (AtomicU64::new(3), AtomicBool::new(false), AtomicU64::new(0));
+    let acknowledged = AtomicU64::new(3);
+    let is_done = AtomicBool::new(false);
+    let computations = AtomicU64::new(0);
     let write = async {
         for price in 4..=40 {
             set_price(&clients[price as usize % 3], price).await;
@@ -110,7 +112,8 @@ async fn tickets_limits_and_tokens_hold_on_a_lone_node() {
     let out = run_manual(include_str!("../../docs/guides/cache.md"), &node).await;
     assert!(out.contains("quote 62") && out.ends_with("quote 68\nquote 68\n"), "{out}");
 
-    let (owner, reader) = (node.owner(), node.client("reader", &["device:read"]).await);
+    let owner = node.owner();
+    let reader = node.client("reader", &["device:read"]).await;
     assert_eq!(get(&reader, QUOTE).await.header("ringfort-ticket"), None);
     let first = get(&owner, QUOTE).await;
     for wait in ["0s", "200ms"] {

@@ -86,12 +86,14 @@ fn copy(from: &Path, to: &Path) {
 
 /// Somebody who writes to the first and third node all the time. Returns how long the slowest write took.
 fn write_on(cluster: &Cluster, stop: &Arc<AtomicBool>) -> tokio::task::JoinHandle<Duration> {
-    let (ends, clients) = (Arc::clone(stop), [cluster.client(0), cluster.client(2)]);
+    let ends = Arc::clone(stop);
+    let clients = [cluster.client(0), cluster.client(2)];
     tokio::spawn(async move {
         let mut slowest = Duration::ZERO;
         let mut count = 0;
         while !ends.load(Ordering::Relaxed) {
-            let (path, began) = (format!("/v1/kv/t/{}", count % 100), Instant::now());
+            let path = format!("/v1/kv/t/{}", count % 100);
+            let began = Instant::now();
             let put = call(&clients[count % 2], "PUT", &path, &[], "x").await;
             assert_eq!(put.status, 200, "{put:?}");
             slowest = slowest.max(began.elapsed());
@@ -129,13 +131,15 @@ async fn who_has_the_identity_of_another_ends_before_anybody_hears_of_it() {
     for asked in [0, 2] {
         eventually("it is down", async || (state_of(&cluster, asked, VICTIM).await == "down").then_some(())).await;
     }
-    let (mine, aside) = (cluster.data(VICTIM).join("identity"), cluster.dir.path().join("own"));
+    let mine = cluster.data(VICTIM).join("identity");
+    let aside = cluster.dir.path().join("own");
     std::fs::rename(&mine, &aside).unwrap();
     copy(&cluster.data(2).join("identity"), &mine);
 
     let stop = Arc::new(AtomicBool::new(false));
     let writing = write_on(&cluster, &stop);
-    let (mut command, log) = (Command::new(support::BINARY), cluster.dir.path().join("stolen"));
+    let mut command = Command::new(support::BINARY);
+    let log = cluster.dir.path().join("stolen");
     command.args(["run", "--data"]).arg(cluster.data(VICTIM));
     let mut stolen = spawn_logged(command, &log);
     let status = eventually("it ends", async || {
@@ -248,7 +252,8 @@ async fn on_a_failing_disk() -> (Cluster, Failing) {
 /// The disk fails, and the node ends by it and is not started again with success.
 async fn ends_by_its_disk(cluster: &Cluster, disk: &Failing) {
     disk.fail();
-    let (client, pid) = (cluster.client(VICTIM), cluster.pid(VICTIM).as_raw_nonzero().get());
+    let client = cluster.client(VICTIM);
+    let pid = cluster.pid(VICTIM).as_raw_nonzero().get();
     eventually("it ends", async || {
         let _fails = client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::cli::client::full("x")).await;
         (!wire::is_alive(pid)).then_some(())
@@ -322,7 +327,8 @@ async fn a_journal_that_is_taken_away_under_a_running_node_is_told_and_nothing_m
     cluster.bucket("b", serde_json::json!({ "kind": "lww" })).await;
     let put = async || call(&cluster.client(1), "PUT", "/v1/kv/b/k", &[], "1").await;
     assert_eq!(put().await.status, 200);
-    let (journal, aside) = (cluster.data(1).join("journal"), cluster.data(1).join("aside"));
+    let journal = cluster.data(1).join("journal");
+    let aside = cluster.data(1).join("aside");
     std::fs::rename(&journal, &aside).unwrap();
     let told = async || {
         let all = cluster.client(0).ask(hyper::Method::GET, "/v1/alarms").await.ok()?;
@@ -371,7 +377,8 @@ async fn a_segment_that_is_removed_under_a_running_node_is_named_and_comes_back_
     let aside = cluster.dir.path().join("aside");
     std::fs::rename(&segment, &aside).unwrap();
     let alarm = eventually("another node tells it", async || files_gone(&cluster).await).await;
-    let (cause, to_do) = (alarm["alarm"]["cause"].as_str().unwrap(), alarm["alarm"]["to_do"].as_str().unwrap());
+    let cause = alarm["alarm"]["cause"].as_str().unwrap();
+    let to_do = alarm["alarm"]["to_do"].as_str().unwrap();
     assert!(cause.contains(&format!("{} was removed or renamed", segment.display())), "{alarm:#}");
     assert!(cause.contains("copies on other machines are whole"), "{alarm:#}");
     assert!(to_do.contains("leave this node running until all others are up"), "{alarm:#}");
@@ -426,7 +433,8 @@ async fn who_has_no_files_any_more_counts_for_no_write_of_others_and_gets_it_whe
         (ask(0, "PUT", "/v1/kv/b/k?w=3", "1").await.status == 200).then_some(())
     })
     .await;
-    let (journal, aside) = (cluster.data(VICTIM).join("journal"), cluster.data(VICTIM).join("aside"));
+    let journal = cluster.data(VICTIM).join("journal");
+    let aside = cluster.data(VICTIM).join("aside");
     std::fs::rename(&journal, &aside).unwrap();
     eventually("another node tells it", async || files_gone(&cluster).await).await;
 

@@ -100,7 +100,8 @@ impl Cluster {
 
     /// Cuts these lanes between all nodes; none: heals them.
     pub fn cut(&self, lanes: &str) {
-        let (file, next) = (self.dir.path().join("cuts"), self.dir.path().join("cuts.next"));
+        let file = self.dir.path().join("cuts");
+        let next = self.dir.path().join("cuts.next");
         std::fs::write(&next, lanes).unwrap();
         std::fs::rename(next, file).unwrap();
     }
@@ -196,10 +197,13 @@ struct Devices {
 impl Devices {
     fn begin(cluster: &Cluster, count: usize, victim: usize, timeout: Duration) -> Self {
         let (stop, at_victim, done) = <(Arc<AtomicBool>, Arc<AtomicUsize>, Arc<AtomicUsize>)>::default();
-        let (urls, token) = (cluster.urls(), cluster.token().to_owned());
+        let urls = cluster.urls();
+        let token = cluster.token().to_owned();
         let device = |number: usize| {
             let clients: Vec<Client> = urls.iter().map(|url| client(url, Some(&token))).collect();
-            let (stop, at_victim, done) = (Arc::clone(&stop), Arc::clone(&at_victim), Arc::clone(&done));
+            let stop = Arc::clone(&stop);
+            let at_victim = Arc::clone(&at_victim);
+            let done = Arc::clone(&done);
             tokio::spawn(async move { write_on(number, (&clients, timeout), victim, &stop, &at_victim, &done).await })
         };
         let tasks = (0..count).map(device).collect();
@@ -247,19 +251,23 @@ async fn write_on(
     at_victim: &AtomicUsize,
     done: &AtomicUsize,
 ) -> Outcomes {
-    let (mut told, mut at, mut last) = (Outcomes::default(), number % clients.len(), Instant::now());
+    let mut told = Outcomes::default();
+    let mut at = number % clients.len();
+    let mut last = Instant::now();
     for write in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let (key, value) = (format!("d{number}-{write}"), format!("{number}.{write}"));
+        let key = format!("d{number}-{write}");
+        let value = format!("{number}.{write}");
         let mut refusals = Vec::new();
         loop {
             at_victim.fetch_add(usize::from(at == victim), Ordering::Relaxed);
             let name = [("idempotency-key", key.as_str()), ("content-type", "text/plain")];
             let path = format!("/v1/kv/t/{key}");
             let asked = clients[at].send(Method::PUT, &path, &name, full(value.clone()));
-            let (sent, answer) = (Instant::now(), tokio::time::timeout(timeout, asked).await);
+            let sent = Instant::now();
+            let answer = tokio::time::timeout(timeout, asked).await;
             at_victim.fetch_sub(usize::from(at == victim), Ordering::Relaxed);
             let refusal = match answer {
                 Ok(Ok(answer)) if answer.head.status == 200 => break,
@@ -295,7 +303,9 @@ async fn all_there(cluster: &Cluster, told: &Outcomes, nodes: &[usize]) {
     let mut readers = Vec::new();
     for node in nodes {
         for some in acked.chunks(acked.len().div_ceil(READERS).max(1)) {
-            let (client, some, name) = (cluster.client(*node), some.to_vec(), node + 1);
+            let client = cluster.client(*node);
+            let some = some.to_vec();
+            let name = node + 1;
             readers.push(tokio::spawn(async move {
                 for (key, value) in some {
                     let read = call(&client, "GET", &format!("/v1/kv/t/{key}"), &[], "").await;
@@ -373,7 +383,8 @@ async fn a_bucket_that_was_just_made_on_one_node_is_there_on_each_other() {
         assert_eq!(made.status, 201, "{made:?}");
         // All at once, as devices begin that were told of it.
         let asked = (0..ASKED_AT_ONCE).map(|number| {
-            let (client, path) = (cluster.client((round + 1 + number % 2) % 3), format!("/v1/kv/b{round}/k"));
+            let client = cluster.client((round + 1 + number % 2) % 3);
+            let path = format!("/v1/kv/b{round}/k");
             tokio::spawn(async move { call(&client, "GET", &path, &[], "").await })
         });
         for read in asked.collect::<Vec<_>>() {

@@ -126,7 +126,8 @@ async fn timed(client: &Client, method: &str, path: &str, body: Value) -> (Reply
 
 /// Every way to change something through a cut-off node is refused in full; how long that took at most.
 async fn refuses_changes(cluster: &Cluster, node: usize) -> Duration {
-    let (admin, owner) = (cluster.client(node), cluster.owner(node));
+    let admin = cluster.client(node);
+    let owner = cluster.owner(node);
     let token = json!({ "name": "new", "scopes": ["support"] });
     let bucket = format!("/v1/buckets/new-{node}");
     // Who has no contact does not know whether the caller's token still is one. The owner of the machine is let in, and

@@ -15,7 +15,8 @@ use crate::support::{Node, Reply, call, eventually};
 const SLACK: Duration = Duration::from_secs(5);
 
 pub async fn start(net: &Machines, dir: &Path, number: usize, join: Option<&str>) -> Node {
-    let (name, peers) = (format!("n{number}"), net.address(number) + ":7400");
+    let name = format!("n{number}");
+    let peers = net.address(number) + ":7400";
     let words = ["--name", &name, "--listen", "http://127.0.0.1:0", "--peer-listen", &peers];
     let words = [&words[..], &join.map_or(vec![], |token| vec!["--join", token])].concat();
     Node::start_saying(&dir.join(&name), &["ip", "netns", "exec", &net.space(number)], &words).await

@@ -46,7 +46,8 @@ async fn bucket(cluster: &Cluster, name: &str, definition: Value) {
 /// Puts and reads on each of these nodes at once.
 async fn ask_each(cluster: &Cluster, nodes: &[usize], when: &str) -> Vec<(String, Reply, Reply)> {
     let ask = async |node: usize| {
-        let (client, key) = (cluster.client(node), format!("{when}-{node}"));
+        let client = cluster.client(node);
+        let key = format!("{when}-{node}");
         let began = Instant::now();
         let put = call(&client, "PUT", &format!("/v1/kv/nine/{key}"), &[], key.clone()).await;
         assert!(began.elapsed() < OPERATION_BUDGET + SLACK, "put {key}: {:?}", began.elapsed());
@@ -150,7 +151,8 @@ async fn timed_five_owners_cost_little_more_than_two() {
     }
     let [[five_put, five_get], [two_put, two_get]] = took.map(|bucket| bucket.map(median));
     let ratio = |five: Duration, two: Duration| five.as_secs_f64() / two.as_secs_f64();
-    let (puts, gets) = (ratio(five_put, two_put), ratio(five_get, two_get));
+    let puts = ratio(five_put, two_put);
+    let gets = ratio(five_get, two_get);
     println!("p50 put {five_put:?} to {two_put:?}: {puts:.2}; get {five_get:?} to {two_get:?}: {gets:.2}");
     assert!(puts <= 1.3 && gets <= 1.3, "{puts:.2} {gets:.2}");
 }
@@ -179,7 +181,8 @@ async fn a_death_is_soon_known_to_all() {
     for size in sizes {
         let mut cluster = Cluster::start(*size).await;
         at_rest(&cluster, usize::from(*size)).await;
-        let (mut took, times) = (Vec::new(), if rounds() > 1 { 12 } else { 1 });
+        let mut took = Vec::new();
+        let times = if rounds() > 1 { 12 } else { 1 };
         for time in 0..times {
             all_are_up(&cluster).await;
             let victim = time % usize::from(*size);
@@ -200,7 +203,8 @@ async fn a_death_is_soon_known_to_all() {
             cluster.ready(victim).await;
         }
         took.sort_unstable();
-        let (middle, last) = (took[took.len() / 2], took[took.len() - 1]);
+        let middle = took[took.len() / 2];
+        let last = took[took.len() - 1];
         println!("{size} nodes, {} observations: p50 {middle:?}, last {last:?}", took.len());
         assert!(last <= Duration::from_secs(if rounds() > 1 { 6 } else { 10 }), "{took:?}");
     }
@@ -236,7 +240,11 @@ async fn a_slow_node_is_not_taken_for_a_dead_one() {
     at_rest(&cluster, 3).await;
     all_are_up(&cluster).await;
     limited(&cluster, 2, &cap).await;
-    let (began, mut looks, mut told, mut suspected, mut before) = (Instant::now(), 0_u64, Instant::now(), 0, false);
+    let began = Instant::now();
+    let mut looks = 0_u64;
+    let mut told = Instant::now();
+    let mut suspected = 0;
+    let mut before = false;
     let clients = [cluster.client(0), cluster.client(1)];
     let not_dead = |seen: &[(u64, String)]| {
         assert!(seen.iter().all(|(_, state)| state == "up" || state == "suspect"), "{seen:?} at {:?}", began.elapsed());
@@ -318,7 +326,8 @@ async fn requests_above_the_limit_wait_in_line_before_they_are_refused() {
     // Each request keeps its slot while it waits for the frozen owners.
     (1..3).for_each(|node| cluster.signal(node, Signal::STOP));
     let ask = async |(number, mut wire): (usize, Wire)| {
-        let (key, began) = (number.to_string(), Instant::now());
+        let key = number.to_string();
+        let began = Instant::now();
         let answer = if number % 4 == 0 { wire.put("b", &key).await } else { wire.get("b", &key).await };
         (wire::code(&answer.unwrap().1), began.elapsed())
     };

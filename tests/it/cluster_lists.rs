@@ -79,7 +79,8 @@ fn size(row: &Value) -> (String, usize) {
 
 /// The whole list in pages; the refusal where there is one.
 async fn listed(node: &Node, limit: usize) -> Result<Model, Reply> {
-    let (mut found, mut after) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut after = String::new();
     loop {
         let page = get(node, &format!("/v1/kv/b?limit={limit}&after={after}")).await;
         if page.status != 200 {
@@ -219,7 +220,8 @@ async fn a_short_list_gets_through_many_expired_keys() {
     let rows: String = (0..50_000).map(|at| format!("{{\"key\":\"1{at:05}\",\"value\":1}}\n")).collect();
     assert_eq!(call(&client, "POST", "/v1/buckets/log/import?format=ndjson", &[], rows).await.status, 200);
     assert_eq!(call(&client, "PUT", "/v1/kv/log/2?ttl=1d", &[], "2").await.status, 200);
-    let (mut after, mut keys) = (String::new(), Vec::new());
+    let mut after = String::new();
+    let mut keys = Vec::new();
     loop {
         let page = call(&client, "GET", &format!("/v1/kv/log?limit=1&after={after}"), &[], "").await;
         assert_eq!(page.status, 200, "{page:?}");

@@ -37,14 +37,18 @@ impl Writer {
     fn begin(cluster: &Cluster, name: &str, acked: &Acked) -> Self {
         let stop = Arc::<AtomicBool>::default();
         let clients: Vec<Client> = cluster.urls().iter().map(|url| client(url, Some(cluster.token()))).collect();
-        let (acked, ended, name) = (Arc::clone(acked), Arc::clone(&stop), name.to_owned());
+        let acked = Arc::clone(acked);
+        let ended = Arc::clone(&stop);
+        let name = name.to_owned();
         let task = tokio::spawn(async move {
             for number in 0.. {
                 if ended.load(Ordering::Relaxed) {
                     return;
                 }
-                let (key, value) = (format!("{name}-{number}"), format!("value {number} of {name}"));
-                let (at, path) = (&clients[number % clients.len()], format!("/v1/kv/t/{key}"));
+                let key = format!("{name}-{number}");
+                let value = format!("value {number} of {name}");
+                let at = &clients[number % clients.len()];
+                let path = format!("/v1/kv/t/{key}");
                 let sent = at.send(hyper::Method::PUT, &path, &[], ringfort::cli::client::full(value.clone())).await;
                 if sent.is_ok_and(|answer| answer.head.status == 200) {
                     acked.lock().unwrap().insert(key, value);
@@ -117,8 +121,10 @@ async fn get(client: &Client, path: &str) -> Option<Value> {
 
 /// The others say of it that it is recovering, and it says why.
 async fn says_that_it_lost_something(cluster: &Cluster) -> String {
-    let (other, victim) = (cluster.client(0), cluster.client(VICTIM));
-    let (mut seen, mut why) = (false, None);
+    let other = cluster.client(0);
+    let victim = cluster.client(VICTIM);
+    let mut seen = false;
+    let mut why = None;
     eventually("a node that recovers and says why", async || {
         let members = get(&other, "/v1/members").await?;
         seen |= members["members"][VICTIM]["serving"] == "recovering";
@@ -142,7 +148,8 @@ async fn all_is_there(cluster: &Cluster, acked: &Acked) {
     let mut readers = Vec::new();
     for (node, query) in [(0, ""), (1, ""), (VICTIM, ""), (0, "?r=3")] {
         for some in acked.chunks(acked.len().div_ceil(4).max(1)) {
-            let (client, some) = (cluster.client(node), some.to_vec());
+            let client = cluster.client(node);
+            let some = some.to_vec();
             readers.push(tokio::spawn(async move {
                 for (key, value) in some {
                     let path = format!("/v1/kv/t/{key}{query}");
@@ -184,7 +191,8 @@ async fn all_is_there(cluster: &Cluster, acked: &Acked) {
 async fn written_to() -> (Cluster, Writer, Acked, PathBuf) {
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({})).await;
-    let (acked, kept) = (Acked::default(), cluster.dir.path().join("kept"));
+    let acked = Acked::default();
+    let kept = cluster.dir.path().join("kept");
     let writer = Writer::begin(&cluster, "first", &acked);
     writer.after(&acked, WRITES / 3).await;
     kill(&cluster, VICTIM).await;
@@ -223,11 +231,14 @@ async fn whatever_one_node_lost_is_noticed_said_and_brought_back_while_devices_w
 
 /// What a node remembers of the others is on its disk: it is noted each second, and all three are about to die at once.
 async fn has_noted(cluster: &Cluster, node: usize, acked: &Acked) {
-    let (client, file) = (cluster.client(node), cluster.data(node).join("journal/memory"));
-    let (mut heard, mut tries) = (None, 0);
+    let client = cluster.client(node);
+    let file = cluster.data(node).join("journal/memory");
+    let mut heard = None;
+    let mut tries = 0;
     eventually("a note of what is remembered", async || {
         tries += 1;
-        let (key, value) = (format!("noted-{node}-{tries}"), format!("by {node}"));
+        let key = format!("noted-{node}-{tries}");
+        let value = format!("by {node}");
         let put = call(&client, "PUT", &format!("/v1/kv/t/{key}?w=3"), &[], value.clone()).await;
         (put.status == 200).then_some(())?;
         acked.lock().unwrap().insert(key, value);

@@ -159,7 +159,9 @@ async fn a_copy_of_a_node_that_is_to_join_its_cluster_does_not_start() {
 /// Passes connections on, and counts them.
 async fn translator(to: &str) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (at, to, count) = (listener.local_addr().unwrap().to_string(), to.to_owned(), Arc::new(AtomicUsize::new(0)));
+    let at = listener.local_addr().unwrap().to_string();
+    let to = to.to_owned();
+    let count = Arc::new(AtomicUsize::new(0));
     let passed = Arc::clone(&count);
     tokio::spawn(async move {
         while let Ok((mut from, _)) = listener.accept().await {

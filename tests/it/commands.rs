@@ -15,7 +15,9 @@ async fn node_and_cli(dir: &tempfile::TempDir) -> (Node, impl Fn(&[&str]) -> End
     let node = Node::start(&dir.path().join("data")).await;
     let token = dir.path().join("token");
     std::fs::write(&token, node.token("admin", &["admin"]).await + "\n").unwrap();
-    let (here, url, token) = (dir.path().to_owned(), node.url().await, token.to_str().unwrap().to_owned());
+    let here = dir.path().to_owned();
+    let url = node.url().await;
+    let token = token.to_str().unwrap().to_owned();
     let cli = move |words: &[&str]| ringfort_in(&here, &[words, &["--url", &url, "--token-file", &token]].concat());
     (node, cli)
 }
@@ -319,7 +321,8 @@ async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
     assert_eq!(Some(group), Pid::from_raw(pid), "the supervisor leads the node's process group");
 
     let token = |name: &str| client(&dev.url, document[name].as_str());
-    let (device, admin) = (token("device_token"), token("admin_token"));
+    let device = token("device_token");
+    let admin = token("admin_token");
     // All of the import is there before dev.json is.
     let read = call(&device, "GET", "/v1/kv/airports/EDDF", &[], "").await;
     assert_eq!((read.status, &read.json()["icao"]), (200, &json!("EDDF")));

@@ -206,10 +206,8 @@ async fn assets_are_kept_for_ever_under_an_address_that_names_their_content() {
     assert_eq!((again.status, again.body.len()), (304, 0));
     // A page of another release: ours, and not to be kept.
     let address = "/static/x/vendor/htmx.min.js";
-    let (plain, packed) = (
-        browser.get(address).await,
-        call(&browser.client, "GET", address, &[("accept-encoding", "br, gzip")], "").await,
-    );
+    let plain = browser.get(address).await;
+    let packed = call(&browser.client, "GET", address, &[("accept-encoding", "br, gzip")], "").await;
     assert_eq!((plain.header("content-encoding"), packed.header("content-encoding")), (None, Some("gzip")));
     assert_eq!((plain.header("vary"), packed.header("vary")), (Some("accept-encoding"), Some("accept-encoding")));
     assert_ne!(plain.header("etag"), packed.header("etag"));

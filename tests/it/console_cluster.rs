@@ -312,7 +312,8 @@ async fn the_ring_shows_every_partition_its_owners_and_what_each_holds_of_a_key(
     })
     .await;
     let found = get(&nodes[0], "/v1/where/b/a%2Fk").await;
-    let (hash, partition) = (found["hash"].as_str().unwrap(), found["partition"].as_u64().unwrap());
+    let hash = found["hash"].as_str().unwrap();
+    let partition = found["partition"].as_u64().unwrap();
     assert_eq!(u64::from_str_radix(hash, 16).unwrap() >> 56, partition, "{found}");
     assert!(page.contains(&format!("<h2 id=\"chosen\">Part {partition}</h2>")), "{page}");
     for (query, says) in [("bucket=none&key=k", "There is no bucket"), ("bucket=b&key=", "mpty")] {
@@ -414,7 +415,8 @@ async fn live_views_of_the_cluster_bring_what_changed_and_nothing_twice() {
     futures_util::future::join_all(views.map(async |(view, event)| {
         let mut stream = ann.stream(&format!("/live?view={view}")).await;
         assert_eq!(stream.head.status.as_u16(), 200, "{view}");
-        let (mut text, mut beats) = (String::new(), 0);
+        let mut text = String::new();
+        let mut beats = 0;
         while beats < 3 {
             let piece = stream.piece().await.map_err(|failure| failure.message).unwrap().unwrap();
             text.push_str(std::str::from_utf8(&piece).unwrap());
@@ -441,7 +443,8 @@ fn ticks(pid: u64) -> u64 {
 
 /// Reads a stream as a browser does, until so many beats have come.
 async fn watch(mut stream: ringfort::cli::client::Answer, beats: usize) -> usize {
-    let (mut seen, mut bytes) = (0, 0);
+    let mut seen = 0;
+    let mut bytes = 0;
     while seen < beats {
         let piece = stream.piece().await.map_err(|failure| failure.message).unwrap().unwrap();
         bytes += piece.len();
@@ -465,7 +468,8 @@ async fn timed_twenty_live_pages_cost_a_node_little() {
         for view in views {
             streams.push(ann.stream(&format!("/live{view}")).await);
         }
-        let (before, began) = (ticks(pid), std::time::Instant::now());
+        let before = ticks(pid);
+        let began = std::time::Instant::now();
         let bytes: usize =
             futures_util::future::join_all(streams.into_iter().map(|stream| watch(stream, beats))).await.iter().sum();
         ((ticks(pid) - before) as f64 / began.elapsed().as_secs_f64(), bytes)

@@ -42,7 +42,8 @@ const HOSTILE: [&[u8]; 22] = [
 async fn node(dir: &tempfile::TempDir) -> (Node, Client) {
     let node = Node::start(&dir.path().join("data")).await;
     for (name, kind) in [("s", "siblings"), ("l", "lww")] {
-        let (path, document) = (format!("/v1/buckets/{name}"), json!({ "kind": kind }).to_string());
+        let path = format!("/v1/buckets/{name}");
+        let document = json!({ "kind": kind }).to_string();
         assert_eq!(call(&node.owner(), "PUT", &path, &[], document).await.status, 201);
     }
     let client = node.client("person", &["data"]).await;
@@ -372,7 +373,8 @@ async fn a_page_of_the_longest_keys_is_as_light_as_any() {
     let mut assets = BTreeMap::new();
     for prefix in [&b""[..], b"&", b"k", &[0xff; 1000], &[b'<'; 1000]] {
         let expected: Vec<_> = keys.iter().filter(|key| key.starts_with(prefix)).cloned().collect();
-        let (mut forward, mut back) = (Vec::new(), Vec::new());
+        let mut forward = Vec::new();
+        let mut back = Vec::new();
         let mut here = page(&client, &format!("/data/l?prefix={}", escape(prefix))).await;
         loop {
             for address in here.split(['"', '#']).filter(|part| part.starts_with("/static/")) {
@@ -557,7 +559,8 @@ async fn several_values_stand_side_by_side_until_one_is_kept_or_all_are_merged()
 
 /// Turns the pages of a key with many values: each is shown once, and no page is too heavy.
 async fn all_values_seen(client: &Client, first: String, count: usize) {
-    let (mut seen, mut next) = (Vec::new(), Some(first));
+    let mut seen = Vec::new();
+    let mut next = Some(first);
     while let Some(path) = next {
         let html = page(client, &path).await;
         let bytes = weight(client, &html).await;
@@ -804,8 +807,8 @@ async fn code_for_a_key_works_as_it_is_pasted_whatever_the_key() {
             let dots = [&b".."[..], b"."].contains(key);
             put_anyhow(&client, bucket, key, b"before").await;
             let html = page(&client, &key_path(bucket, key)).await;
-            let (read, write) =
-                (pasted(&html, &format!("{language}-read")), pasted(&html, &format!("{language}-write")));
+            let read = pasted(&html, &format!("{language}-read"));
+            let write = pasted(&html, &format!("{language}-write"));
             if dots && language == "javascript" {
                 assert!(read.starts_with("//") && write.starts_with("//"));
                 continue;

@@ -64,7 +64,8 @@ async fn write(cluster: &Cluster, nodes: &[usize], keys: std::ops::Range<usize>,
         writers.push(tokio::spawn(async move {
             for key in keys {
                 let body = format!("{key}.").repeat(value / format!("{key}.").len() + 1);
-                let (path, name) = (format!("/v1/kv/t/k{key}"), format!("once-{key}"));
+                let path = format!("/v1/kv/t/k{key}");
+                let name = format!("once-{key}");
                 let named = [("idempotency-key", name.as_str())];
                 for client in clients.iter().cycle().take(60) {
                     let put = client.send(Method::PUT, &path, &named, full(body.clone())).await;
@@ -133,7 +134,8 @@ async fn held_by_all(cluster: &Cluster, keys: impl Iterator<Item = usize>) {
 async fn quiet(cluster: &Cluster, size: &Size) {
     let before = repaired(cluster).await;
     let compared = async || convergence(cluster, 0).await.unwrap()["done"]["compared"].as_u64().unwrap();
-    let (began, first) = (Instant::now(), compared().await);
+    let began = Instant::now();
+    let first = compared().await;
     while began.elapsed() < size.quiet || compared().await == first {
         tokio::time::sleep(Duration::from_secs(1).min(size.quiet)).await;
         assert_eq!(repaired(cluster).await, before, "repaired without a fault");
@@ -173,7 +175,8 @@ async fn stop(cluster: &Cluster, node: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_lost_on_one_disk_comes_back_from_the_others() {
-    let (mut cluster, size) = (cluster().await, Size::wanted());
+    let mut cluster = cluster().await;
+    let size = Size::wanted();
     write(&cluster, &[0, 1, 2], 0..size.keys, size.value).await;
     println!("{} keys, {} MiB; equal after {:?}", size.keys, (size.keys * size.value) >> 20, equal(&cluster).await);
     let of = |key: &usize| partition_of(BUCKET, format!("k{key}").as_bytes());
@@ -204,7 +207,8 @@ async fn a_partition_lost_on_one_disk_comes_back_from_the_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_node_missed_comes_to_it_also_where_those_who_knew_forgot() {
-    let (mut cluster, size) = (cluster().await, Size::wanted());
+    let mut cluster = cluster().await;
+    let size = Size::wanted();
     cluster.signal(2, Signal::KILL);
     write(&cluster, &[0, 1], 0..size.keys, size.value).await;
     for node in [0, 1] {
@@ -231,7 +235,8 @@ async fn what_a_node_missed_comes_to_it_also_where_those_who_knew_forgot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn owners_are_equal_after_half_of_all_messages_was_lost() {
-    let (cluster, size) = (cluster().await, Size::wanted());
+    let cluster = cluster().await;
+    let size = Size::wanted();
     cluster.cut("loss=50");
     // Each takes some seconds.
     write(&cluster, &[0, 1, 2], 0..(size.keys / 5).min(1_000), size.value).await;
@@ -278,7 +283,8 @@ async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back(
     let partition = async |key: &str| {
         call(&cluster.client(0), "GET", &format!("/v1/where/t/{key}"), &[], "").await.json()["partition"].clone()
     };
-    let (gone, mut lives) = (partition("gone").await, "lives-0".to_owned());
+    let gone = partition("gone").await;
+    let mut lives = "lives-0".to_owned();
     for number in 1.. {
         if partition(&lives).await == gone {
             break;
@@ -371,7 +377,8 @@ async fn a_disk_that_went_back_behind_a_purge_brings_nothing_back() {
     equal(&cluster).await;
     let nothing = json!({ "context": null, "size": 0, "values": 0 });
     for key in &keys {
-        let (gone, path) = (key.starts_with("gone"), format!("/v1/kv/t/{key}"));
+        let gone = key.starts_with("gone");
+        let path = format!("/v1/kv/t/{key}");
         for node in 0..3 {
             for how in ["?consistency=all", "?consistency=local"] {
                 let read = call(&cluster.client(node), "GET", &format!("{path}{how}"), &[], "").await;

@@ -70,7 +70,8 @@ async fn timed_the_black_box_takes_one_per_cent_of_a_core_at_the_most() {
     let cluster = Cluster::start(3).await;
     let token = token_file(cluster.dir.path(), cluster.token());
     let _warm = busy(&cluster, &token, 5).await;
-    let (mut with, mut without) = (vec![Vec::new(); 3], vec![Vec::new(); 3]);
+    let mut with = vec![Vec::new(); 3];
+    let mut without = vec![Vec::new(); 3];
     for pair in 0..PAIRS {
         // The first of a pair is with it in one, without it in the next.
         for is_on in [pair % 2 == 0, pair % 2 == 1] {

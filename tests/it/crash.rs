@@ -41,7 +41,9 @@ async fn start_writers(
     let url = node.url().await;
     let mut writers = Vec::new();
     for writer in 0..WRITERS {
-        let (told, prefix, mut wire) = (Arc::clone(told), prefix.to_owned(), Wire::open(&url, token).await);
+        let told = Arc::clone(told);
+        let prefix = prefix.to_owned();
+        let mut wire = Wire::open(&url, token).await;
         writers.push(tokio::spawn(async move {
             for n in 0.. {
                 let key = format!("{prefix}-w{writer}-n{n}");
@@ -165,7 +167,8 @@ fn succeed(mut command: Command) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_killed_in_the_middle_is_whole_after_resume() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, clean) = (dir.path().join("node"), dir.path().join("clean"));
+    let data = dir.path().join("node");
+    let clean = dir.path().join("clean");
     let csv = airports().display().to_string();
     let mut node = Node::start(&data).await;
     let mut import = command(&data, &["import", "airports", &csv, "--key", "icao"])

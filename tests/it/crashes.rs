@@ -61,7 +61,8 @@ struct Others {
 impl Others {
     fn begin(cluster: &Cluster) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (ends, clients) = (Arc::clone(&stop), [cluster.client(0), cluster.client(2)]);
+        let ends = Arc::clone(&stop);
+        let clients = [cluster.client(0), cluster.client(2)];
         let writing = tokio::spawn(async move {
             let mut count = 0;
             while !ends.load(Ordering::Relaxed) {
@@ -213,7 +214,8 @@ async fn every_way_to_fail_is_reported_on_another_node_and_harms_nobody_else() {
             let all = [0, 2].map(|node| reports(&cluster.data(node)));
             let [here, there] = all.map(|all| all.into_iter().find(|(id, ..)| !known.contains(id)));
             // Both others get it; the later one counts.
-            let (one, other) = (here?, there?);
+            let one = here?;
+            let other = there?;
             Some(if one.2 > other.2 { one } else { other })
         })
         .await;

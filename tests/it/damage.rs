@@ -142,7 +142,8 @@ fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
 async fn a_flipped_bit_in_the_index_files_is_never_silent() {
     let flips = wire::setting("RINGFORT_FLIPS", 60);
     let dir = tempfile::tempdir().unwrap();
-    let (whole, damaged) = (dir.path().join("node"), dir.path().join("damaged"));
+    let whole = dir.path().join("node");
+    let damaged = dir.path().join("damaged");
     aged_node(&whole).await;
     copy(&whole, &damaged);
     assert_eq!(read_store(&damaged).await, Ok((false, 0)), "undamaged");
@@ -286,7 +287,8 @@ async fn a_superblock_damaged_in_both_copies_is_refused_and_no_key_is_lost_with_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_journal_that_is_missing_or_another_nodes_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, other) = (dir.path().join("node"), dir.path().join("other"));
+    let data = dir.path().join("node");
+    let other = dir.path().join("other");
     for data in [&data, &other] {
         small_node(data, 10).await.0.stop();
     }
@@ -309,7 +311,8 @@ async fn a_journal_that_is_missing_or_another_nodes_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_index_is_refused_where_the_journal_no_longer_has_what_it_held() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, damaged) = (dir.path().join("node"), dir.path().join("damaged"));
+    let data = dir.path().join("node");
+    let damaged = dir.path().join("damaged");
     let (mut node, token, keys) = small_node(&data, 50).await;
     node.stop();
     for missing in ["index", "index/db", "index/db/keyspaces/0", "index/db/keyspaces/1", "index/db/keyspaces/1/current"]
@@ -346,7 +349,8 @@ async fn a_lost_identity_is_refused_and_costs_no_key() {
     let data = dir.path().join("node");
     let (mut node, token, keys) = small_node(&data, 50).await;
     node.stop();
-    let (identity, kept) = (data.join("identity"), dir.path().join("kept"));
+    let identity = data.join("identity");
+    let kept = dir.path().join("kept");
     std::fs::rename(&identity, &kept).unwrap();
     let mut born_again = Node::spawn(&data, &[], &[]);
     assert_eq!(born_again.wait().code(), Some(65), "{}", born_again.log());

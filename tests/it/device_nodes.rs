@@ -42,7 +42,8 @@ async fn a_device_is_told_of_nodes_that_serve_the_near_ones_first() {
         (listed.status == 200 && ids(&listed.json()).len() == 3).then_some(listed)
     })
     .await;
-    let (list, etag) = (listed.json(), listed.header("etag").unwrap().to_owned());
+    let list = listed.json();
+    let etag = listed.header("etag").unwrap().to_owned();
     assert_eq!(ids(&list)[2], 3, "{list}");
     assert_eq!(list["nodes"][2]["url"], json!(nodes[2].url().await));
     assert_eq!((&list["nodes"][0]["near"], &list["nodes"][2]["near"]), (&json!(true), &json!(false)));

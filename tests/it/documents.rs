@@ -76,7 +76,8 @@ async fn each_node_changes_over_by_itself_also_cut_off_or_with_a_wrong_clock() {
 /// The status, version and body for each moment. All answers must be final.
 async fn answers(client: &Client, moments: &[u64]) -> Vec<(u16, Option<String>, String)> {
     let ask = async |some: &[u64]| {
-        let (mut connection, mut all) = (client.open().await.unwrap(), Vec::new());
+        let mut connection = client.open().await.unwrap();
+        let mut all = Vec::new();
         for at_ms in some {
             let path = format!("{TARIFF}?at={}", time::rfc3339(*at_ms));
             let reply = Reply::read(
@@ -94,14 +95,16 @@ async fn answers(client: &Client, moments: &[u64]) -> Vec<(u16, Option<String>, 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_past_has_one_answer_after_a_restart_on_a_new_node_and_after_a_restore() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let dir = tempfile::tempdir().unwrap();
+    let ports = free_ports(2);
     let start = async |name: &str, at: u16, more: &[&str]| {
         let peers = format!("127.0.0.1:{}", ports + at);
         let words = [&["--name", name, "--listen", "http://127.0.0.1:0", "--peer-listen", &peers], more].concat();
         Node::start_saying(&dir.path().join(name), &[], &words).await
     };
     let mut first = start("n1", 0, &[]).await;
-    let (owner, began_ms) = (first.owner(), time::wall_ms());
+    let owner = first.owner();
+    let began_ms = time::wall_ms();
     for number in 1..=30 {
         // Some are staged for a moment that the next ones overtake.
         let path = if number % 5 == 0 { from(TARIFF, time::wall_ms() + 40) } else { TARIFF.to_owned() };
@@ -179,8 +182,8 @@ async fn a_report_is_redirected_to_a_server_and_never_written_to_a_bucket() {
     let rules = json!([{ "path": "/m/*", "to": "http://gate.example" }, { "path": "/s/*", "to": "bucket:b" }]);
     put(&node.owner(), "/v1/buckets/b", "{}").await;
     put(&node.owner(), "/v1/routes", json!({ "rules": rules }).to_string()).await;
-    let (meter, reader) =
-        (node.client("meter", &["device:write"]).await, node.client("reader", &["device:read"]).await);
+    let meter = node.client("meter", &["device:write"]).await;
+    let reader = node.client("reader", &["device:read"]).await;
     for method in ["POST", "PUT"] {
         let moved = call(&meter, method, "/d/m/7", &[], "x".repeat(20_000)).await;
         assert_eq!((moved.status, moved.header("location")), (307, Some("http://gate.example/m/7")));
@@ -194,8 +197,9 @@ async fn a_report_is_redirected_to_a_server_and_never_written_to_a_bucket() {
 async fn scopes_and_limited_tokens_hold_under_every_path() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
-    let (owner, dispatch, data) =
-        (node.owner(), node.client("dispatch", &["routes"]).await, node.client("data", &["data"]).await);
+    let owner = node.owner();
+    let dispatch = node.client("dispatch", &["routes"]).await;
+    let data = node.client("data", &["data"]).await;
     let table = json!({ "rules": [{ "path": "/s/*", "to": "bucket:b" }] }).to_string();
     assert!(
         put(&dispatch, "/v1/documents/routes", &table).await["notes"][0].as_str().unwrap().contains("no bucket `b`")
@@ -236,7 +240,8 @@ async fn scopes_and_limited_tokens_hold_under_every_path() {
 async fn json_as_windows_saves_it_is_stored_as_utf8_and_broken_json_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
-    let (text, json) = ("{\"ort\":\"Köln\"}", [("content-type", "application/json")]);
+    let text = "{\"ort\":\"Köln\"}";
+    let json = [("content-type", "application/json")];
     let wide: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     for saved in [text.as_bytes().to_vec(), format!("\u{feff}{text}").into_bytes(), wide] {
         assert_eq!(call(&node.owner(), "PUT", TARIFF, &json, saved).await.json()["version"], 1);
@@ -252,7 +257,8 @@ async fn json_as_windows_saves_it_is_stored_as_utf8_and_broken_json_is_refused()
 /// Runs the `sh` blocks of a page of the manual as one script, and returns what it printed.
 pub async fn run_manual(page: &str, node: &Node) -> String {
     let script: String = page.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect();
-    let (dir, bin) = (tempfile::tempdir().unwrap(), std::path::Path::new(BINARY).parent().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let bin = std::path::Path::new(BINARY).parent().unwrap();
     let mut shell = Command::new("bash");
     shell.args(["-euo", "pipefail", "-c", &script]).current_dir(dir.path());
     shell.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));

@@ -73,7 +73,8 @@ async fn is_told(row: &Row, client: &Client, since: &str, about: Option<u64>) ->
             Err(_) => Value::Null,
         }
     };
-    let (deadline, mut seen) = (Instant::now() + TOLD_WITHIN, std::collections::BTreeSet::new());
+    let deadline = Instant::now() + TOLD_WITHIN;
+    let mut seen = std::collections::BTreeSet::new();
     loop {
         let durable_positions = get("/v1/alarms").await;
         let told = get("/v1/timeline?limit=500").await;
@@ -91,7 +92,9 @@ async fn is_told(row: &Row, client: &Client, since: &str, about: Option<u64>) ->
             if !kinds.starts_with(&row.chain) || entry["kind"] == "alarm_cleared" {
                 return false;
             }
-            let (mut at, mut texts, mut root) = (Some(**entry), String::new(), Value::Null);
+            let mut at = Some(**entry);
+            let mut texts = String::new();
+            let mut root = Value::Null;
             for _ in &row.chain {
                 let Some(entry) = at else { return false };
                 texts.push_str(entry["text"].as_str().unwrap());
@@ -168,7 +171,8 @@ async fn at_rest(cluster: &Cluster) {
         .await;
     }
     for node in 0..3 {
-        let (client, mut seen) = (cluster.client(node), Vec::new());
+        let client = cluster.client(node);
+        let mut seen = Vec::new();
         let ask = eventually("all are up and nobody misses one", async || {
             let members = client.ask(hyper::Method::GET, "/v1/members").await.ok()?;
             let is_up = |member: &Value| member["state"] == "up" && member["serving"] != "recovering";
@@ -231,12 +235,14 @@ async fn processes_that_fail_are_named_with_their_cause() {
     let memory = crashes::Memory::new();
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "kind": "lww" })).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     at_rest(&cluster).await;
     let names =
         ["panic", "worker-killed", "deadlock", "out-of-memory", "failed-sync", "log-storm", "crash-loop", "clock-jump"];
     for name in names {
-        let (since, pid) = (now(), worker(&cluster).await);
+        let since = now();
+        let pid = worker(&cluster).await;
         let mut strace = None;
         match name {
             "panic" => {
@@ -280,7 +286,8 @@ async fn processes_that_fail_are_named_with_their_cause() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn machines_and_networks_that_fail_are_named_with_their_cause() {
     let mut cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     at_rest(&cluster).await;
     for name in ["freeze", "cut-off", "one-way", "kill", "voter-lost", "majority-lost"] {
         let since = now();
@@ -313,7 +320,8 @@ async fn machines_and_networks_that_fail_are_named_with_their_cause() {
     }
     let status = client.ask(hyper::Method::GET, "/v1/status").await.map_err(|failure| failure.message).unwrap();
     let leader = usize::try_from(status["control"]["leader"].as_u64().unwrap()).unwrap() - 1;
-    let (since, other) = (now(), cluster.client((leader + 1) % 3));
+    let since = now();
+    let other = cluster.client((leader + 1) % 3);
     cluster.signal(leader, Signal::KILL);
     told.look("leader-lost", &other, &since, None).await;
     cluster.start_again(leader);
@@ -325,7 +333,8 @@ async fn machines_and_networks_that_fail_are_named_with_their_cause() {
 async fn disks_that_fail_are_named_with_their_cause() {
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({})).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     at_rest(&cluster).await;
     fill(&client, 300).await;
     cluster_losses::kill(&cluster, VICTIM).await;
@@ -359,7 +368,8 @@ async fn disks_that_fail_are_named_with_their_cause() {
 async fn a_slow_disk_is_named() {
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "kind": "lww" })).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     at_rest(&cluster).await;
     let since = now();
     let mut strace = delay_syncs(worker(&cluster).await);
@@ -384,9 +394,11 @@ async fn a_slow_disk_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_that_are_used_up_are_named() {
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     at_rest(&cluster).await;
-    let (since, pid) = (now(), worker(&cluster).await);
+    let since = now();
+    let pid = worker(&cluster).await;
     let few = Rlimit { current: Some(64), maximum: Some(4096) };
     prlimit(Some(pid), Resource::Nofile, few).unwrap();
     let victim = cluster.urls()[VICTIM].trim_start_matches("http://").to_owned();
@@ -410,9 +422,11 @@ async fn files_that_are_used_up_are_named() {
 async fn threads_that_are_used_up_are_named_with_the_limit() {
     let few = Group::of("pids");
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     at_rest(&cluster).await;
-    let (since, pid) = (now(), worker(&cluster).await);
+    let since = now();
+    let pid = worker(&cluster).await;
     [cluster.pid(VICTIM), pid].into_iter().for_each(|process| few.take(process));
     let there = few.read("pids.current");
     few.allow(&["pids.max"], there.trim());
@@ -444,7 +458,8 @@ async fn threads_that_are_used_up_are_named_with_the_limit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_that_was_revoked_and_that_devices_still_have_is_named_until_they_stop() {
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     cluster.bucket("t", json!({ "n": 3 })).await;
     at_rest(&cluster).await;
     let wish = json!({ "name": "devices", "scopes": ["device:write"] }).to_string();
@@ -479,7 +494,8 @@ async fn a_token_that_was_revoked_and_that_devices_still_have_is_named_until_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_somebody_ordered_and_forgot_is_named_with_who_did() {
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Diagnoses::default());
+    let client = cluster.client(0);
+    let mut told = Diagnoses::default();
     at_rest(&cluster).await;
     let orders = [
         ("drain", format!("/v1/members/{NUMBER}/drain"), json!({ "reason": "a new fan" })),
@@ -508,7 +524,8 @@ async fn what_somebody_ordered_and_forgot_is_named_with_who_did() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plan_that_waits_a_full_disk_and_a_certificate_near_its_end_are_named() {
-    let (dir, mut told) = (tempfile::tempdir().unwrap(), Diagnoses::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut told = Diagnoses::default();
     let since = now();
     let words = ["--peer-listen", "127.0.0.1:0"];
     let first = Node::start_saying(&dir.path().join("n1"), &["env", "RINGFORT_LAYOUT_COMMIT=manual"], &words).await;
@@ -525,7 +542,8 @@ async fn a_plan_that_waits_a_full_disk_and_a_certificate_near_its_end_are_named(
     disk.fill(16 * 1024 * 1024);
     told.look("full-disk", &node.owner(), &since, Some(1)).await;
     drop(node);
-    let (here, since) = (dir.path(), now());
+    let here = dir.path();
+    let since = now();
     let text = format!("tls_cert = \"{0}/cert.pem\"\ntls_key = \"{0}/key.pem\"\n", here.display());
     let config = here.join("r.toml");
     std::fs::write(&config, text).unwrap();

@@ -93,10 +93,12 @@ async fn tokens_of_pyjwt_work_and_no_bad_one_does() {
 
 #[tokio::test]
 async fn a_device_reaches_only_its_own_part_by_any_route() {
-    let (dir, factory) = (tempfile::tempdir().unwrap(), factory());
+    let dir = tempfile::tempdir().unwrap();
+    let factory = factory();
     let node = Node::start(&dir.path().join("data")).await;
     set_up(&node, definition(&factory)).await;
-    let (owner, m1) = (node.owner(), device(&node, &factory, "m1").await);
+    let owner = node.owner();
+    let m1 = device(&node, &factory, "m1").await;
     assert_eq!(ask(&owner, "PUT", "buckets/config/indexes/a", json!({ "field": "/a" })).await.status, 201);
     for key in ["config/m1/k", "config/m10/s3cret", "config/m0/s3cret", "online/m10"] {
         assert_eq!(
@@ -162,7 +164,8 @@ async fn a_device_reaches_only_its_own_part_by_any_route() {
 
 #[tokio::test]
 async fn odd_ids_and_equal_idempotency_keys_do_not_join_two_devices() {
-    let (dir, factory) = (tempfile::tempdir().unwrap(), factory());
+    let dir = tempfile::tempdir().unwrap();
+    let factory = factory();
     let node = Node::start(&dir.path().join("data")).await;
     set_up(&node, definition(&factory)).await;
     for id in ["..", "m1%2F", "m1 ", "*", "{id}", "Zähler\u{202e}", "m1\\"] {
@@ -184,7 +187,8 @@ async fn odd_ids_and_equal_idempotency_keys_do_not_join_two_devices() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
-    let (dir, factory) = (tempfile::tempdir().unwrap(), factory());
+    let dir = tempfile::tempdir().unwrap();
+    let factory = factory();
     let nodes = cluster(dir.path(), 3).await;
     set_up(&nodes[0], definition(&factory)).await;
     let count = crate::wire::setting("RINGFORT_BLOCKED", 1500);
@@ -236,10 +240,8 @@ async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
         );
     }
 
-    let (backup, mut fresh) = (
-        call(&nodes[0].owner(), "GET", "/v1/backup", &[], "").await.body,
-        Node::start(&dir.path().join("fresh")).await,
-    );
+    let backup = call(&nodes[0].owner(), "GET", "/v1/backup", &[], "").await.body;
+    let mut fresh = Node::start(&dir.path().join("fresh")).await;
     assert_eq!(call(&fresh.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
     fresh.kill();
     fresh = Node::start(&fresh.data).await;
@@ -256,10 +258,13 @@ async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
 
 #[tokio::test]
 async fn a_key_is_rotated_and_a_device_in_a_tight_loop_is_slowed_alone() {
-    let (dir, old, new) = (tempfile::tempdir().unwrap(), factory(), factory());
+    let dir = tempfile::tempdir().unwrap();
+    let old = factory();
+    let new = factory();
     let node = Node::start(&dir.path().join("data")).await;
     set_up(&node, definition(&old)).await;
-    let (of_old, of_new) = (device(&node, &old, "m1").await, device(&node, &new, "m1").await);
+    let of_old = device(&node, &old, "m1").await;
+    let of_new = device(&node, &new, "m1").await;
     for (factories, statuses) in [(&[&old][..], [200, 401]), (&[&new, &old], [200, 200]), (&[&new], [401, 200])] {
         let keys: String = factories.iter().map(|it| keys::write_public(&it.public).replace('\n', "\r\n")).collect();
         let form = format!("keys={}&write=readings/{{id}}/&rate=2", escape(keys.as_bytes()));
@@ -281,7 +286,8 @@ async fn a_key_is_rotated_and_a_device_in_a_tight_loop_is_slowed_alone() {
     let other = device(&node, &new, "m2").await;
     let batch = json!({ "ops": vec![json!({ "op": "delete", "bucket": "readings", "key": "m2/k" }); 200] });
     // The bodies follow only when the node has let both requests in.
-    let (body, token) = (batch.to_string(), new.token("meters", "m2", None).unwrap());
+    let body = batch.to_string();
+    let token = new.token("meters", "m2", None).unwrap();
     let head = format!(
         "POST /v1/batch HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\nexpect: 100-continue\r\n\
          connection: close\r\ncontent-length: {}\r\n\r\n",
@@ -314,7 +320,8 @@ async fn a_load_run_acts_as_a_fleet_over_https_within_the_configured_connections
     )
     .await;
     fs::write(dir.path().join("ca.pem"), call(&node.owner(), "GET", "/v1/ca", &[], "").await.body).unwrap();
-    let (url, token) = (node.url().await, node.token("chief", &["admin"]).await);
+    let url = node.url().await;
+    let token = node.token("chief", &["admin"]).await;
     let load = |words: &[&str]| {
         let mut load = command(
             dir.path(),

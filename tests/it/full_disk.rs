@@ -38,7 +38,8 @@ impl SmallDisk {
 
     /// A data directory on it, by a link from outside, so that the log beside it does not fill it.
     pub fn data(&self) -> PathBuf {
-        let (inside, link) = (self.0.join("node"), self.0.with_file_name("node"));
+        let inside = self.0.join("node");
+        let link = self.0.with_file_name("node");
         std::fs::create_dir(&inside).unwrap();
         std::os::unix::fs::symlink(inside, &link).unwrap();
         link
@@ -147,7 +148,9 @@ async fn write_on(node: &Node, token: &str, stop: &Arc<AtomicBool>) -> Vec<tokio
     let url = node.url().await;
     let mut writers = Vec::new();
     for writer in 0..WRITERS {
-        let (stop, url, token) = (Arc::clone(stop), url.clone(), token.to_owned());
+        let stop = Arc::clone(stop);
+        let url = url.clone();
+        let token = token.to_owned();
         writers.push(tokio::spawn(async move {
             let mut acked = Vec::new();
             let mut wire = Wire::open(&url, &token).await;

@@ -104,11 +104,13 @@ async fn a_receiver_that_is_killed_goes_on_where_it_was_and_nobody_forgets_befor
     }
     nodes[0].owners_are(3).await;
     let whole = nodes[2].merged_bytes().await;
-    let (port, invite) = (free_ports(1), nodes[0].invite().await);
+    let port = free_ports(1);
+    let invite = nodes[0].invite().await;
     let mut last = Single::start_at(dir.path(), "n4", Some(&invite), port).await;
     let (left, brought) = eventually("some of it merged", async || {
         let ring = last.node.owner().ask(Method::GET, "/v1/ring").await.ok()?;
-        let (left, bytes) = (ring["handoff"]["partitions"].as_u64()?, ring["handoff"]["bytes"].as_u64()?);
+        let left = ring["handoff"]["partitions"].as_u64()?;
+        let bytes = ring["handoff"]["bytes"].as_u64()?;
         (bytes > 0).then_some((left, bytes))
     })
     .await;
@@ -133,7 +135,8 @@ async fn a_receiver_that_is_killed_goes_on_where_it_was_and_nobody_forgets_befor
     let again = nodes[3].merged_bytes().await;
     println!("killed after {brought} of {whole} bytes with {left} partitions to go; then {again}");
     // Three quarters of all, of which a few partitions on their way crossed the line twice.
-    let (both, least) = ((brought + again) as f64, whole as f64 * 0.75);
+    let both = (brought + again) as f64;
+    let least = whole as f64 * 0.75;
     assert!(both <= least * 1.15, "{both} of {least}");
 }
 
@@ -195,7 +198,8 @@ async fn values_of_one_key_that_are_longer_than_a_frame_are_written_read_and_han
     let made = call(&client(&nodes[0].url, Some(&token)), "PUT", "/v1/buckets/t", &[], "{\"kind\":\"siblings\"}").await;
     assert_eq!(made.status, 201, "{made:?}");
     let put = async |node: usize, key: &str, letter: char| {
-        let (path, body) = (format!("/v1/kv/t/{key}"), letter.to_string().repeat(BYTES));
+        let path = format!("/v1/kv/t/{key}");
+        let body = letter.to_string().repeat(BYTES);
         let at = client(&nodes[node].url, Some(&token));
         call(&at, "PUT", &path, &[("content-type", "text/plain"), ("ringfort-context", "none")], body).await.status
     };
@@ -244,7 +248,9 @@ async fn what_one_node_wrote_alone_grows_into_a_cluster_and_shrinks_with_it_and_
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> =
         (0..4).map(|_| tokio::spawn(read_on(Arc::clone(&urls), token.clone(), keys, Arc::clone(&stop)))).collect();
-    let (mut nodes, mut before, mut least) = (Vec::new(), first.first_three().await, 0);
+    let mut nodes = Vec::new();
+    let mut before = first.first_three().await;
+    let mut least = 0;
     let per_partition = keys_of_partitions(keys);
     for (number, owners) in [(2, 1), (3, 3), (4, 4), (5, 5)] {
         let node = Single::start(dir.path(), &format!("n{number}"), Some(&first.invite().await)).await;

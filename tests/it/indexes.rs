@@ -45,7 +45,8 @@ async fn ready(client: &Client, bucket: &str) {
 
 /// The first keys of all pages.
 async fn keys_of(client: &Client, query: &str, most: usize) -> Vec<String> {
-    let (mut keys, mut after) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut after = String::new();
     while keys.len() < most {
         let page = get(client, &format!("kv/{query}{after}")).await;
         keys.extend(page["keys"].as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap().to_owned()));
@@ -177,8 +178,10 @@ async fn a_limited_token_learns_nothing_of_other_keys() {
 #[tokio::test]
 async fn an_index_outlasts_a_kill_and_damage_and_one_that_cannot_be_built_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, query) = (dir.path().join("d"), "airports?index=country&equals=DE");
-    let (mut node, tree) = (Node::start(&data).await, data.join("index/fields"));
+    let data = dir.path().join("d");
+    let query = "airports?index=country&equals=DE";
+    let mut node = Node::start(&data).await;
+    let tree = data.join("index/fields");
     import_airports(&node.owner(), |line| line.starts_with("\"E")).await;
     create(&node.owner(), "airports", "country", "text").await;
     ready(&node.owner(), "airports").await;
@@ -189,7 +192,8 @@ async fn an_index_outlasts_a_kill_and_damage_and_one_that_cannot_be_built_is_an_
     put(&node.owner(), "airports/EDDF", json!({ "country": "XX" })).await;
     put(&node.owner(), "airports/ZZZZ", json!({ "country": "DE" })).await;
     node.kill();
-    let (mut node, german) = (Node::start(&data).await, german.replace("EDDF ", "") + " ZZZZ");
+    let mut node = Node::start(&data).await;
+    let german = german.replace("EDDF ", "") + " ZZZZ";
     assert_eq!(found(&node.owner(), query).await, german);
 
     node.stop();

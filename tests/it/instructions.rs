@@ -45,7 +45,8 @@ fn counted(name: &str, times: u64) -> u64 {
 fn timed_the_work_of_a_request_takes_no_more_instructions_than_before() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/instructions.txt");
     let known = std::fs::read_to_string(&file).unwrap_or_default();
-    let (mut now, mut differ) = (String::new(), Vec::new());
+    let mut now = String::new();
+    let mut differ = Vec::new();
     for (name, _) in scenarios::SCENARIOS {
         let each = (counted(name, TIMES) - counted(name, 0)) / TIMES;
         now += &format!("{name} {each}\n");

@@ -145,7 +145,8 @@ async fn a_node_that_is_killed_while_it_changes_its_cluster_joins_at_the_next_st
         let mut second = start(dir.path(), "n2").await;
         second.stop();
         leave_token(&second.data, &invite(&first).await);
-        let (path, inject) = (second.data.join(file), format!("inject=/^{syscall}:error=EIO:signal=KILL"));
+        let path = second.data.join(file);
+        let inject = format!("inject=/^{syscall}:error=EIO:signal=KILL");
         let strace = ["strace", "-f", "-o", "/dev/null", "-P", path.to_str().unwrap(), "-e", &inject];
         let mut killed = Node::spawn_saying(&second.data, &strace, &[], &words("n2"));
         eventually(file, async || killed.log().contains("the worker ended").then_some(())).await;

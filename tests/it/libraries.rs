@@ -34,7 +34,8 @@ fn the_python_client_passes_its_tests() {
 
 #[tokio::test]
 async fn the_python_client_installs_as_a_wheel_and_from_git_and_its_readme_runs() {
-    let (dir, examples) = (tempfile::tempdir().unwrap(), examples("python/README.md", "python"));
+    let dir = tempfile::tempdir().unwrap();
+    let examples = examples("python/README.md", "python");
     fs::write(dir.path().join("first.py"), &examples[0]).unwrap();
     fs::write(dir.path().join("all.py"), examples.concat()).unwrap();
     let install = r#"

@@ -245,12 +245,14 @@ impl Staller {
     async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (kept_waiting, served) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let kept_waiting = Arc::new(AtomicU64::new(0));
+        let served = Arc::new(AtomicU64::new(0));
         let moments = Arc::new(Moments::default());
         let counts = (kept_waiting.clone(), served.clone());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (moments, (kept_waiting, served)) = (moments.clone(), counts.clone());
+                let moments = moments.clone();
+                let (kept_waiting, served) = counts.clone();
                 let service = service_fn(move |request: Request<Incoming>| {
                     answer(request, moments.clone(), kept_waiting.clone(), served.clone())
                 });

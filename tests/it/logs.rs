@@ -46,7 +46,8 @@ async fn a_nodes_log_is_on_its_disk_and_is_searched_page_by_page() {
     assert_eq!((&line["level"], &line["fields"]["bucket"], &line["node"]), (&json!("info"), &json!("b"), &json!(1)));
     // Page by page from the end to the beginning, all lines once.
     let all = page(&node, "limit=1000").await;
-    let (mut lines, mut before) = (Vec::new(), String::new());
+    let mut lines = Vec::new();
+    let mut before = String::new();
     loop {
         let one = page(
             &node,
@@ -228,7 +229,9 @@ async fn a_page_of_a_million_lines_comes_within_300_ms_whatever_is_looked_for() 
         ("regex=(%3Fi)NEEDLE.*%24", false, 1),
         ("text=not%20in%20it", false, 0),
     ] {
-        let (mut before, mut lines, mut pages) = (String::new(), 0, 0);
+        let mut before = String::new();
+        let mut lines = 0;
+        let mut pages = 0;
         loop {
             let began = time::mono();
             let one = page(&node, &format!("{query}&before={before}")).await;
@@ -414,7 +417,8 @@ async fn no_secret_is_in_the_log_or_on_standard_error() {
 async fn p99(node: &Node, seconds: u64) -> Duration {
     let client = node.owner();
     let mut connection = client.open().await.unwrap();
-    let (end, mut took) = (time::mono() + Duration::from_secs(seconds), Vec::new());
+    let end = time::mono() + Duration::from_secs(seconds);
+    let mut took = Vec::new();
     while time::mono() < end {
         let began = time::mono();
         let body = ringfort::cli::client::full("1");
@@ -476,7 +480,8 @@ async fn timed_a_storm_of_lines_leaves_requests_alone() {
     let dir = tempfile::tempdir().unwrap();
     let (node, file) = before_a_storm(dir.path()).await;
     let _warm = p99(&node, 1).await;
-    let (mut quiet, mut stormy) = (Vec::new(), Vec::new());
+    let mut quiet = Vec::new();
+    let mut stormy = Vec::new();
     // Many short rounds in turn: whatever else the machine does meets both alike.
     for _round in 0..9 {
         stormy.push(storm(&node, &file).await);

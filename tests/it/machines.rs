@@ -37,7 +37,9 @@ impl Machines {
         run(&["ip", "-n", &switch, "link", "add", "switch", "type", "bridge"]);
         run(&["ip", "-n", &switch, "link", "set", "switch", "up"]);
         for number in 1..=count {
-            let (space, port, address) = (net.space(number), format!("port{number}"), net.address(number) + "/24");
+            let space = net.space(number);
+            let port = format!("port{number}");
+            let address = net.address(number) + "/24";
             run(&["ip", "netns", "add", &space]);
             run(&["ip", "-n", &space, "link", "set", "lo", "up"]);
             let cable = ["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &space];

@@ -190,7 +190,8 @@ async fn both_sides_of_a_split_go_on(cluster: &Cluster, [a, b, c]: &[Client; 3])
     cluster.cut("requests@3 bulk@3");
     eventually("the cut", async || read(c, "split/k").await.header("ringfort-unavailable-fields").map(drop)).await;
 
-    let (add, pay) = (json!({ "n": { "add": 1 } }), json!({ "balance": { "add": -10, "least": 0 } }));
+    let add = json!({ "n": { "add": 1 } });
+    let pay = json!({ "balance": { "add": -10, "least": 0 } });
     join_all([a, b, c, c].into_iter().cycle().take(20).map(|side| patch(side, "split/k", add.clone()))).await;
     patch(c, "split/k", json!({ "old": { "add": 1 }, "tags": { "put": ["both", "small"] } })).await;
     patch(a, "split/k", json!({ "old": { "remove": true }, "tags": { "remove": ["both", "gone"], "put": ["large"] } }))

@@ -88,7 +88,8 @@ async fn a_million_small_keys_fit_in_memory_and_pages_and_starts_stay_quick() {
     let keys = wire::setting("RINGFORT_KEYS", 50_000);
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(&dir.path().join("node")).await;
-    let (token, rows) = (dir.path().join("token"), dir.path().join("rows.ndjson"));
+    let token = dir.path().join("token");
+    let rows = dir.path().join("rows.ndjson");
     fs::write(&token, node.token("importer", &["data"]).await).unwrap();
     write_rows(&rows, keys);
     let url = node.url().await;
@@ -102,10 +103,12 @@ async fn a_million_small_keys_fit_in_memory_and_pages_and_starts_stay_quick() {
     let start = began.elapsed();
     let client = node.client("reader", &["data"]).await;
     let times = page_times(&client, keys).await;
-    let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+    let median = times[times.len() / 2];
+    let worst = times[times.len() - 1];
     let admin = node.client("looker", &["admin"]).await;
     let pages = console_times(&admin, keys).await;
-    let (page, slow) = (pages[pages.len() / 2], pages[pages.len() * 99 / 100]);
+    let page = pages[pages.len() / 2];
+    let slow = pages[pages.len() * 99 / 100];
     let read = resident_mib(&node).await;
     eprintln!(
         "{keys} keys: {busy} MiB after the import, {read} MiB after {PAGES} pages; \

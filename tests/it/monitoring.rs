@@ -11,7 +11,8 @@ async fn every_metric_of_the_docs_is_served() {
         let all = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         all.filter(|word| word.starts_with("ringfort_")).map(str::to_owned).collect()
     };
-    let (served, named) = (words(metrics.text()), words(include_str!("../../docs/operation/monitoring.md")));
+    let served = words(metrics.text());
+    let named = words(include_str!("../../docs/operation/monitoring.md"));
     assert!(named.len() > 10, "{named:?}");
     let missing: Vec<_> = named.iter().filter(|name| !served.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");

@@ -113,7 +113,10 @@ impl Fleet {
     /// Devices that share one connection, and take the next node after a failure. Renewals that are due go before arrivals,
     /// or on a slow machine the first devices would really be silent for a TTL.
     async fn lane(&self, lane: usize, lanes: usize) {
-        let (mut node, mut connection, began, period) = (lane % 3, None, Instant::now(), self.ttl / 3);
+        let mut node = lane % 3;
+        let mut connection = None;
+        let began = Instant::now();
+        let period = self.ttl / 3;
         let arrival = |device| (began + period.mul_f64(device as f64 / self.devices as f64), device);
         let mut arrivals: VecDeque<_> = (lane..self.devices).step_by(lanes).map(arrival).collect();
         let mut renewals: VecDeque<(Instant, usize)> = VecDeque::new();
@@ -150,7 +153,8 @@ impl Fleet {
     }
 
     async fn listed(&self) -> Vec<Value> {
-        let (mut all, mut after) = (Vec::new(), Some(String::new()));
+        let mut all = Vec::new();
+        let mut after = Some(String::new());
         while let Some(id) = after {
             let page = get(&self.clients[1], &format!("?after={id}")).await;
             all.extend(page["ids"].as_array().unwrap().iter().cloned());
@@ -164,12 +168,15 @@ impl Fleet {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
     let asked = std::env::var("RINGFORT_DEVICES").ok().map(|devices| devices.parse().unwrap());
-    let (devices, cluster): (usize, _) = (asked.unwrap_or(300), Cluster::start(3).await);
+    let devices: usize = asked.unwrap_or(300);
+    let cluster = Cluster::start(3).await;
     cluster.bucket("online", json!({})).await;
-    let (clients, ttl) = ([0, 1, 2].map(|node| cluster.client(node)), Duration::from_secs(10 + devices as u64 / 1250));
+    let clients = [0, 1, 2].map(|node| cluster.client(node));
+    let ttl = Duration::from_secs(10 + devices as u64 / 1250);
     let fleet = Fleet { clients, devices, ttl, is_killed: Cell::new(false), renewed: RefCell::default() };
-    let (mut watcher, departed, resets) =
-        (Watcher::open(&fleet.clients[0], "").await, RefCell::new(BTreeMap::new()), Cell::new(0));
+    let mut watcher = Watcher::open(&fleet.clients[0], "").await;
+    let departed = RefCell::new(BTreeMap::new());
+    let resets = Cell::new(0);
     let watch = async {
         loop {
             let event = watcher.next().await;
@@ -182,7 +189,8 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
             }
         }
     };
-    let (silent, began) = (devices.div_ceil(10), Instant::now());
+    let silent = devices.div_ceil(10);
+    let began = Instant::now();
     let direct = async {
         fleet.until("all are present", |count| count["count"] == devices).await;
         eprintln!("{devices} devices with a TTL of {ttl:?} were present after {:?}", began.elapsed());
@@ -211,9 +219,11 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
         () = watch => {}
         _ = join_all((0..lanes).map(|lane| fleet.lane(lane, lanes))) => {}
     }
-    let (departed, renewed) = (departed.into_inner(), fleet.renewed.into_inner());
+    let departed = departed.into_inner();
+    let renewed = fleet.renewed.into_inner();
     let silences: Vec<Duration> = departed.iter().map(|(device, at)| *at - renewed[device]).collect();
-    let (least, most) = (*silences.iter().min().unwrap(), *silences.iter().max().unwrap());
+    let least = *silences.iter().min().unwrap();
+    let most = *silences.iter().max().unwrap();
     eprintln!(
         "{} silent ones departed {least:?} to {most:?} after their last renewal; {} resets",
         silences.len(),
@@ -281,7 +291,8 @@ async fn a_lone_node_keeps_limits_tokens_and_ids_over_a_restart_but_not_in_backu
         assert!(out.contains(expected), "{expected} in {out}");
     }
     let device = limited(&node, &["online/site-7/"]).await;
-    let (long_id, large) = (format!("/site-7/{}", "x".repeat(255)), "x".repeat(1025));
+    let long_id = format!("/site-7/{}", "x".repeat(255));
+    let large = "x".repeat(1025);
     for (method, rest, body, status) in [
         ("PUT", "/site-7/b", "", 200),
         ("GET", "?prefix=site-7/", "", 200),
@@ -309,7 +320,8 @@ async fn a_lone_node_keeps_limits_tokens_and_ids_over_a_restart_but_not_in_backu
     assert!(!renew(&owner, "/site-7/b", "").await);
     eventually("the silent one goes", async || (get(&owner, "?count").await["count"] == 2).then_some(())).await;
 
-    let (backup, new) = (call(&owner, "GET", "/v1/backup", &[], "").await, Node::start(&dir.path().join("new")).await);
+    let backup = call(&owner, "GET", "/v1/backup", &[], "").await;
+    let new = Node::start(&dir.path().join("new")).await;
     let restored = call(&new.owner(), "POST", "/v1/restore", &[], backup.body).await.json();
     assert_eq!((&restored["buckets"], &restored["stored"]), (&json!(["online"]), &json!(0)));
     assert_eq!(get(&new.owner(), "").await["count"], 0);

@@ -82,12 +82,15 @@ async fn devices(url: String, tokens: [String; 2], problems: Vec<Problem>) {
 
 /// Causes the problems at the last machine, and looks at the first. Without problems it looks for the whole time.
 async fn are_named(machines: usize, problems: &[Problem]) {
-    let (dir, site) = (tempfile::tempdir().unwrap(), Site::start(&["relay", "starttls", "10000000"]).await);
+    let dir = tempfile::tempdir().unwrap();
+    let site = Site::start(&["relay", "starttls", "10000000"]).await;
     let nodes = cluster(dir.path(), machines).await;
     if machines > 1 {
         settled(&nodes).await;
     }
-    let (first, last, owner) = (&nodes[0], &nodes[machines - 1], nodes[0].owner());
+    let first = &nodes[0];
+    let last = &nodes[machines - 1];
+    let owner = nodes[0].owner();
     assert_eq!(ask(&owner, "PUT", "buckets/readings", json!({ "kind": "strong" })).await.status, 201);
     for (key, value) in site.mail_settings() {
         set(first, key, value).await;
@@ -98,7 +101,8 @@ async fn are_named(machines: usize, problems: &[Problem]) {
         last.token("meters", &["device:read", "device:write"]).await,
         last.token("meters-north", &["device:read"]).await,
     ];
-    let (traffic, began) = (tokio::spawn(devices(last.url().await, tokens, problems.to_vec())), Instant::now());
+    let traffic = tokio::spawn(devices(last.url().await, tokens, problems.to_vec()));
+    let began = Instant::now();
     for problem in problems {
         match problem {
             Problem::RemovedToken => {

@@ -44,7 +44,10 @@ async fn a_limited_token_reaches_its_part_of_the_data_and_nothing_else() {
     let node = start(&dir).await;
     let device = limited(&node, "meters", &["device:read", "device:write"], &["readings/site-7/"]).await;
     let program = limited(&node, "program", &["data"], &["readings/site-7/", "logs"]).await;
-    let (put, get, delete, post) = ("PUT", "GET", "DELETE", "POST");
+    let put = "PUT";
+    let get = "GET";
+    let delete = "DELETE";
+    let post = "POST";
     let ndjson = [("content-type", "application/x-ndjson")];
     let row = r#"{"key":"site-9/a","value":1}"#;
     for (client, method, path, body, expected) in [
@@ -138,7 +141,8 @@ async fn a_refusal_says_what_is_needed_and_what_the_caller_has() {
 /// The row that a path without its query belongs to.
 fn row(rows: &[&'static Route], method: &str, path: &str) -> &'static Route {
     let fits = |route: &&&Route| {
-        let (pattern, given): (Vec<_>, Vec<_>) = (route.path.split('/').collect(), path.split('/').collect());
+        let pattern: Vec<_> = route.path.split('/').collect();
+        let given: Vec<_> = path.split('/').collect();
         let one = |(pattern, given): (&&str, &&str)| pattern.starts_with('{') || pattern == given;
         let takes_rest = route.path.contains("{*") && pattern.len() < given.len();
         route.method == method && (takes_rest || pattern.len() == given.len()) && pattern.iter().zip(&given).all(one)

@@ -101,7 +101,8 @@ async fn a_limit_of_file_sizes_that_comes_while_a_node_runs_is_the_reason_that_o
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_configuration_is_told_on_the_other_nodes_once() {
     let mut cluster = one_stopped().await;
-    let (data, bad) = (cluster.data(VICTIM), cluster.dir.path().join("bad.toml"));
+    let data = cluster.data(VICTIM);
+    let bad = cluster.dir.path().join("bad.toml");
     std::fs::write(&bad, format!("disk_reserv = \"1GiB\"\ndata = {:?}\n", data.display().to_string())).unwrap();
     let bad = bad.display().to_string();
     for _ in 0..3 {
@@ -133,7 +134,8 @@ async fn a_wrong_configuration_is_told_on_the_other_nodes_once() {
 async fn a_start_without_an_identity_is_not_told_as_that_of_another_node() {
     let mut cluster = one_stopped().await;
     let data = cluster.data(VICTIM);
-    let (identity, aside) = (data.join("identity"), data.join("aside"));
+    let identity = data.join("identity");
+    let aside = data.join("aside");
     std::fs::rename(&identity, &aside).unwrap();
     let refused = run(&data, &[]);
     assert_eq!(refused.code, 65, "{refused:?}");

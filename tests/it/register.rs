@@ -160,7 +160,8 @@ fn column(rows: &Value, field: &str) -> Value {
 #[tokio::test]
 async fn one_program_holds_an_id_and_its_saves_stay_in_order() {
     let (_dir, _node, admin) = lone_node().await;
-    let (one, two) = (Gate::begin(&admin, "one", 3600).await, Gate::begin(&admin, "two", 3600).await);
+    let one = Gate::begin(&admin, "one", 3600).await;
+    let two = Gate::begin(&admin, "two", 3600).await;
     let never = get(&admin, "/a").await;
     assert_eq!((&never["fence"], &never["holder"]), (&json!(0), &Value::Null));
     is_refused(&ask(&admin, "GET", "/a/state").await, 404, "no_state");
@@ -202,7 +203,9 @@ async fn bad_requests_change_nothing_and_any_state_comes_back_harmless() {
     let (_dir, _node, admin) = lone_node().await;
     let gate = Gate::begin(&admin, "one", 3600).await;
     let held = gate.hold("a").await;
-    let (fence, any, large) = (("ringfort-fence", "1"), ("if-match", "*"), "x".repeat(1 << 20));
+    let fence = ("ringfort-fence", "1");
+    let any = ("if-match", "*");
+    let large = "x".repeat(1 << 20);
     let long = format!("/{}", "x".repeat(1025));
     for (method, rest, headers, status, code) in [
         ("PUT", "/a", &[any][..], 428, "fence_needed"),
@@ -289,7 +292,8 @@ async fn scopes_and_limited_tokens_reach_only_their_ids() {
     let mut other = Gate::begin(&admin, "three", 3600).await.hold("site-7").await;
     other.save(&admin, "1").await;
     let foreign = Held { fence: 9, ..other.clone() }.is_fenced(&admin, "2").await;
-    let (take, kept) = (format!("/site-7?as={}", gates[0].life), format!("/site-7/refused/{foreign}"));
+    let take = format!("/site-7?as={}", gates[0].life);
+    let kept = format!("/site-7/refused/{foreign}");
     for (method, rest, status) in [
         ("GET", "/site-7%2Fa/state", 200),
         ("GET", "/site-7", 403),

@@ -48,7 +48,8 @@ pub async fn says(node: &Node, id: &str, words: &[&str]) -> Value {
 
 #[tokio::test]
 async fn a_frozen_a_killed_and_a_dark_machine_are_told_apart() {
-    let (dir, net) = (tempfile::tempdir().unwrap(), Machines::apart(3));
+    let dir = tempfile::tempdir().unwrap();
+    let net = Machines::apart(3);
     // A short queue of connections is full in seconds.
     let shorten = ["netns", "exec", &net.space(2), "sh", "-c", "echo 24 > /proc/sys/net/core/somaxconn"];
     assert!(std::process::Command::new("ip").args(shorten).status().unwrap().success());
@@ -65,7 +66,8 @@ async fn a_frozen_a_killed_and_a_dark_machine_are_told_apart() {
 
 #[tokio::test]
 async fn a_network_that_works_one_way_is_named() {
-    let (dir, net) = (tempfile::tempdir().unwrap(), Machines::apart(3));
+    let dir = tempfile::tempdir().unwrap();
+    let net = Machines::apart(3);
     let nodes = three(&net, dir.path()).await;
     net.deafen(2);
     says(&nodes[0], "problems", &["The network to n2 works in one direction only"]).await;
@@ -73,7 +75,8 @@ async fn a_network_that_works_one_way_is_named() {
 
 #[tokio::test]
 async fn the_machine_that_loses_packets_is_named() {
-    let (dir, net) = (tempfile::tempdir().unwrap(), Machines::apart(3));
+    let dir = tempfile::tempdir().unwrap();
+    let net = Machines::apart(3);
     let nodes = three(&net, dir.path()).await;
     net.lose(3, 0.2);
     says(&nodes[0], "problems", &["The network connection of n3 loses or delays packets"]).await;
@@ -81,7 +84,8 @@ async fn the_machine_that_loses_packets_is_named() {
 
 #[tokio::test]
 async fn lost_files_are_named_after_they_are_back() {
-    let (dir, net) = (tempfile::tempdir().unwrap(), Machines::apart(3));
+    let dir = tempfile::tempdir().unwrap();
+    let net = Machines::apart(3);
     let mut nodes = three(&net, dir.path()).await;
     nodes[1].stop();
     std::fs::remove_dir_all(nodes[1].data.join("journal")).unwrap();
@@ -91,7 +95,8 @@ async fn lost_files_are_named_after_they_are_back() {
 
 #[tokio::test]
 async fn a_low_processor_limit_is_named_on_an_idle_machine() {
-    let (group, dir) = (Group::of("cpu"), tempfile::tempdir().unwrap());
+    let group = Group::of("cpu");
+    let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
     group.take(Pid::from_raw(node.status().await["worker_pid"].as_i64().unwrap() as i32).unwrap());
     group.allow(&["cpu.max", "cpu.cfs_quota_us"], "40000");

@@ -37,7 +37,8 @@ impl Patient {
     async fn start_by(scheme: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let (url, drill) = (format!("{scheme}://127.0.0.1:{port}"), dir.path().join("drill"));
+        let url = format!("{scheme}://127.0.0.1:{port}");
+        let drill = dir.path().join("drill");
         let mut node = Self::spawn(dir.path(), &url, &drill);
         node.get_ready().await;
         Self { node, url, drill, dir }
@@ -149,10 +150,12 @@ impl Browser {
 
 /// Every file with its size, its time and its bytes, but for the log and the control socket.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, (u64, std::time::SystemTime, Vec<u8>)> {
-    let (mut dirs, mut found) = (vec![dir.to_owned()], BTreeMap::new());
+    let mut dirs = vec![dir.to_owned()];
+    let mut found = BTreeMap::new();
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).unwrap().map(Result::unwrap) {
-            let (path, metadata) = (entry.path(), entry.metadata().unwrap());
+            let path = entry.path();
+            let metadata = entry.metadata().unwrap();
             if path.ends_with("blackbox/log") || path.ends_with("ctl.sock") {
                 continue;
             }
@@ -285,7 +288,8 @@ async fn devices_are_sent_away(patient: &Patient) {
 }
 
 async fn strangers_learn_nothing(patient: &Patient) {
-    let (url, stranger) = (&*patient.url, client(&patient.url, None));
+    let url = &*patient.url;
+    let stranger = client(&patient.url, None);
     let html = ("accept", "text/html");
     for path in ["/", "/crashes", "/logs", "/logs/x.ndjson", "/disk"] {
         let reply = call(&stranger, "GET", path, &[html], "").await;
@@ -435,7 +439,8 @@ async fn a_rescue_console_stops_in_order_and_gives_way_at_sighup() {
     let pid = Pid::from_raw(patient.node.pid()).unwrap();
     kill_process(pid, Signal::HUP).unwrap();
     patient.rescued(6).await;
-    let (began, reports) = (Instant::now(), patient.reports().len());
+    let began = Instant::now();
+    let reports = patient.reports().len();
     assert!(patient.node.stop().success());
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
     assert!(std::net::TcpStream::connect(patient.url.trim_start_matches("http://")).is_err(), "nobody listens");
@@ -472,7 +477,8 @@ async fn other_nodes_say_that_one_fails_at_every_start_and_where_to_look() {
         (list.matches("\"node\"").count() == 2).then_some(())
     })
     .await;
-    let (began, client) = (Instant::now(), cluster.client(0));
+    let began = Instant::now();
+    let client = cluster.client(0);
     cluster.cut("exit1-always@2");
     let alarms = async || client.ask(Method::GET, "/v1/status").await.ok().map(|status| status["alarms"].clone());
     let alarm = eventually("the alarm", async || {

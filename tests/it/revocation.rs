@@ -37,7 +37,9 @@ async fn rotate(node: &Node) {
 async fn a_refused_write_shows_values_only_to_a_caller_who_may_read() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_bucket(dir.path()).await;
-    let (value, path, beside) = ("door code 4711", "/v1/kv/b/k", [("ringfort-context", "none")]);
+    let value = "door code 4711";
+    let path = "/v1/kv/b/k";
+    let beside = [("ringfort-context", "none")];
     let reader = node.client("reader", &["device:read", "device:write"]).await;
     let full = eventually("too many siblings", async || {
         Some(call(&reader, "PUT", path, &beside, value).await).filter(|reply| reply.status == 409)
@@ -83,7 +85,8 @@ async fn read_head(stream: &mut TcpStream) -> String {
 async fn a_body_that_arrives_after_its_token_was_removed_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_bucket(dir.path()).await;
-    let (token, url) = (node.token("app", &["admin"]).await, node.url().await);
+    let token = node.token("app", &["admin"]).await;
+    let url = node.url().await;
     let backup = call(&node.owner(), "GET", "/v1/backup", &[], "").await.body;
     let mut open = Vec::new();
     for (request, body) in [
@@ -166,7 +169,8 @@ async fn a_download_breaks_off_when_its_token_is_removed() {
 async fn links_end_with_their_user_password_or_maker_on_another_node() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), 2).await;
-    let (app, other) = (nodes[0].client("app", &["admin"]).await, nodes[1].owner());
+    let app = nodes[0].client("app", &["admin"]).await;
+    let other = nodes[1].owner();
     let visitor = client(&nodes[0].url().await, None);
     let link = async || ok(&app, "POST", "/v1/sign-in-links", r#"{"user":"u"}"#).await;
     let signs_in = async |link: Value| {

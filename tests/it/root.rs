@@ -15,7 +15,9 @@ fn give_to_service(path: &Path) {
 fn root_starts_no_release_that_another_user_can_change() {
     for foreign in ["", "slots", "slots/99.0.0", "slots/99.0.0/ringfort", "journal", "ringfort.toml", "../link"] {
         let dir = tempfile::tempdir().unwrap();
-        let (data, link, ran) = (dir.path().join("data"), dir.path().join("link"), dir.path().join("ran"));
+        let data = dir.path().join("data");
+        let link = dir.path().join("link");
+        let ran = dir.path().join("ran");
         let program = data.join("slots/99.0.0/ringfort");
         fs::create_dir_all(data.join("slots/99.0.0")).unwrap();
         fs::create_dir(data.join("journal")).unwrap();
@@ -45,7 +47,8 @@ fn no_command_of_root_writes_in_a_directory_of_the_service() {
     for foreign in ["", "identity"] {
         for words in commands {
             let dir = tempfile::tempdir().unwrap();
-            let (data, outside) = (dir.path().join("data"), dir.path().join("outside"));
+            let data = dir.path().join("data");
+            let outside = dir.path().join("outside");
             fs::create_dir_all(data.join("identity")).unwrap();
             symlink(&outside, data.join("LOCK")).unwrap();
             give_to_service(&data.join(foreign));

@@ -46,7 +46,8 @@ impl Row {
 
     /// Whether a raw path is this row's: segments one by one, `{*rest}` takes what is left.
     fn matches(&self, path: &str) -> bool {
-        let (mut pattern, mut given) = (self.route.path.split('/'), path.split('/'));
+        let mut pattern = self.route.path.split('/');
+        let mut given = path.split('/');
         loop {
             match (pattern.next(), given.next()) {
                 (None, None) => return true,
@@ -108,7 +109,8 @@ impl Keys {
         let expired = token(node, "expired", Scope::Admin, Some(1)).await;
         let rights = Rights::new(vec![Scope::Data], ["other"].into_iter()).unwrap();
         let limited = node.access.add_token(&Caller::local(), "limited", rights, None).await.unwrap().1;
-        let (mut tokens, mut sessions) = (Vec::new(), Vec::new());
+        let mut tokens = Vec::new();
+        let mut sessions = Vec::new();
         for scope in Scope::ALL {
             let name = scope.name().replace(':', "-");
             tokens.push((scope, bearer(&token(node, &name, scope, None).await)));
@@ -212,7 +214,8 @@ impl House {
 
     /// Nobody, and whoever is nobody here or no longer.
     async fn strangers(&mut self, row: Row) {
-        let (path, method) = (row.path(), row.route.method);
+        let path = row.path();
+        let method = row.route.method;
         self.stranger("no credentials", row, method, &path, &[]).await;
         let unknown = bearer("rf_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA");
         let nobodies = [
@@ -239,7 +242,8 @@ impl House {
 
     /// Somebody, who may not do this.
     async fn others(&mut self, row: Row) {
-        let (path, method) = (row.path(), row.route.method);
+        let path = row.path();
+        let method = row.route.method;
         for scope in Scope::ALL.into_iter().filter(|scope| !opens(row.route.need).contains(scope)) {
             let got = self.ask(method, &path, &[of(&self.keys.tokens, scope)], "").await;
             self.check("a token of another scope", row, &got, 403);
@@ -279,7 +283,9 @@ impl House {
 
     /// An admin by another method: only that is wrong.
     async fn disguised(&mut self, row: Row) {
-        let (path, method, admin) = (row.path(), row.route.method, self.keys.admin_token.clone());
+        let path = row.path();
+        let method = row.route.method;
+        let admin = self.keys.admin_token.clone();
         for header in ["x-http-method-override", "x-http-method", "x-method-override"] {
             let got = self.ask("LINK", &path, &[admin.clone(), line(header, method)], "").await;
             self.check("a method override in a header", row, &got, 405);
@@ -295,7 +301,8 @@ impl House {
 
     /// Nobody and an admin on a path that only resembles the row's.
     async fn crooked(&mut self, row: Row) {
-        let (path, method) = (row.path(), row.route.method);
+        let path = row.path();
+        let method = row.route.method;
         let (root, rest) = path.split_at(1);
         let admin = [self.keys.admin_token.clone()];
         let crooked = [
@@ -498,7 +505,8 @@ const OF_A_BROWSER: &[&str] =
 
 #[test]
 fn whatever_a_button_changes_a_token_can_change_too() {
-    let (pages, api) = (console::route_set().rows, api::routes::route_set().rows);
+    let pages = console::route_set().rows;
+    let api = api::routes::route_set().rows;
     let buttons: Vec<&Route> = pages.iter().filter(|row| row.method != "GET").collect();
     for button in &buttons {
         if OF_A_BROWSER.contains(&button.path) {

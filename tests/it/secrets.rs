@@ -38,7 +38,8 @@ fn forms(secret: &[u8]) -> Vec<Vec<u8>> {
     for before in 0..3 {
         let padded = [&[0; 2][..before.min(2)], secret].concat();
         // Letters that depend on what is before and behind are left out.
-        let (from, until) = ((before * 8).div_ceil(6), padded.len() * 8 / 6);
+        let from = (before * 8).div_ceil(6);
+        let until = padded.len() * 8 / 6;
         for alphabet in [STANDARD_NO_PAD, URL_SAFE_NO_PAD] {
             forms.push(alphabet.encode(&padded)[from..until].to_owned());
         }
@@ -116,11 +117,13 @@ async fn house() -> House {
     let drill = dir.path().join("drill");
     write_pair(dir.path(), -1, 300);
     let config = dir.path().join("r.toml");
-    let (cert, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
+    let cert = dir.path().join("cert.pem");
+    let key = dir.path().join("key.pem");
     std::fs::write(&config, format!("tls_cert = {cert:?}\ntls_key = {key:?}\nlog = \"info,ringfort=trace\"\n"))
         .unwrap();
     let environment = [(CUT_FILE, drill.to_str().unwrap()), ("RINGFORT_PEER_LISTEN", "127.0.0.1:0")];
-    let (mut nodes, mut invites) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut invites = Vec::new();
     for name in ["n1", "n2", "n3"] {
         let mut words = vec!["--name", name, "--config", config.to_str().unwrap(), "--listen", "http://127.0.0.1:0"];
         words.extend(["--listen", "https://127.0.0.1:0"]);
@@ -208,7 +211,8 @@ fn private_keys(house: &House) -> Vec<(&'static str, Vec<u8>)> {
 
 /// Uses each secret where it belongs and where it does not, and everything by name. Returns them, each with what it is.
 async fn plant(house: &House) -> Vec<(&'static str, Vec<u8>)> {
-    let (node, url) = (&house.nodes[0], plain_url(&house.nodes[0]).await);
+    let node = &house.nodes[0];
+    let url = plain_url(&house.nodes[0]).await;
     let owner = node.owner();
     let [password, value, header, cookie, key, odd, bearer] = [
         "pl4nted-passw0rd-q",
@@ -252,7 +256,8 @@ async fn plant(house: &House) -> Vec<(&'static str, Vec<u8>)> {
 
 /// Has the first node fail twice while it does what is asked with secrets: once it goes on, once it does not.
 async fn fail_twice(house: &House) {
-    let (drill, node) = (house.dir.path().join("drill"), &house.nodes[0]);
+    let drill = house.dir.path().join("drill");
+    let node = &house.nodes[0];
     let reports = async || get(&house.nodes[1], "/v1/crashes").await["crashes"].as_array().unwrap().len();
     for (number, word) in [(1, "panic-request@1"), (2, "abort@1")] {
         std::fs::write(&drill, word).unwrap();
@@ -299,7 +304,8 @@ async fn everything(house: &House) -> BTreeMap<String, Vec<u8>> {
             places.insert(format!("{path} of {:?}", node.data), get(node, &path).await.to_string().into_bytes());
         }
     }
-    let (url, token) = (plain_url(&house.nodes[1]).await, house.nodes[1].token("looks", &["support"]).await);
+    let url = plain_url(&house.nodes[1]).await;
+    let token = house.nodes[1].token("looks", &["support"]).await;
     let id = get(&house.nodes[1], "/v1/crashes").await["crashes"][0]["id"].as_str().unwrap().to_owned();
     for words in [
         &["logs", "--lines", "1000"][..],

@@ -131,7 +131,8 @@ async fn a_secret_is_never_read_and_goes_to_no_other_server() {
     set(&node, "update_proxy", "http://user:s3cret@127.0.0.1:9").await;
     set(&node, "may_call", "erp.example:443").await;
 
-    let (owner, mut seen) = (node.owner(), Vec::new());
+    let owner = node.owner();
+    let mut seen = Vec::new();
     for group in ["mail", "support"] {
         seen.push(call(&owner, "POST", &format!("/v1/settings/{group}/test"), &[], "").await.body);
     }
@@ -154,15 +155,16 @@ async fn a_secret_is_never_read_and_goes_to_no_other_server() {
         seen.push(reply.body);
     }
     seen.extend(unpacked(&node, json!({})).await.1.into_iter().map(|(_, bytes)| bytes));
-    let (backup, mut plain) = (call(&owner, "GET", "/v1/backup", &[], "").await.body, Vec::new());
+    let backup = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    let mut plain = Vec::new();
     flate2::read::MultiGzDecoder::new(&backup[..]).read_to_end(&mut plain).unwrap();
     for text in seen.iter().chain([&plain, &node.log().into_bytes()]).map(|bytes| String::from_utf8_lossy(bytes)) {
         assert_eq!(text.lines().find(|line| line.contains("s3cret")), None);
     }
 
     // A form that comes back as it was shown keeps the hidden parts.
-    let (form, shown) =
-        ([("content-type", "application/x-www-form-urlencoded")], get(&node, "/v1/settings/support_url").await);
+    let form = [("content-type", "application/x-www-form-urlencoded")];
+    let shown = get(&node, "/v1/settings/support_url").await;
     let body = format!("support_url={}", ringfort::cli::client::escape(shown["value"].as_str().unwrap().as_bytes()));
     assert_eq!(call(&owner, "POST", "/settings/shared/support", &form, body).await.status, 303);
     let moved =
@@ -184,7 +186,8 @@ async fn a_machine_restarts_by_order_only_while_the_others_can_serve() {
     settled(&nodes).await;
     assert_eq!(ask(&nodes[0].owner(), "PUT", "buckets/b", json!({ "kind": "lww" })).await.status, 201);
     for (name, index) in [("n2", 1), ("n1", 0)] {
-        let (before, writer) = (nodes[index].status().await["worker_pid"].clone(), nodes[2].owner());
+        let before = nodes[index].status().await["worker_pid"].clone();
+        let writer = nodes[2].owner();
         let (stop, stopped) = tokio::sync::watch::channel(false);
         let writes = tokio::spawn(async move {
             while !*stopped.borrow() {
@@ -217,7 +220,8 @@ async fn a_machine_restarts_by_order_only_while_the_others_can_serve() {
 #[tokio::test]
 async fn an_uploaded_certificate_is_shown_at_once_and_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, words) = (dir.path().join("data"), ["--listen", "https://127.0.0.1:0"]);
+    let data = dir.path().join("data");
+    let words = ["--listen", "https://127.0.0.1:0"];
     let mut node = Node::start_saying(&data, &[], &words).await;
     let curl_trusts = async |node: &Node| {
         let mut curl = std::process::Command::new("curl");
@@ -237,10 +241,8 @@ async fn an_uploaded_certificate_is_shown_at_once_and_after_a_restart() {
         let text = fs::read_to_string(dir.path().join(file)).unwrap().replace('\n', "\r\n");
         format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"; filename=\"{file}\"\r\n\r\n\u{feff}{text}\r\n")
     };
-    let (form, body) = (
-        [("content-type", "multipart/form-data; boundary=x")],
-        part("key", "key.pem") + &part("file", "cert.pem") + "--x--\r\n",
-    );
+    let form = [("content-type", "multipart/form-data; boundary=x")];
+    let body = part("key", "key.pem") + &part("file", "cert.pem") + "--x--\r\n";
     assert_eq!(call(&node.owner(), "POST", "/settings/certificates", &form, body).await.status, 303);
     assert!(curl_trusts(&node).await);
     node.stop();

@@ -98,7 +98,8 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
     let node = &opened.node;
     add_admin(node, "ann").await;
     add_admin(node, "bob").await;
-    let (a, b) = (sign_in(node, "ann").await, sign_in(node, "ann").await);
+    let a = sign_in(node, "ann").await;
+    let b = sign_in(node, "ann").await;
     assert_ne!(a.secret, b.secret);
     assert!(a.secret.reveal().len() == 43 && !format!("{a:?}").contains(a.secret.reveal()));
     let caller = node.access.caller_of_session(a.secret.reveal(), from("10.1.1.9")).unwrap();
@@ -141,7 +142,8 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
     let opened = open(dir.path()).await;
     let node = &opened.node;
     add_admin(node, "ann").await;
-    let (here, elsewhere) = (sign_in(node, "ann").await, sign_in(node, "ann").await);
+    let here = sign_in(node, "ann").await;
+    let elsewhere = sign_in(node, "ann").await;
     let caller = node.access.caller_of_session(here.secret.reveal(), from("10.1.1.1")).unwrap();
     let change = async |caller: &Caller, old: &str, new: &str| {
         node.access.change_own_password(caller, secret(old), secret(new)).await
@@ -178,7 +180,8 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
     add_admin(node, "ann").await;
     let stolen = sign_in(node, "ann").await;
     let thief = node.access.caller_of_session(stolen.secret.reveal(), from("10.6.6.6")).unwrap();
-    let (mut outcomes, began) = (Vec::new(), Instant::now());
+    let mut outcomes = Vec::new();
+    let began = Instant::now();
     for guess in 0..50 {
         let guess = secret(&format!("guess {guess}"));
         outcomes
@@ -214,7 +217,8 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
 
     let mut visitors = Vec::new();
     for visitor in 0..8 {
-        let (node, code) = (node.clone(), code.clone());
+        let node = node.clone();
+        let code = code.clone();
         let from = from(&format!("10.1.1.{visitor}"));
         visitors.push(tokio::spawn(async move {
             node.access.claim(&code.to_lowercase(), &format!("user{visitor}"), secret(PASSWORD), from).await
@@ -243,7 +247,8 @@ async fn guessing_the_claim_code_costs_waits() {
     let opened = open(dir.path()).await;
     let node = &opened.node;
     let code = node.access.claim_code().unwrap().unwrap().reveal().clone();
-    let (mut outcomes, began) = (Vec::new(), Instant::now());
+    let mut outcomes = Vec::new();
+    let began = Instant::now();
     for _ in 0..50 {
         outcomes.push(
             node.access.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await.unwrap_err(),
@@ -266,7 +271,8 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
     let opened = open(dir.path()).await;
     let node = &opened.node;
     let owner = Caller::local();
-    let (long, at_once) = (Duration::from_secs(60), Duration::ZERO);
+    let long = Duration::from_secs(60);
+    let at_once = Duration::ZERO;
     assert!(node.access.make_link(&owner, "nobody", long).await.is_err());
     assert!(node.access.set_scopes(&owner, "dev", vec![Scope::Admin]).await.unwrap(), "a user without a password");
     for password in ["", "!", PASSWORD] {
@@ -305,7 +311,8 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
             node.access.sign_in(&name, secret(&format!("wrong {guess}")), from("10.6.6.6")).await.unwrap_err()
         }));
     }
-    let (mut wrong, mut too_many) = (0, 0);
+    let mut wrong = 0;
+    let mut too_many = 0;
     for guess in guesses {
         match guess.await.unwrap() {
             SignInError::Wrong => wrong += 1,
@@ -333,12 +340,14 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     assert!(is_in(node, &node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap()));
 
     // One after another from ever new addresses, which no wait slows down: text and time tell nothing.
-    let (mut took, mut worked) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+    let mut took = [Vec::new(), Vec::new()];
+    let mut worked = [Vec::new(), Vec::new()];
     for guess in 0..128_u32 {
         // Not in turns: two threads that work in turns are not equally quick.
         let (known, name) = if guess.count_ones() % 2 == 0 { (0, "ann") } else { (1, "nobody") };
         let address = format!("10.2.{guess}.1");
-        let (begun, before) = (Instant::now(), processor_time());
+        let begun = Instant::now();
+        let before = processor_time();
         let refused = node.access.sign_in(name, secret("wrong again"), from(&address)).await.unwrap_err();
         took[known].push(begun.elapsed());
         worked[known].push(processor_time() - before);
@@ -399,7 +408,8 @@ async fn the_first_run_is_on_the_terminal_and_the_owner_helps_people_in() {
 async fn a_link_ends_with_its_user_and_with_a_new_password() {
     let dir = tempfile::tempdir().unwrap();
     let open = open(dir.path()).await;
-    let (node, owner) = (open.node.clone(), Caller::local());
+    let node = open.node.clone();
+    let owner = Caller::local();
     let add = async |scope| node.access.set_scopes(&owner, "bob", vec![scope]).await.unwrap();
     let link = async || node.access.make_link(&owner, "bob", Duration::from_secs(60)).await.unwrap().code;
     add(Scope::Data).await;

@@ -254,7 +254,8 @@ async fn the_examples_of_the_manual_run() {
     let shop = Shop::start().await;
     assert_eq!(ask(&shop.client, "DELETE", "buckets/orders", Value::Null).await.status, 204);
     let path = format!("{}:{}", Path::new(support::BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
-    let (url, token) = (shop.node.url().await, shop.node.token("manual", &["operate", "data"]).await);
+    let url = shop.node.url().await;
+    let token = shop.node.token("manual", &["operate", "data"]).await;
     let mut printed = String::new();
     for block in include_str!("../../docs/guides/sinks.md").split("```").skip(1).step_by(2) {
         let (language, script) = block.split_once('\n').unwrap();

@@ -89,7 +89,8 @@ async fn has_alarm(site: &Client, code: &str) -> bool {
 
 /// Waits for a state of the link, for as long as its backlog keeps changing.
 async fn reaches(site: &Client, state: &str) {
-    let (mut backlog, mut moved) = (Value::Null, Instant::now());
+    let mut backlog = Value::Null;
+    let mut moved = Instant::now();
     loop {
         let link = get(site, "site").await["link"].take();
         if link["state"] == state {
@@ -120,7 +121,8 @@ async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<St
     let mut values = BTreeMap::<_, BTreeSet<_>>::new();
     for bucket in BUCKETS {
         let path = format!("buckets/{bucket}/export");
-        let (here, there) = (ask(office, "GET", &path, Value::Null).await, ask(plant, "GET", &path, Value::Null).await);
+        let here = ask(office, "GET", &path, Value::Null).await;
+        let there = ask(plant, "GET", &path, Value::Null).await;
         assert_eq!(here.text(), there.text());
         for row in here.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
             if let Some(key) = row["key"].as_str() {
@@ -133,7 +135,9 @@ async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<St
 
 /// The plant calls the office. `count` keys of each sort are written in both buckets.
 async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count: usize) {
-    let (office, plant, all) = (offices.last().unwrap(), plants.last().unwrap(), [offices, plants].concat());
+    let office = offices.last().unwrap();
+    let plant = plants.last().unwrap();
+    let all = [offices, plants].concat();
     for kind in BUCKETS {
         create(office, kind, kind).await;
     }
@@ -189,8 +193,8 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
     assert!(says("lww/both0", "plant") && !says("lww/both0", "office") && says("lww/revived0", "again"), "{values:?}");
     assert!(says("siblings/both0", "plant") && says("siblings/both0", "office") && says("siblings/revived0", "again"));
 
-    let (sent, tombstones) =
-        (metric(&all, "ringfort_site_keys_sent_total").await, (all.len() * (4 * count + 1)) as u64);
+    let sent = metric(&all, "ringfort_site_keys_sent_total").await;
+    let tombstones = (all.len() * (4 * count + 1)) as u64;
     eventually("the purge of all tombstones", async || {
         (metric(&all, "ringfort_purged_graves_total").await >= tombstones).then_some(())
     })
@@ -208,8 +212,10 @@ async fn sites_become_equal_after_a_cut_and_nothing_deleted_comes_back() {
     }
     let dir = tempfile::tempdir().unwrap();
     let office = Node::start_saying(&dir.path().join("office"), &[], &["--listen", "https://127.0.0.1:0"]).await;
-    let (plant, line) = (Node::start(&dir.path().join("plant")).await, Line::to(&[office.url().await]).await);
-    let (offices, plants) = ([office.owner()], [plant.owner()]);
+    let plant = Node::start(&dir.path().join("plant")).await;
+    let line = Line::to(&[office.url().await]).await;
+    let offices = [office.owner()];
+    let plants = [plant.owner()];
     // Side by side, because both wait half a minute for a new node's first purge.
     tokio::join!(
         Box::pin(cut_and_heal(&offices, &plants, &line, 20)),
@@ -219,7 +225,8 @@ async fn sites_become_equal_after_a_cut_and_nothing_deleted_comes_back() {
 
 /// Kills the machine that drives the link, and the one that it calls, under writes.
 async fn lose_a_machine_on_each_site(offices: &Cluster, plants: &Cluster, count: usize) {
-    let (office, plant) = (offices.client(offices.urls().len() - 1), plants.client(2));
+    let office = offices.client(offices.urls().len() - 1);
+    let plant = plants.client(2);
     let kill = async {
         eventually("a write", async || {
             (ask(&office, "GET", "kv/lww/late-plant0", Value::Null).await.status == 200).then_some(())
@@ -241,7 +248,8 @@ async fn lose_a_machine_on_each_site(offices: &Cluster, plants: &Cluster, count:
 
 #[tokio::test]
 async fn another_machine_drives_the_link_when_the_first_is_killed() {
-    let (offices, plants) = (Cluster::start(1).await, Cluster::start(3).await);
+    let offices = Cluster::start(1).await;
+    let plants = Cluster::start(3).await;
     let line = Line::to(&offices.urls()).await;
     three_vote(&plants.client(0)).await;
     for kind in BUCKETS {
@@ -253,14 +261,16 @@ async fn another_machine_drives_the_link_when_the_first_is_killed() {
 }
 
 async fn two_sites_of_three_machines(count: usize) {
-    let (offices, plants) = (Cluster::start(3).await, Cluster::start(3).await);
+    let offices = Cluster::start(3).await;
+    let plants = Cluster::start(3).await;
     let clients = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.client(node));
     three_vote(&offices.client(0)).await;
     three_vote(&plants.client(0)).await;
     let line = Line::to(&offices.urls()).await;
     cut_and_heal(&clients(&offices), &clients(&plants), &line, count).await;
     lose_a_machine_on_each_site(&offices, &plants, count).await;
-    let (sent, began) = (metric(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await, Instant::now());
+    let sent = metric(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await;
+    let began = Instant::now();
     while began.elapsed() < Duration::from_secs(10) {
         settle(&offices.client(1), &plants.client(1)).await;
     }

@@ -29,7 +29,8 @@ struct Site {
 
 impl Site {
     async fn start() -> Self {
-        let (dir, nginx) = (tempfile::tempdir().unwrap(), Nginx::start().await);
+        let dir = tempfile::tempdir().unwrap();
+        let nginx = Nginx::start().await;
         let node =
             Node::start_with(&dir.path().join("d"), &[], &[("RINGFORT_IMPORT_DIR", nginx.root().to_str().unwrap())])
                 .await;
@@ -102,7 +103,8 @@ fn records(text: &[u8]) -> BTreeSet<Vec<String>> {
 
 async fn assert_equals(client: &Client, bucket: &str, file: &str) {
     let exported = ask(client, "GET", &format!("buckets/{bucket}/export?format=csv"), Value::Null).await;
-    let (exported, file) = (records(&exported.body), records(file.as_bytes()));
+    let exported = records(&exported.body);
+    let file = records(file.as_bytes());
     assert_eq!(exported.symmetric_difference(&file).take(3).collect::<Vec<_>>(), Vec::<&Vec<String>>::new());
 }
 
@@ -150,8 +152,10 @@ async fn a_mirror_of_the_airports_writes_only_what_changed() {
 
 #[tokio::test]
 async fn another_machine_finishes_the_import_of_a_killed_one() {
-    let (cluster, nginx) = (Cluster::start(3).await, Nginx::start().await);
-    let (client, file) = (cluster.client(0), std::fs::read_to_string(airports()).unwrap());
+    let cluster = Cluster::start(3).await;
+    let nginx = Nginx::start().await;
+    let client = cluster.client(0);
+    let file = std::fs::read_to_string(airports()).unwrap();
     three_vote(&client).await;
     nginx.serve("s.csv", &file);
     define(&client, "s", &nginx.url("s.csv"), json!({ "key": "icao" })).await;
@@ -219,7 +223,8 @@ pub async fn server_that_says(response: impl Into<Vec<u8>>) -> String {
     let url = format!("http://{}/rows", listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (mut head, mut stream) = (String::new(), BufReader::new(stream));
+            let mut head = String::new();
+            let mut stream = BufReader::new(stream);
             while stream.read_line(&mut head).await.unwrap_or(0) > 2 {}
             let _gone = stream.write_all(&response).await;
         }
@@ -230,7 +235,8 @@ pub async fn server_that_says(response: impl Into<Vec<u8>>) -> String {
 #[tokio::test]
 async fn what_does_not_arrive_whole_stores_nothing_and_says_why() {
     let site = Site::start().await;
-    let (root, file) = (site.nginx.root(), rows(0..5));
+    let root = site.nginx.root();
+    let file = rows(0..5);
     let says = async |head: &str| server_that_says(format!("HTTP/1.1 200 OK\r\n{head}\r\n{file}")).await;
     std::fs::write(site.dir.path().join("outside.csv"), &file).unwrap();
     std::os::unix::fs::symlink(site.dir.path().join("outside.csv"), root.join("link.csv")).unwrap();
@@ -376,7 +382,8 @@ async fn secrets_and_file_content_reach_only_who_may_define_and_a_restore_pauses
     assert!(!text.contains(TOKEN) && !text.contains("source:s"), "{text}");
     let other = Node::start(&site.dir.path().join("e")).await;
     assert_eq!(call(&other.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
-    let (before, restored) = (get(&site.client, "sources/s").await, get(&other.owner(), "sources/s").await);
+    let before = get(&site.client, "sources/s").await;
+    let restored = get(&other.owner(), "sources/s").await;
     assert_eq!(restored["definition"].to_string(), before["definition"].to_string().replace("=hidden", "=REMOVED"));
     assert_eq!(json!([restored["state"], restored["has_secret"], restored["runs"]]), json!(["paused", false, []]));
     assert_equals(&other.owner(), "s", &rows(0..5)).await;
@@ -404,7 +411,8 @@ async fn the_console_makes_changes_approves_and_removes_a_source() {
     assert_eq!(post("/sources/s/run", "").await.status, 303);
     let source = settled(&client, "s", 2).await;
     assert_eq!(source["definition"]["max_removed"], 20);
-    let (held, page) = (source["held"].as_str().unwrap(), call(&client, "GET", "/sources/s", &[], "").await);
+    let held = source["held"].as_str().unwrap();
+    let page = call(&client, "GET", "/sources/s", &[], "").await;
     assert!(page.text().contains(&format!(r#"name="sha256" value="{held}""#)), "{}", page.text());
     assert_eq!(post("/sources/s/approve", &format!("sha256={held}")).await.status, 303);
     assert_eq!(counts(&settled(&client, "s", 3).await), [0, 0, 3, 7, 0]);
@@ -427,7 +435,8 @@ async fn the_examples_of_the_manual_run() {
     site.nginx.serve("stations.csv", "icao,name\nEDDF,Frankfurt\nESSA,Arlanda\nLFPG,Roissy\n");
     std::fs::write(site.dir.path().join("token.txt"), TOKEN).unwrap();
     let path = format!("{}:{}", Path::new(support::BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
-    let (url, token) = (site.node.url().await, site.node.token("manual", &["operate", "data"]).await);
+    let url = site.node.url().await;
+    let token = site.node.token("manual", &["operate", "data"]).await;
     let mut printed = String::new();
     for block in include_str!("../../docs/guides/sources.md").split("```sh\n").skip(1) {
         let script = block.split("```").next().unwrap().replace("/prices.csv", "/private/prices.csv");
@@ -458,7 +467,9 @@ async fn the_examples_of_the_manual_run() {
 /// Mirrors the airports `copies` times over on a new node, then the same with 100 rows changed and 100 removed. Returns
 /// the microseconds per row of both runs, and the worker's peak memory in MiB.
 async fn measure(copies: u64) -> ([f64; 2], u64) {
-    let (site, first, edited) = (Site::start().await, std::fs::read_to_string(airports()).unwrap(), edited_airports());
+    let site = Site::start().await;
+    let first = std::fs::read_to_string(airports()).unwrap();
+    let edited = edited_airports();
     let (header, body) = first.split_once('\n').unwrap();
     let prefixed = |copy| body.lines().map(move |line| format!("{}\n", line.replacen('"', &format!("\"{copy}-"), 1)));
     let more: String = (1..copies).flat_map(prefixed).collect();
@@ -479,7 +490,8 @@ async fn measure(copies: u64) -> ([f64; 2], u64) {
 
 #[tokio::test]
 async fn timed_ten_times_the_rows_cost_the_same_per_row() {
-    let ((small, small_mib), (large, large_mib)) = (measure(1).await, measure(10).await);
+    let (small, small_mib) = measure(1).await;
+    let (large, large_mib) = measure(10).await;
     assert_speed(
         large[0] <= small[0] * 1.5 && large[1] <= small[1] * 1.5,
         format!("{large:.1?} µs against {small:.1?}"),

@@ -48,7 +48,8 @@ fn etag(reply: &Reply) -> &str {
 
 /// The keys of a bucket, by pages of three.
 async fn list(client: &Client, bucket: &str) -> Option<Vec<String>> {
-    let (mut keys, mut after) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut after = String::new();
     loop {
         let page = get(client, &format!("{bucket}?limit=3&after={after}")).await.json();
         keys.extend(page["keys"].as_array()?.iter().map(|row| row["key"].as_str().unwrap().to_owned()));
@@ -111,9 +112,11 @@ async fn one_creator_wins(clients: &[Client; 3]) {
 /// Nobody stops before the slowest has succeeded twice, so each gets through against all the others.
 async fn sixteen_add_to_one_key(clients: &[Client; 3]) {
     assert_eq!(put(&clients[0], "s/sum", &[], 0).await.status, 200);
-    let (satisfied, began) = (AtomicUsize::new(0), Instant::now());
+    let satisfied = AtomicUsize::new(0);
+    let began = Instant::now();
     let add = async |number: usize| {
-        let (client, mut added) = (&clients[number % 3], 0);
+        let client = &clients[number % 3];
+        let mut added = 0;
         while satisfied.load(Ordering::SeqCst) < 16 {
             assert!(began.elapsed() < PATIENCE, "only {satisfied:?} clients get through");
             let read = get(client, "s/sum").await;
@@ -218,7 +221,8 @@ async fn everything_works_on_a_lone_node_and_outlasts_a_kill() {
     let mut node = Node::start(&dir.path().join("d")).await;
     everything_works(&[(); 3].map(|()| node.owner())).await;
     let named = [("idempotency-key", "last"), ABSENT[0]];
-    let (last, before) = (put(&node.owner(), "s/last", &named, 1).await, export(&node.owner(), "s").await);
+    let last = put(&node.owner(), "s/last", &named, 1).await;
+    let before = export(&node.owner(), "s").await;
     node.kill();
     let node = Node::start(&dir.path().join("d")).await;
     let owner = node.owner();
@@ -362,7 +366,8 @@ async fn timed_many_large_writes_at_once_are_stored_or_refused_as_busy() {
     let cluster = Cluster::start(3).await;
     create(&cluster.client(0), "large").await;
     let write = async |number: usize| {
-        let (path, body) = (format!("/v1/kv/large/k{number}"), vec![number as u8; 1024 * 1024]);
+        let path = format!("/v1/kv/large/k{number}");
+        let body = vec![number as u8; 1024 * 1024];
         let reply = call(&cluster.client(number % 3), "PUT", &path, &[], body).await;
         assert!(reply.status == 200 || reply.problem().1 == "busy", "{reply:?}");
         reply.status == 200

@@ -107,7 +107,8 @@ async fn tasks_of_the_lanes_and_of_the_control_plane_are_in_the_list_too() {
 fn a_copy(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
     use std::os::unix::fs::PermissionsExt as _;
 
-    let (copy, script) = (dir.join("rf"), dir.join("start"));
+    let copy = dir.join("rf");
+    let script = dir.join("start");
     std::fs::copy(crate::support::BINARY, &copy).unwrap();
     std::fs::write(&script, format!("#!/bin/sh\nshift\nexec {} \"$@\"\n", copy.display())).unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -173,7 +173,8 @@ async fn write_until_refused(node: &Node, token: &str) -> Outcomes {
     let url = node.url().await;
     let mut writers = Vec::new();
     for writer in 0..8 {
-        let (told, mut wire) = (Arc::clone(&told), Wire::open(&url, token).await);
+        let told = Arc::clone(&told);
+        let mut wire = Wire::open(&url, token).await;
         writers.push(tokio::spawn(async move {
             for n in 0..2000 {
                 let key = format!("{writer}-{n}");

@@ -48,8 +48,9 @@ impl Drop for Example {
 #[tokio::test]
 async fn the_example_bills_each_reading_once_although_a_node_a_gateway_and_a_biller_die() {
     let dir = tempfile::tempdir().unwrap();
-    let (run, data, log) =
-        (format!("{EXAMPLES}/metering/run"), dir.path().join("metering-data"), dir.path().join("log"));
+    let run = format!("{EXAMPLES}/metering/run");
+    let data = dir.path().join("metering-data");
+    let log = dir.path().join("log");
     let mut example = Example(spawn_logged(program(dir.path(), &run, &["up", &free_ports(18).to_string()]), &log));
     let read = |name: &str| fs::read_to_string(data.join(name)).unwrap_or_default();
     eventually("the gateway has a meter", async || {

@@ -49,7 +49,8 @@ impl Program {
     async fn called(&self) -> Call {
         loop {
             let (stream, _) = tokio::time::timeout(PATIENCE, self.0.accept()).await.expect("a call").unwrap();
-            let (mut head, mut stream) = (String::new(), BufReader::new(stream));
+            let mut head = String::new();
+            let mut stream = BufReader::new(stream);
             while stream.read_line(&mut head).await.unwrap_or(0) > 2 {}
             if !head.is_empty() {
                 assert!(head.starts_with("POST /job?key=hidden HTTP/1.1"), "{head}");
@@ -125,7 +126,8 @@ fn a_year_of_cron_in_twenty_zones_equals_an_independent_computation() {
     let [from_ms, to_ms] = ["2024-01-01T00:00:00Z", "2025-01-01T00:00:00Z"].map(|at| time::parse_rfc3339(at).unwrap());
     assert_eq!(cases.len(), 20 * 15);
     for (zone, cron, ticks) in &cases {
-        let (schedule, mut last_ms) = (Schedule::cron(cron, zone).unwrap(), from_ms);
+        let schedule = Schedule::cron(cron, zone).unwrap();
+        let mut last_ms = from_ms;
         for tick_ms in ticks {
             for after_ms in [last_ms, last_ms.midpoint(*tick_ms) + 1] {
                 assert_eq!(schedule.next(after_ms), Some(*tick_ms), "{schedule} after {}", time::rfc3339(after_ms));
@@ -140,7 +142,8 @@ fn a_year_of_cron_in_twenty_zones_equals_an_independent_computation() {
 #[tokio::test]
 async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut node, program) = (Node::start(&dir.path().join("d")).await, Program::listen().await);
+    let mut node = Node::start(&dir.path().join("d")).await;
+    let program = Program::listen().await;
     let client = node.owner();
     define(&client, "job", json!({ "every": RARELY, "call": program.url(), "tries": 2, "limit": "8s" })).await;
 
@@ -153,7 +156,8 @@ async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
     );
 
     order(&client, "job", "run").await;
-    let (mut hangs, mut next) = (program.called().await, program.called().await);
+    let mut hangs = program.called().await;
+    let mut next = program.called().await;
     assert_eq!((hangs.fence(), next.fence(), next.header("Ringfort-Try")), (3, 4, "2"));
     assert_eq!(next.header("Idempotency-Key"), format!("job/{}", hangs.header("Ringfort-Tick")));
     hangs.answer(200, "too late").await;
@@ -196,7 +200,8 @@ async fn the_next_try_waits_for_retry_after() {
 #[tokio::test]
 async fn a_refused_connection_costs_no_try_and_the_next_machine_calls() {
     let cluster = Cluster::start(3).await;
-    let (client, closed) = (cluster.client(0), tokio::net::TcpSocket::new_v4().unwrap());
+    let client = cluster.client(0);
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let url = format!("http://{}/job?key=hidden", closed.local_addr().unwrap());
     for (name, late) in [("patient", "1h"), ("brief", "4s")] {
@@ -217,7 +222,8 @@ async fn a_refused_connection_costs_no_try_and_the_next_machine_calls() {
 
 #[tokio::test]
 async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
-    let (mut cluster, program) = (Cluster::start(3).await, Program::listen().await);
+    let mut cluster = Cluster::start(3).await;
+    let program = Program::listen().await;
     define(&cluster.client(0), "job", json!({ "every": RARELY, "call": program.url() })).await;
     let mut gaps = Vec::new();
     for round in 1..=rounds() as usize {
@@ -230,7 +236,8 @@ async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
                 .await;
         let runner = by[1..].parse::<usize>().unwrap() - 1;
         cluster.signal(runner, Signal::KILL);
-        let (killed, mut second) = (Instant::now(), program.called().await);
+        let killed = Instant::now();
+        let mut second = program.called().await;
         gaps.push(killed.elapsed());
         assert_eq!(
             (second.fence(), second.header("Idempotency-Key")),
@@ -251,7 +258,9 @@ async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
 #[tokio::test]
 async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
     let cluster = Cluster::start(3).await;
-    let (client, began, mut errors_ms) = (cluster.client(0), Instant::now(), Vec::new());
+    let client = cluster.client(0);
+    let began = Instant::now();
+    let mut errors_ms = Vec::new();
     cluster.cut("clock=86400@1");
     while began.elapsed() < Duration::from_secs(10) {
         let asked_ms = time::wall_ms();
@@ -268,7 +277,8 @@ async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
 #[tokio::test]
 async fn tasks_go_on_and_their_latest_run_comes_first_after_the_clock_was_two_days_ahead() {
     let cluster = Cluster::start(1).await;
-    let (client, tomorrow) = (cluster.client(0), time::rfc3339(time::wall_ms() + 86_400_000));
+    let client = cluster.client(0);
+    let tomorrow = time::rfc3339(time::wall_ms() + 86_400_000);
     let run_until = async |name: &str, is_ahead: bool| {
         eventually("a run by the present clock", async || {
             let taken =
@@ -288,7 +298,8 @@ async fn tasks_go_on_and_their_latest_run_comes_first_after_the_clock_was_two_da
     cluster.cut("");
     for name in ["one", "each"] {
         let latest = run_until(name, false).await;
-        let (mut fences, mut before) = (Vec::new(), Some(String::new()));
+        let mut fences = Vec::new();
+        let mut before = Some(String::new());
         while let Some(query) = before {
             let page = get(&client, &format!("tasks/{name}/runs?limit=1{query}")).await;
             fences.extend(page["runs"][0]["fence"].as_u64());
@@ -300,7 +311,9 @@ async fn tasks_go_on_and_their_latest_run_comes_first_after_the_clock_was_two_da
 
 #[tokio::test]
 async fn nodes_without_a_majority_run_only_the_tasks_for_each_machine() {
-    let (cluster, each, one) = (Cluster::start(3).await, Program::listen().await, Program::listen().await);
+    let cluster = Cluster::start(3).await;
+    let each = Program::listen().await;
+    let one = Program::listen().await;
     let client = cluster.client(0);
     three_vote(&client).await;
     define(&client, "each", json!({ "every": "10s", "call": each.url(), "on": "each" })).await;
@@ -355,7 +368,8 @@ async fn the_ledger_outlives_a_crash_in_a_bucket_that_no_request_reaches_and_a_b
     let _node = Node::start(&node.data).await;
     for name in ["one", "each"] {
         assert_eq!(run(&client, name).await, 46);
-        let (mut fences, mut before) = (Vec::new(), Some(String::new()));
+        let mut fences = Vec::new();
+        let mut before = Some(String::new());
         while let Some(query) = before {
             let page = get(&client, &format!("tasks/{name}/runs?limit=7{query}")).await;
             fences.extend(page["runs"].as_array().unwrap().iter().map(|row| row["fence"].as_u64().unwrap()));
@@ -369,8 +383,8 @@ async fn the_ledger_outlives_a_crash_in_a_bucket_that_no_request_reaches_and_a_b
     {
         assert_eq!(ask(&client, method, path, Value::Null).await.status, 404, "{method} {path}");
     }
-    let (backup, other) =
-        (ask(&client, "GET", "backup", Value::Null).await.body, Node::start(&dir.path().join("e")).await);
+    let backup = ask(&client, "GET", "backup", Value::Null).await.body;
+    let other = Node::start(&dir.path().join("e")).await;
     assert_eq!(call(&other.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
     assert!(run(&other.owner(), "one").await > 1 << 32);
 }

@@ -26,7 +26,8 @@ fn is(entry: &Value, kind: &str, node: Option<u64>) -> bool {
 
 /// From an entry to its root: kinds, an alarm's by its code.
 pub fn chain(entries: &[Value], from: &Value) -> Vec<String> {
-    let (mut at, mut kinds) = (Some(from), Vec::new());
+    let mut at = Some(from);
+    let mut kinds = Vec::new();
     while let Some(entry) = at {
         let name = entry["code"].as_str().or(entry["kind"].as_str()).unwrap();
         kinds.push(name.to_owned());
@@ -50,7 +51,9 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
         let all = call(&client, "GET", "/v1/alarms", &[], "").await.json();
         let told = all["alarms"].as_array()?;
         let of = |code: &str| told.iter().find(|told| told["alarm"]["code"] == code);
-        let (root, down, risk) = (of("member_vanished")?, of("member_down")?, of("quorum_at_risk")?);
+        let root = of("member_vanished")?;
+        let down = of("member_down")?;
+        let risk = of("quorum_at_risk")?;
         let both = [root, down, risk].iter().all(|told| told["told_by"] == json!([1, 2]));
         (both && told[0] == *root).then(|| all.clone())
     })

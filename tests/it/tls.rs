@@ -207,7 +207,8 @@ async fn shown(url: &str, authority: &str) -> CertificateDer<'static> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_shows_the_right_authority_beside_a_certificate_of_another_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (right, other) = (Authority::new("Right"), Authority::new("Right"));
+    let right = Authority::new("Right");
+    let other = Authority::new("Right");
     let good_pair = right.issue();
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let fingerprint = ringfort::runtime::certificate::fingerprint(&der(&right.pem()));
@@ -229,7 +230,8 @@ async fn who_shows_the_right_authority_beside_a_certificate_of_another_is_refuse
             let (stream, _) = listener.accept().await.unwrap();
             tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(stream).await.is_ok()
         });
-        let (here, words) = (dir.path().to_owned(), [url, fingerprint.clone()]);
+        let here = dir.path().to_owned();
+        let words = [url, fingerprint.clone()];
         let refused = tokio::task::spawn_blocking(move || {
             ringfort_in(&here, &["ca", "fetch", "--url", &words[0], "--fingerprint", &words[1], "-o", "ca.pem"])
         });
@@ -269,7 +271,8 @@ async fn the_cheaper_aes_is_chosen_unless_a_client_prefers_chacha_or_lacks_it() 
     };
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start_saying(&dir.path().join("data"), &[], &["--listen", "https://127.0.0.1:0"]).await;
-    let (url, ca) = (node.url().await, std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap());
+    let url = node.url().await;
+    let ca = std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap();
     for (cipher_suites, chosen) in
         [(vec![AES_256, CHACHA, AES_128], AES_128), (vec![CHACHA, AES_128], CHACHA), (vec![AES_256], AES_256)]
     {
@@ -404,12 +407,16 @@ async fn a_new_certificate_is_shown_at_once_and_no_request_fails() {
     let mut kept = Kept::open(&customer.url, &customer.authority.pem()).await;
     assert!(kept.answers().await);
     // Others come and go all the time.
-    let (stop, failed, done) =
-        (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let failed = Arc::new(AtomicUsize::new(0));
+    let done = Arc::new(AtomicUsize::new(0));
     let guests: Vec<_> = (0..4)
         .map(|_| {
-            let (stop, failed, done) = (Arc::clone(&stop), Arc::clone(&failed), Arc::clone(&done));
-            let (url, pem) = (customer.url.clone(), customer.authority.pem());
+            let stop = Arc::clone(&stop);
+            let failed = Arc::clone(&failed);
+            let done = Arc::clone(&done);
+            let url = customer.url.clone();
+            let pem = customer.authority.pem();
             tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let answers = Kept::open(&url, &pem).await.answers().await;

@@ -46,7 +46,8 @@ fn a_certificate_or_key_that_is_not_what_it_should_be_is_refused_before_anything
     )
     .unwrap();
     let check = || ringfort_in(here, &["config", "check", "--config", "r.toml"]);
-    let (cert, key) = (here.join("cert.pem"), here.join("key.pem"));
+    let cert = here.join("cert.pem");
+    let key = here.join("key.pem");
     write_pair(here, -1, 300);
     assert_eq!(check().code, 0, "{:?}", check());
 
@@ -287,7 +288,8 @@ async fn an_identity_that_others_can_read_is_closed_and_one_of_another_user_is_r
     // The authority is known on this machine also while the node is down.
     let mut ca = command(dir.path(), &["ca"]);
     ca.env("RINGFORT_DATA", &data);
-    let (shown, kept) = (ended(ca), std::fs::read_to_string(data.join("identity/ca.pem")).unwrap());
+    let shown = ended(ca);
+    let kept = std::fs::read_to_string(data.join("identity/ca.pem")).unwrap();
     assert!(shown.code == 0 && shown.out.trim() == kept.trim(), "{shown:?}");
     assert_eq!(ringfort_in(dir.path(), &["ca"]).code, 69);
     let key = data.join("identity/ca.key");
@@ -308,7 +310,8 @@ async fn an_identity_that_others_can_read_is_closed_and_one_of_another_user_is_r
 async fn the_nodes_own_certificate_is_renewed_when_it_ends_soon_and_made_anew_when_it_is_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    let (listen, server) = (["--listen", "https://127.0.0.1:0"], data.join("identity/server.pem"));
+    let listen = ["--listen", "https://127.0.0.1:0"];
+    let server = data.join("identity/server.pem");
     let fingerprint = async |node: &Node| {
         let view = node.owner().ask(hyper::Method::GET, "/v1/config").await.map_err(|f| f.message).unwrap();
         view["certificate"].clone()

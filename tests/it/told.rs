@@ -177,7 +177,8 @@ async fn of_one_that_fell_silent_it_is_told_that_its_machine_answers_and_where_i
 async fn who_begins_anew_in_an_empty_directory_is_told_as_a_stranger_at_its_own_address() {
     let mut cluster = Cluster::start(3).await;
     stopped(&cluster, VICTIM).await;
-    let (data, aside) = (cluster.data(VICTIM), cluster.data(VICTIM).with_extension("aside"));
+    let data = cluster.data(VICTIM);
+    let aside = cluster.data(VICTIM).with_extension("aside");
     std::fs::rename(&data, &aside).unwrap();
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(aside.join("ringfort.toml"), data.join("ringfort.toml")).unwrap();

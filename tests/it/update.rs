@@ -37,7 +37,8 @@ pub fn release(dir: &Path, release: &str, lines: &str) -> Vec<u8> {
     let packed = dir.join("packed.tar.gz");
     assert!(Command::new("tar").current_dir(dir).arg("-czf").arg(&packed).arg(&name).status().unwrap().success());
     let signed = dir.join("signed.tar.gz");
-    let (mut plain, mut out) = (File::open(packed).unwrap(), File::create(&signed).unwrap());
+    let mut plain = File::open(packed).unwrap();
+    let mut out = File::create(&signed).unwrap();
     let context = format!("{name}.tar.gz");
     copy_and_sign_tar(&mut plain, &mut out, &[SigningKey::from_bytes(&KEY)], Some(context.as_bytes())).unwrap();
     fs::read(signed).unwrap()
@@ -74,7 +75,8 @@ async fn a_machine_is_updated_and_goes_back_without_refusing_a_connection() {
     call(&client, "PUT", "/v1/kv/b/k", &[], "before").await;
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
     let asking = tokio::spawn(async move {
-        let (mut answered, mut failed) = (0, Vec::new());
+        let mut answered = 0;
+        let mut failed = Vec::new();
         let mut is_stopped = false;
         while !is_stopped || (answered <= 100 && failed.is_empty()) {
             is_stopped |= stopped.try_recv().is_ok();

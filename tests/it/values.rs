@@ -329,8 +329,8 @@ async fn who_has_the_same_name_but_comes_another_way_has_idempotency_keys_of_the
     let same_as_owner = node.client("local owner", &["data"]).await;
     let same_as_user = node.client("ann", &["data"]).await;
     let cookie = cookie(&node, "ann").await;
-    let (browser, session) =
-        (client(&node.url().await, None), [("cookie", &*cookie), ("sec-fetch-site", "same-origin")]);
+    let browser = client(&node.url().await, None);
+    let session = [("cookie", &*cookie), ("sec-fetch-site", "same-origin")];
     let named = [("idempotency-key", "order-1"), ("content-type", "application/json")];
     for (who, headers, body) in [
         (&same_as_owner, &[][..], "1"),

@@ -168,7 +168,8 @@ async fn a_stream_stays_in_its_token_s_part_and_ends_with_it_or_with_a_drain() {
 type Sizes = BTreeMap<String, u64>;
 
 async fn list(client: &Client) -> Option<Sizes> {
-    let (mut all, mut after) = (Sizes::new(), String::new());
+    let mut all = Sizes::new();
+    let mut after = String::new();
     loop {
         let page = client.ask(Method::GET, &format!("/v1/kv/b?after={after}")).await.ok()?;
         all.extend(
@@ -204,7 +205,8 @@ impl Mirror {
                     self.resets.fetch_add(1, Ordering::SeqCst);
                 }
                 Ok(Some(Event { name, data })) if name == "change" => {
-                    let (key, mut sizes) = (data["key"].as_str().unwrap().to_owned(), self.sizes.lock());
+                    let key = data["key"].as_str().unwrap().to_owned();
+                    let mut sizes = self.sizes.lock();
                     let _before = if data["deleted"] == true {
                         sizes.remove(&key)
                     } else {
@@ -241,7 +243,8 @@ async fn the_copy_of_a_watcher_on_each_node_ends_equal_to_the_bucket() {
     let groups = std::env::var("RINGFORT_CHANGES").map_or(4000, |changes| changes.parse::<usize>().unwrap()) / 250;
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({ "kind": "lww" })).await;
-    let (clients, mirrors) = ([0, 1, 2].map(|node| cluster.client(node)), [(); 3].map(|()| Arc::<Mirror>::default()));
+    let clients = [0, 1, 2].map(|node| cluster.client(node));
+    let mirrors = [(); 3].map(|()| Arc::<Mirror>::default());
     let resets = || mirrors.each_ref().map(|mirror| mirror.resets.load(Ordering::SeqCst));
     for (node, mirror) in mirrors.iter().enumerate() {
         tokio::spawn(Arc::clone(mirror).follow(cluster.client(node)));

@@ -68,7 +68,8 @@ impl Site {
 
     async fn mailing_node(&self, scheme: &str, to: &str, more: &[(&str, &str)]) -> Node {
         let server = format!("{scheme}://localhost:{}", self.ports[0]);
-        let (password, authority) = (self.path("password"), self.path("cert.pem"));
+        let password = self.path("password");
+        let authority = self.path("cert.pem");
         let environment = [
             ("RINGFORT_MAIL_SERVER", server.as_str()),
             ("RINGFORT_MAIL_TO", to),
@@ -177,7 +178,8 @@ async fn a_large_bundle_passes_a_bad_relay_and_nobody_gets_a_part_twice() {
     site.all_sent(60).await;
     let opened = site.open(ANN, &["--key", "support.key"]);
     assert_eq!(opened.code, 0, "{opened:?}");
-    let (mails, bytes) = (site.mails("bundle"), made["bytes"].as_u64().unwrap());
+    let mails = site.mails("bundle");
+    let bytes = made["bytes"].as_u64().unwrap();
     eprintln!(
         "{bytes} bytes in mails of {:?}",
         mails.iter().map(|mail| mail["bytes"].as_u64().unwrap()).collect::<Vec<_>>()
@@ -202,7 +204,8 @@ async fn parts_fit_the_limit_of_the_relay_and_one_that_is_missing_is_named() {
         parts.find(|path| path.extension().unwrap() == "part002of003").unwrap()
     };
     fs::rename(second(BOB), second(ANN).with_extension("part002of003 (1)")).unwrap();
-    let (twice, never) = (site.open(ANN, &[]), site.open(BOB, &[]));
+    let twice = site.open(ANN, &[]);
+    let never = site.open(BOB, &[]);
     assert_eq!(twice.code, 0, "{twice:?}");
     assert!(never.code == 65 && never.err.contains("missing: part 2 of 3"), "{never:?}");
 }
@@ -274,7 +277,8 @@ async fn the_password_of_the_relay_in_a_log_stops_the_bundle() {
 async fn an_upload_goes_through_the_proxy_keeps_its_signature_and_follows_no_redirect() {
     let site = Site::start(&["vendor"]).await;
     let url = format!("https://localhost:{}/in/?sig=S3cret", site.ports[0]);
-    let (proxy, authority) = (format!("http://127.0.0.1:{}", site.ports[1]), site.path("cert.pem"));
+    let proxy = format!("http://127.0.0.1:{}", site.ports[1]);
+    let authority = site.path("cert.pem");
     let environment = [
         ("RINGFORT_SUPPORT_URL", url.as_str()),
         ("RINGFORT_UPDATE_PROXY", &proxy),
@@ -324,7 +328,8 @@ async fn a_download_is_listed_without_a_majority_too() {
 async fn a_signed_address_is_used_as_given() {
     let site = Site::start(&["vendor"]).await;
     let target = "/in/case%2017.zip?X-Amz-Signature=a%2Fb&x=1";
-    let (url, authority) = (format!("https://localhost:{}{target}", site.ports[0]), site.path("cert.pem"));
+    let url = format!("https://localhost:{}{target}", site.ports[0]);
+    let authority = site.path("cert.pem");
     let _node = site.node(&[("RINGFORT_SUPPORT_URL", &url), ("RINGFORT_UPDATE_CA", authority.to_str().unwrap())]).await;
     site.ok(&["bundle", "send"]);
     assert_eq!(site.events("upload")[0]["target"], target);

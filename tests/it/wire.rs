@@ -126,7 +126,9 @@ pub async fn read_all(node: &Node, token: &str, bucket: &str, keys: &[String]) -
     let keys: Arc<Vec<String>> = Arc::new(keys.to_vec());
     let mut readers = Vec::new();
     for reader in 0..CONNECTIONS {
-        let (keys, bucket, mut wire) = (Arc::clone(&keys), bucket.to_owned(), Wire::open(&url, token).await);
+        let keys = Arc::clone(&keys);
+        let bucket = bucket.to_owned();
+        let mut wire = Wire::open(&url, token).await;
         readers.push(tokio::spawn(async move {
             let mut readings = Readings::default();
             for key in keys.iter().skip(reader).step_by(CONNECTIONS) {

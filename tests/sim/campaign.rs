@@ -70,7 +70,8 @@ impl Campaign {
 
     /// Runs of one plan, from its seed on.
     pub fn like(plan: &Plan, count: u64) -> Self {
-        let (mut campaign, from) = (Self { is_strong: plan.strong, has_maps: plan.maps, ..Self::default() }, plan.seed);
+        let mut campaign = Self { is_strong: plan.strong, has_maps: plan.maps, ..Self::default() };
+        let from = plan.seed;
         let began = processor_time();
         let seeds = from..from + count + count * REJECTED_PERCENT_MAX / 100 + 5;
         for seed in seeds {
@@ -162,7 +163,8 @@ impl Campaign {
 /// machine is twice as fast on some days.
 pub fn yardstick() -> f64 {
     let mut map = BTreeMap::new();
-    let (began, mut number) = (processor_time(), 1_u64);
+    let began = processor_time();
+    let mut number = 1_u64;
     for _ in 0..2_000_000 {
         number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         if map.insert(number >> 48, vec![number; 4]).is_some() {

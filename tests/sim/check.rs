@@ -204,7 +204,8 @@ impl Reference {
             return Err(Violation(Promise::Dot, format!("{op:?} was acked, but no owner minted it")));
         }
         write.acked.get_or_insert(at);
-        let (began, basis) = (write.began, write.basis.clone());
+        let began = write.began;
+        let basis = write.basis.clone();
         match write.dots.as_slice() {
             [dot] => key.floor.add(*dot),
             several => key.one_of.push(several.to_vec()),
@@ -212,7 +213,8 @@ impl Reference {
         if key.kind == Kind::Lww && !write.delete {
             key.values.push((at, op));
         }
-        let (lww, memory) = (key.kind == Kind::Lww, self.memory);
+        let lww = key.kind == Kind::Lww;
+        let memory = self.memory;
         for (other, write) in &mut key.writes {
             // Copies of a write that nobody remembers as one are several.
             let forgotten = write.minted.saturating_add(memory) < at;
@@ -283,7 +285,8 @@ impl Reference {
         let lacks = |dot: &&Dot| began.floor.covers(**dot) && !knows(dot);
         let missing: Vec<_> = key.by_dot.keys().filter(lacks).copied().collect();
         if !missing.is_empty() {
-            let (missing, found) = (words::dots(&missing), words::object(Some(found)));
+            let missing = words::dots(&missing);
+            let found = words::object(Some(found));
             return Err(Violation(
                 Promise::Durable,
                 format!("a read lacks what was answered before it began: {missing}; it found {found}"),
@@ -291,7 +294,8 @@ impl Reference {
         }
         let lacks_all = |dots: &&Vec<Dot>| !dots.iter().any(knows);
         if let Some(dots) = key.one_of.iter().take(began.one_of).find(lacks_all) {
-            let (dots, found) = (words::dots(dots), words::object(Some(found)));
+            let dots = words::dots(dots);
+            let found = words::object(Some(found));
             return Err(Violation(
                 Promise::Durable,
                 format!("a read lacks what was answered before it began, one of {dots}; it found {found}"),
@@ -343,7 +347,8 @@ impl Reference {
             let covered = write.dots.iter().filter(|dot| found.context.covers(**dot));
             let went = write.delete && covered.into_iter().all(|dot| key.purged.covers(*dot));
             if !seen.contains(op) && !went && write.dots.iter().any(|dot| found.context.covers(*dot)) {
-                let (dots, found) = (words::dots(&write.dots), words::object(Some(found)));
+                let dots = words::dots(&write.dots);
+                let found = words::object(Some(found));
                 return Err(Violation(
                     Promise::Kept,
                     format!("a read dropped {op:?} {dots} silently; it found {found}"),

@@ -152,7 +152,11 @@ pub fn refill_behind_a_promise(mutant: Option<Mutant>) -> Result<usize, String> 
 
 impl Duel {
     fn new(rng: Rng, owners: Vec<Owner>, weather: Weather) -> Self {
-        let (steps, fast_reads, last_seen, dots, has_promised) = Default::default();
+        let steps = Default::default();
+        let fast_reads = Default::default();
+        let last_seen = Default::default();
+        let dots = Default::default();
+        let has_promised = Default::default();
         Self { rng, weather, queue: Queue::new(), owners, steps, fast_reads, last_seen, dots, has_promised }
     }
 
@@ -242,7 +246,8 @@ impl Duel {
     }
 
     fn request(&mut self) {
-        let (at, kind) = (self.rng.below(self.owners.len() as u64) as usize, self.rng.below(20));
+        let at = self.rng.below(self.owners.len() as u64) as usize;
+        let kind = self.rng.below(20);
         match kind {
             ..8 => self.read(at),
             _ => self.write(at, (kind >= 13).then_some(OpId(self.steps.len() as u128)), kind.is_multiple_of(2)),
@@ -312,8 +317,10 @@ impl Duel {
             match effect {
                 Effect::Start => {
                     self.dots += BATCH_MAX;
-                    let (rules, basis) = (self.rules(), self.basis(at));
-                    let (owner, memory) = (&mut self.owners[at], Memory { now_ms: now, just_begun: false });
+                    let rules = self.rules();
+                    let basis = self.basis(at);
+                    let owner = &mut self.owners[at];
+                    let memory = Memory { now_ms: now, just_begun: false };
                     let dot = Dot {
                         actor: Actor { node: node_of(at), incarnation: Incarnation(owner.life) },
                         counter: self.dots,
@@ -350,7 +357,9 @@ impl Duel {
     }
 
     fn receive(&mut self, from: usize, at: usize, message: Message) {
-        let (now, held, purged) = (self.queue.now(), self.owners[at].newest.clone(), self.owners[at].purged);
+        let now = self.queue.now();
+        let held = self.owners[at].newest.clone();
+        let purged = self.owners[at].purged;
         match message {
             Message::Prepare(basis, ballot) => {
                 let promised = cell::promise(held.as_deref(), ballot, purged).map(Arc::new);
@@ -492,8 +501,8 @@ impl Duel {
     }
 
     fn purge(&mut self, at: usize) {
-        let (epoch, floor) =
-            (self.owners[at].epoch, self.owners.iter().map(|it| it.floor.get() + 1).max().unwrap_or(0));
+        let epoch = self.owners[at].epoch;
+        let floor = self.owners.iter().map(|it| it.floor.get() + 1).max().unwrap_or(0);
         let Some(tombstone) = self.owners[at].durable.clone().filter(|it| it.live(0).next().is_none()) else { return };
         let holds = |held: &Held| held.as_ref().is_some_and(|held| held.siblings == tombstone.siblings);
         if self.owners.iter().all(|it| it.epoch == epoch && holds(&it.durable) && holds(&it.newest)) {

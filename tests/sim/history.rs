@@ -41,7 +41,9 @@ pub fn find_flaw(steps: &[Step]) -> Option<String> {
         |step: &&Step| step.ended.is_some() || step.writes.is_some_and(|it| it.is_none() || seen.contains(&it));
     let mut steps: Vec<Step> = steps.iter().filter(matters).copied().collect();
     steps.sort_by_key(|step| step.began);
-    let (mut todo, mut known, mut furthest) = (vec![(vec![false; steps.len()], None)], BTreeSet::new(), (0, None));
+    let mut todo = vec![(vec![false; steps.len()], None)];
+    let mut known = BTreeSet::new();
+    let mut furthest = (0, None);
     while let Some((done, value)) = todo.pop() {
         let left = || steps.iter().enumerate().filter(|(at, _)| !done[*at]);
         let first_end = left().filter_map(|(_, step)| step.ended).min()?;

@@ -201,7 +201,8 @@ impl Io {
 
     /// A place of the change log, beside this one. The bucket of the log has the same numbers as that of the key.
     pub fn new_place(&mut self, beside: KeyId) -> KeyId {
-        let (beside, buckets) = (usize::from(beside), self.log.last().buckets.len() / 2);
+        let beside = usize::from(beside);
+        let buckets = self.log.last().buckets.len() / 2;
         self.partition_of.push(self.partition_of[beside]);
         self.bucket_of.push(self.bucket_of[beside] + buckets);
         KeyId::try_from(self.bucket_of.len() - 1).expect("few places")

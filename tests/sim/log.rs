@@ -58,7 +58,8 @@ pub struct ChangeLog {
 impl ChangeLog {
     /// A batch reaches a receiver. While things go wrong, it may store the batch and still not answer.
     pub fn post(&mut self, rng: &mut Rng, now: Us, sink: SinkId, batch: &[KeyId]) -> Answer {
-        let (receiver, entries) = (self.receivers.entry(sink).or_default(), batch.iter().map(|key| &self.entries[key]));
+        let receiver = self.receivers.entry(sink).or_default();
+        let entries = batch.iter().map(|key| &self.entries[key]);
         if now < receiver.down_until {
             return Answer::of_status(*rng.pick(&[401, 503]));
         }

@@ -8,9 +8,19 @@ use std::process::ExitCode;
 use ringfort_sim::{Campaign, Plan, fault_named, mutant_named, promise_named};
 
 fn main() -> ExitCode {
-    let (mut seed, mut count, mut from, mut mutant, mut traced) = (None, 200, 0, None, false);
-    let (mut faults, mut looks_for, mut calm, mut watched) = (Vec::new(), None, false, false);
-    let (mut sinks, mut strong, mut maps, mut duels) = (false, false, false, false);
+    let mut seed = None;
+    let mut count = 200;
+    let mut from = 0;
+    let mut mutant = None;
+    let mut traced = false;
+    let mut faults = Vec::new();
+    let mut looks_for = None;
+    let mut calm = false;
+    let mut watched = false;
+    let mut sinks = false;
+    let mut strong = false;
+    let mut maps = false;
+    let mut duels = false;
     let mut sites = false;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {

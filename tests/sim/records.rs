@@ -92,7 +92,8 @@ impl Records {
     pub fn check(&mut self, index_key: usize, found: Option<&Object>) -> Result<(), Violation> {
         let (Some(key), Some(found)) = (self.keys.get(&index_key), found) else { return Ok(()) };
         let shown = found.siblings.iter().find_map(|sibling| serde_json::from_slice(&sibling.live(0)?.1.0).ok());
-        let (shown, none): (Value, _) = (shown.unwrap_or_default(), Context::new());
+        let shown: Value = shown.unwrap_or_default();
+        let none = Context::new();
         let tags: BTreeSet<u64> = shown["tags"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
         let mut expected = String::new();
         // The read may be of before any purge.
@@ -101,7 +102,10 @@ impl Records {
                 key.applied.iter().filter(|(dot, ..)| found.context.covers(*dot) && !purged.covers(*dot)).collect();
             let is_removed =
                 |dot: Dot, edit| known.iter().rev().any(|(_, other, seen)| other.removes(edit) && seen.covers(dot));
-            let (mut sum, mut put, mut names, mut outlived) = (0, BTreeSet::new(), Vec::new(), 0);
+            let mut sum = 0;
+            let mut put = BTreeSet::new();
+            let mut names = Vec::new();
+            let mut outlived = 0;
             for (dot, edit, seen) in known.iter().filter(|(dot, edit, _)| !is_removed(*dot, *edit)) {
                 match edit {
                     Edit::Add(amount) => sum += amount,

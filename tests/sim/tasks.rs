@@ -111,7 +111,8 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<Counts, String> {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let (mut rng, mut log) = (Rng::new(seed), Tasks::default());
+        let mut rng = Rng::new(seed);
+        let mut log = Tasks::default();
         for name in NAMES {
             let scheduled = Document {
                 every: Some("10s".to_owned()),
@@ -125,9 +126,14 @@ impl World {
             let definition = Box::new(if name == "always" { Document::always() } else { scheduled }.parse().unwrap());
             log.apply(TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: START_MS }).unwrap();
         }
-        let (log, queue, has_wild_clocks) = (Rc::new(log), Queue::new(), seed.is_multiple_of(4));
+        let log = Rc::new(log);
+        let queue = Queue::new();
+        let has_wild_clocks = seed.is_multiple_of(4);
         let nodes = [(); 3].map(|()| Node { view: Rc::clone(&log), clock: 1, ..Node::default() });
-        let (workers, fences, ledgers, counts) = Default::default();
+        let workers = Default::default();
+        let fences = Default::default();
+        let ledgers = Default::default();
+        let counts = Default::default();
         let mut world = Self {
             rng,
             queue,
@@ -190,7 +196,9 @@ impl World {
     }
 
     fn schedule<T>(&mut self, node: usize, run: impl FnOnce(&mut Scheduler, &Tasks, Now) -> T) -> Option<T> {
-        let (now_ms, wall_ms, it) = (self.now(), self.wall_ms(), &mut self.nodes[node]);
+        let now_ms = self.now();
+        let wall_ms = self.wall_ms();
+        let it = &mut self.nodes[node];
         // Steady clocks run up to four per cent apart.
         let now = Now {
             steady_ms: now_ms * (98 + 2 * node as u64) / 100,
@@ -263,7 +271,8 @@ impl World {
             }
             return;
         }
-        let (node, until_ms) = (self.rng.below(3) as usize, self.now() + self.rng.within(500, 12_000));
+        let node = self.rng.below(3) as usize;
+        let until_ms = self.now() + self.rng.within(500, 12_000);
         let kind = *self.rng.pick(&["kills", "pauses", "splits", "depositions", "wrong clocks", "operators"]);
         self.count(kind);
         match kind {
@@ -295,7 +304,9 @@ impl World {
         let most_ms = if self.mishap(5) { 5000 } else { 900 };
         let pause_ms = self.rng.within(300, most_ms);
         self.after(pause_ms, Event::Work(worker));
-        let (node, name, Worker { life, holds }) = (worker % 3, NAMES[worker / 3].to_owned(), self.workers[worker]);
+        let node = worker % 3;
+        let name = NAMES[worker / 3].to_owned();
+        let Worker { life, holds } = self.workers[worker];
         if self.now() < self.nodes[node].still_until_ms {
             return;
         }
@@ -342,7 +353,8 @@ impl World {
         let tries = |log: &Tasks| NAMES.map(|name| log.all[name].current().map(|current| current.fence));
         let is_report =
             matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, Change::Report { .. }));
-        let (before, now_ms) = (tries(&self.log), self.now());
+        let before = tries(&self.log);
+        let now_ms = self.now();
         if Rc::make_mut(&mut self.log).apply(command.clone()).is_err() {
             return Ok(());
         }

@@ -122,7 +122,9 @@ fn every_mutant_is_caught() {
 fn the_same_seed_is_the_same_run() {
     for seed in 0..5 {
         let plan = |traced| Plan { seed, traced, ..Plan::default() };
-        let (one, two, silent) = (run(&plan(true)), run(&plan(true)), run(&plan(false)));
+        let one = run(&plan(true));
+        let two = run(&plan(true));
+        let silent = run(&plan(false));
         assert_eq!((one.fingerprint, &one.trace), (two.fingerprint, &two.trace));
         assert_eq!((one.fingerprint, one.events), (silent.fingerprint, silent.events), "looking changes nothing");
         assert!(!one.trace.is_empty());

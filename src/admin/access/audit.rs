@@ -39,7 +39,8 @@ impl Access {
     pub fn audit(&self, chain: Chain, after: u64, limit: usize) -> AuditPage {
         let state = self.control.state();
         let log = state.audit_chain(chain);
-        let (anchor, head) = (log.anchor(), log.head());
+        let anchor = log.anchor();
+        let head = log.head();
         let entries: Vec<EntryDocument> =
             log.after(after).take(limit).map(|(before, entry)| EntryDocument::new(before, entry)).collect();
         let next = entries.last().map(|last| last.seq).filter(|seq| *seq < head.seq);

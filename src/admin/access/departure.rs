@@ -28,7 +28,8 @@ pub fn remembered(data: &Path) -> OnceLock<String> {
 
 /// Runs until the node stops.
 pub async fn watch(identity_files: Arc<IdentityFiles>) {
-    let (mut moved, mut warned) = (identity_files.control.moved(), false);
+    let mut moved = identity_files.control.moved();
+    let mut warned = false;
     let mut claimed_at = None;
     let mut is_refuted = false;
     loop {
@@ -75,7 +76,8 @@ fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<
 }
 
 async fn mark(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
-    let (dir, doing) = (identity_files.disk.dir().join("identity"), "marking this machine as removed");
+    let dir = identity_files.disk.dir().join("identity");
+    let doing = "marking this machine as removed";
     worker::block(doing, move || removed::mark(&dir, &reason).map_err(|source| NodeError::Io { doing, source })).await
 }
 

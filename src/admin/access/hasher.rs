@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn a_password_is_kept_as_argon2id_with_a_salt_of_its_own() {
-        let (a, b) = (hash("correct horse").unwrap(), hash("correct horse").unwrap());
+        let a = hash("correct horse").unwrap();
+        let b = hash("correct horse").unwrap();
         assert!(a.starts_with("$argon2id$") && a != b);
         assert!(verify("correct horse", Some(&a)) && !verify("correct horsf", Some(&a)));
         assert!(!verify("correct horse", Some(NO_PASSWORD)) && !verify("!", Some(NO_PASSWORD)));
@@ -106,7 +107,8 @@ mod tests {
     #[test]
     fn nobodys_hash_costs_what_a_real_one_costs() {
         let real = hash("correct horse").unwrap();
-        let (real, nobodys) = (PasswordHash::new(&real).unwrap(), PasswordHash::new(NOBODYS).unwrap());
+        let real = PasswordHash::new(&real).unwrap();
+        let nobodys = PasswordHash::new(NOBODYS).unwrap();
         assert_eq!((real.algorithm, real.version, &real.params), (nobodys.algorithm, nobodys.version, &nobodys.params));
         assert_eq!(real.hash.unwrap().len(), nobodys.hash.unwrap().len());
         assert_eq!(real.salt.unwrap().as_str().len(), nobodys.salt.unwrap().as_str().len());

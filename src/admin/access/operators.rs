@@ -66,7 +66,8 @@ impl IdentityFiles {
         if written.as_ref() == Some(&wanted) {
             return;
         }
-        let (dir, noted) = (self.disk.dir().join("identity"), wanted.clone());
+        let dir = self.disk.dir().join("identity");
+        let noted = wanted.clone();
         let done = worker::block("noting operators", move || {
             // An unchanged file costs no disk at every start.
             if operators::read(&dir).ok().flatten().as_ref() == Some(&noted) {

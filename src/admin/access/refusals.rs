@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_few_lines_a_minute_count_what_is_left_out() {
-        let (refusals, start) = (Lines::default(), time::mono());
+        let refusals = Lines::default();
+        let start = time::mono();
         let logged = (0..1000).filter(|_| refusals.admit(start).is_some()).count();
         assert_eq!(logged, LOG_REFUSALS_MAX as usize);
         assert_eq!(refusals.admit(start + LOG_REFUSALS_EVERY), Some(1000 - u64::from(LOG_REFUSALS_MAX)));

@@ -93,7 +93,9 @@ fn previous_here(rollout: &Rollout, data: &Path) -> Option<String> {
 impl Updates {
     /// Does this machine's part of updates until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (data, began_ms, mut moved) = (self.disk.dir().to_owned(), time::wall_ms(), self.control.moved());
+        let data = self.disk.dir().to_owned();
+        let began_ms = time::wall_ms();
+        let mut moved = self.control.moved();
         let slots = worker::block("reading which release runs", move || Ok::<_, NodeError>(Slots::read(&data))).await;
         let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
         let mut missing = Missing::default();
@@ -118,7 +120,8 @@ impl Updates {
     }
 
     async fn go_on_updating(&self, away_ms: u64, missing: &mut Missing) -> Result<Duration, NodeError> {
-        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let state = self.control.state();
+        let me = self.cluster.who.node;
         let Some(rollout) = &state.update.rollout else { return Ok(REST) };
         let data = self.disk.dir().to_owned();
         let wanted = rollout.clone();
@@ -153,7 +156,8 @@ impl Updates {
 
     /// Returns how long to wait before the next look.
     async fn act(&self, action: Action, rollout: &Rollout, away_ms: u64) -> Result<Duration, NodeError> {
-        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let state = self.control.state();
+        let me = self.cluster.who.node;
         match action {
             Action::Wait if rollout.is_complete(&state.members) => {
                 self.tidy_releases().await;
@@ -194,8 +198,8 @@ impl Updates {
             }
             Action::FallBack { with } => {
                 let name = state.member(with).map_or("another machine", |member| &member.name);
-                let (data, reason) =
-                    (self.disk.dir().to_owned(), format!("it followed {name}, where the release kept crashing"));
+                let data = self.disk.dir().to_owned();
+                let reason = format!("it followed {name}, where the release kept crashing");
                 let fall_back = move || slots::fall_back(&data, &reason).map_err(io_error);
                 let Some(previous) = worker::block("deciding which release runs", fall_back).await? else {
                     return Ok(TICK);
@@ -211,7 +215,8 @@ impl Updates {
     async fn decide(&self, change: impl FnOnce(&mut Slots) + Send + 'static) -> Result<(), NodeError> {
         let data = self.disk.dir().to_owned();
         worker::block("deciding which release runs", move || {
-            let (before, mut slots) = (Slots::read(&data), Slots::read(&data));
+            let before = Slots::read(&data);
+            let mut slots = Slots::read(&data);
             change(&mut slots);
             if slots == before { Ok(()) } else { slots.write(&data).map_err(io_error) }
         })
@@ -241,7 +246,8 @@ impl Updates {
 
     /// Removes releases that nobody goes back to.
     pub(super) async fn tidy_releases(&self) {
-        let (state, data) = (self.control.state(), self.disk.dir().to_owned());
+        let state = self.control.state();
+        let data = self.disk.dir().to_owned();
         let tidy = move || {
             // What comes in is tidied by whoever takes it in.
             let preview = state.waiting_release().map(|(preview, ..)| preview.release);
@@ -372,7 +378,10 @@ mod tests {
     #[test]
     fn a_wrong_clock_neither_ages_an_update_nor_keeps_it_young() {
         const DAY: u64 = 86_400_000;
-        let (now, ahead, behind, uptime) = (21_000 * DAY, 21_365 * DAY, 19_000 * DAY, Duration::from_secs(5));
+        let now = 21_000 * DAY;
+        let ahead = 21_365 * DAY;
+        let behind = 19_000 * DAY;
+        let uptime = Duration::from_secs(5);
         let mut clock = Clock::begin(Reading { boot: 1, steady_ms: 0, wall_ms: now });
         clock.look(Reading { boot: 2, steady_ms: 0, wall_ms: ahead });
         assert_eq!(age(now - DAY, clock.time(), ahead, uptime), Duration::from_millis(DAY));

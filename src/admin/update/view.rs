@@ -75,7 +75,9 @@ impl Updates {
         let last = state.update.rollout.as_ref();
         let update = match state.waiting_release() {
             Some((Preview { release, file }, before, begun_ms)) => {
-                let (file, stage, machines) = (Some(file), Stage::Paused, BTreeMap::new());
+                let file = Some(file);
+                let stage = Stage::Paused;
+                let machines = BTreeMap::new();
                 let planned =
                     Rollout { release, before, file, file_before: None, is_back: false, begun_ms, stage, machines };
                 Some(RolloutView { is_preview: true, ..view(&planned, &state) })

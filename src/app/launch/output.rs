@@ -30,7 +30,8 @@ pub struct Output {
 impl Output {
     /// Takes over the command's standard error. Without a pipe or a thread it leaves the command as it is.
     pub fn of(command: &mut Command) -> Self {
-        let (lines, (end, ended)) = (Arc::default(), oneshot::channel());
+        let lines = Arc::default();
+        let (end, ended) = oneshot::channel();
         let kept = Arc::clone(&lines);
         let piped = io::pipe().and_then(|(reader, writer)| {
             std::thread::Builder::new().name("output".to_owned()).spawn(move || {
@@ -57,7 +58,8 @@ impl Output {
 }
 
 fn pass_on(reader: PipeReader, kept: &Mutex<VecDeque<String>>) {
-    let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
+    let mut reader = BufReader::new(reader);
+    let mut line = Vec::new();
     while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0) {
         {
             let mut kept = kept.lock();

@@ -44,7 +44,8 @@ pub async fn judge(client: &Client, trial: Option<&Trial>) -> Result<(), String>
     let worker = worker_of(client).await?;
     // What it refused while it was not ready says nothing.
     let before = answers(&ask(client, "/metrics").await?);
-    let (until, mut not_ready) = (time::mono() + lasts, 0);
+    let until = time::mono() + lasts;
+    let mut not_ready = 0;
     while time::mono() < until {
         tokio::time::sleep(TICK.min(until.saturating_duration_since(time::mono()))).await;
         match look(client, worker, trial, before).await {
@@ -78,13 +79,15 @@ async fn look(client: &Client, worker: u32, trial: &Trial, before: (u64, u64)) -
     }
     let memory = procfs::memory(worker, None).resident.unwrap_or_default();
     if memory > 2 * trial.memory + MEMORY_SPARE {
-        let (mib, before) = (memory >> 20, trial.memory >> 20);
+        let mib = memory >> 20;
+        let before = trial.memory >> 20;
         return Err(Finding::Bad(format!(
             "it took {mib} MiB of memory within a moment; the release before it used {before}"
         )));
     }
     let (all, errors) = answers(&ask(client, "/metrics").await.map_err(Finding::Passing)?);
-    let (all, errors) = (all.saturating_sub(before.0), errors.saturating_sub(before.1));
+    let all = all.saturating_sub(before.0);
+    let errors = errors.saturating_sub(before.1);
     if errors >= ERRORS_MIN && errors * ERRORS_ONE_OF > all {
         return Err(Finding::Bad(format!("it answered {errors} of {all} requests with an error")));
     }

@@ -39,7 +39,8 @@ pub(super) fn reap(mut on_end: impl FnMut(Pid, WaitStatus)) -> bool {
 /// Sends a signal once to the caller's process group and to each descendant outside it.
 pub(super) fn signal_all(signal: Signal) {
     // Listed first, so that a process that a signal handler starts for its cleanup is left alone.
-    let (all, group) = (list().unwrap_or_default(), rustix::process::getpgrp());
+    let all = list().unwrap_or_default();
+    let group = rustix::process::getpgrp();
     let _gone = rustix::process::kill_process_group(group, signal);
     for process in all.iter().filter(|process| process.group != group.as_raw_nonzero().get()) {
         let _gone = rustix::process::kill_process(process.pid, signal);
@@ -73,7 +74,8 @@ fn list() -> io::Result<Vec<Process>> {
     for process in fs::read_dir("/proc")?.flatten().filter_map(|entry| read(&entry)) {
         children.entry(process.parent).or_default().push(process);
     }
-    let (mut found, mut parents) = (Vec::new(), vec![own]);
+    let mut found = Vec::new();
+    let mut parents = vec![own];
     while let Some(parent) = parents.pop() {
         let below = children.remove(&parent.as_raw_nonzero().get()).unwrap_or_default();
         parents.extend(below.iter().map(|process| process.pid));

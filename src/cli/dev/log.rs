@@ -113,7 +113,8 @@ mod tests {
             (0..50).for_each(|line| file.write(format!("{start} line {line:02}\n").as_bytes()).unwrap());
         }
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
-        let (now, before) = (read("n1.log"), read("n1.log.1"));
+        let now = read("n1.log");
+        let before = read("n1.log.1");
         assert!(now.ends_with("1 line 49\n") && now.len() <= 100 && before.len() == 100, "{before}{now}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
         assert!(format!("{before}{now}").lines().map(|line| &line[7..]).is_sorted(), "none is left out between them");

@@ -15,7 +15,8 @@ pub(super) fn beginning(dir: &Path, there: &[String], new: &[String]) -> String 
         ([], new) => format!("Starting {} nodes in {dir}", new.len()),
         (there, []) => format!("Going on with what is in {dir}: {}", there.join(", ")),
         (there, new) => {
-            let (there, new) = (there.join(", "), new.join(", "));
+            let there = there.join(", ");
+            let new = new.join(", ");
             format!("Going on with what is in {dir}: {there}; new: {new}")
         }
     }
@@ -38,8 +39,11 @@ pub(super) fn together(nodes: usize, may_be_lost: u64) -> Option<String> {
 /// The same where nothing could be read of the file.
 pub(super) fn imported(import: &ImportArguments, report: &Value) -> Result<String, String> {
     let number = |name: &str| report.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let (stored, unchanged, rejected) = (number("stored"), number("unchanged"), number("rejected"));
-    let (bucket, file) = (&import.bucket, import.file.display());
+    let stored = number("stored");
+    let unchanged = number("unchanged");
+    let rejected = number("rejected");
+    let bucket = &import.bucket;
+    let file = import.file.display();
     let mut text = format!("{bucket}: {stored} stored from {file}");
     if unchanged > 0 {
         text.push_str(&format!(", {unchanged} were there already"));
@@ -57,7 +61,8 @@ pub(super) fn imported(import: &ImportArguments, report: &Value) -> Result<Strin
 
 /// A command that reads a value, as it can be pasted.
 pub(super) fn read(url: &str, token: &str, bucket: &str, key: &str) -> String {
-    let (bucket, key) = (escape(bucket.as_bytes()), escape(key.as_bytes()));
+    let bucket = escape(bucket.as_bytes());
+    let key = escape(key.as_bytes());
     format!("curl -H 'Authorization: Bearer {token}' {url}/v1/kv/{bucket}/{key}")
 }
 

@@ -30,7 +30,8 @@ impl Fleet {
             ));
         }
         let factory = Factory::new(keys::generate().map_err(internal)?.reveal().as_bytes()).map_err(internal)?;
-        let (name, own) = (format!("load-{}", factory.public.fingerprint()), [format!("{bucket}/{ID}")]);
+        let name = format!("load-{}", factory.public.fingerprint());
+        let own = [format!("{bucket}/{ID}")];
         let definition =
             json!({ "keys": [keys::write_public(&factory.public)], "read": own, "write": own, "rate": RATE_MAX });
         client.tell(Method::PUT, &format!("/v1/fleets/{name}"), &definition).await?;

@@ -236,7 +236,8 @@ impl<'a> Run<'a> {
         while let Some(piece) = answer.piece().await? {
             read += piece.len();
         }
-        let (status, after) = (answer.head.status.as_u16(), self.after(&answer));
+        let status = answer.head.status.as_u16();
+        let after = self.after(&answer);
         Ok(Exchanged { status, bytes: sent.unwrap_or(read), after })
     }
 

@@ -124,7 +124,8 @@ impl Tally {
     /// # Errors
     /// None is known: the histogram's bounds are constants.
     pub fn new() -> Result<Self, Failure> {
-        let (reads, writes) = (Side::new()?, Side::new()?);
+        let reads = Side::new()?;
+        let writes = Side::new()?;
         Ok(Self { reads, writes, sent: 0, missed: 0, moved: 0, elapsed: Duration::ZERO, interrupted: false })
     }
 

@@ -65,7 +65,9 @@ impl<'a> Waiters<'a> {
 
     /// Returns when the machine refuses, or has no room for a waiter.
     async fn converse(&self, device: u64, is_served: &mut bool) -> Done {
-        let (mut connection, mut query, mut etag) = (Box::pin(self.client.open()).await?, "", None::<String>);
+        let mut connection = Box::pin(self.client.open()).await?;
+        let mut query = "";
+        let mut etag = None::<String>;
         loop {
             let condition = etag.as_deref().map(|etag| ("if-none-match", etag));
             let mut answer = self

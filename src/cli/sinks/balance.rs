@@ -80,7 +80,9 @@ async fn compare(client: &Client, sink: &Named, hours: &[HourView], have: &BTree
         missing.iter().for_each(output::line);
     }
     let total = |count: fn(&HourView) -> u64| hours.iter().map(count).sum::<u64>();
-    let (waiting, parked, dropped) = (total(|it| it.waiting), total(|it| it.parked), total(|it| it.dropped));
+    let waiting = total(|it| it.waiting);
+    let parked = total(|it| it.parked);
+    let dropped = total(|it| it.dropped);
     let delivered = total(|it| it.delivered);
     output::note(format_args!("{delivered} delivered, {waiting} waiting, {parked} parked, {dropped} dropped"));
     if missing.is_empty() {
@@ -94,7 +96,8 @@ async fn compare(client: &Client, sink: &Named, hours: &[HourView], have: &BTree
 }
 
 async fn missing_in(client: &Client, sink: &Named, hour: &str, have: &BTreeSet<&str>) -> Result<Vec<String>, Failure> {
-    let (mut missing, mut after) = (Vec::new(), String::new());
+    let mut missing = Vec::new();
+    let mut after = String::new();
     loop {
         let path = sink.path(&format!("/ids?hour={}&limit=100000{after}", escape(hour.as_bytes())));
         let page: IdsView = read(Some(&client.ask(Method::GET, &path).await?))?;

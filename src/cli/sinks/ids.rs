@@ -21,7 +21,8 @@ pub(super) struct IdFile {
 
 impl IdFile {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
-        let (name, mut bytes) = (path.display().to_string(), secret::read_whole(path, FILE_BYTES_MAX)?);
+        let name = path.display().to_string();
+        let mut bytes = secret::read_whole(path, FILE_BYTES_MAX)?;
         if bytes.starts_with(&[0x1f, 0x8b]) {
             let packed = std::mem::take(&mut bytes);
             let mut unpacked = flate2::read::MultiGzDecoder::new(packed.as_slice()).take(FILE_BYTES_MAX as u64 + 1);
@@ -81,7 +82,8 @@ mod tests {
 
     #[test]
     fn ids_are_found_as_tools_save_them() {
-        let (a, b) = ("2026-12-01T14.1.2", "2026-12-01T15.1.3");
+        let a = "2026-12-01T14.1.2";
+        let b = "2026-12-01T15.1.3";
         let psql = format!("   id   \n--------\n {a}\n {b}\n {a}\n(3 rows)\n\n");
         let windows = format!("\u{feff}\"id\"\r\n\"{a}\"\r\n\"{b}\"\r\n");
         assert_eq!([count(psql), count(windows.clone()), count(format!("{a}\n{b}"))], [Ok(2), Ok(2), Ok(2)]);

@@ -55,7 +55,9 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
     let failed = |error: io::Error| Failure::io(into.display(), &error);
     make_directory(into).map_err(failed)?;
     let mut consumer = Consumer { client, arguments, was_answered: false, pace: Pace::FULL };
-    let (mut written, mut files, mut wait) = (0, 0_u64, "0s");
+    let mut written = 0;
+    let mut files = 0_u64;
+    let mut wait = "0s";
     loop {
         let began = time::mono();
         let next = |pace: Pace| format!("/next?wait={wait}&limit={}", pace.entries_max());

@@ -41,7 +41,8 @@ impl ImportFile {
     /// # Errors
     /// The file cannot be opened, or its format is unknown.
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
-        let (path, mut source) = (&arguments.file, Source::open(&arguments.file)?);
+        let path = &arguments.file;
+        let mut source = Source::open(&arguments.file)?;
         if let Some(format) = arguments.format.or_else(|| by_name(path)) {
             return Ok(Self { source, format });
         }

@@ -26,9 +26,11 @@ pub(super) async fn begin(
     if known >= floor {
         return Ok(());
     }
-    let (assignment, me) = (view.assignment(partition), handoff.cluster.who.node);
+    let assignment = view.assignment(partition);
+    let me = handoff.cluster.who.node;
     let buckets = view.state.buckets.values().filter(|bucket| assignment.is_elsewhere(me, bucket.numbers));
-    let (looker, buckets) = (handoff.clone(), buckets.map(|bucket| bucket.id).collect());
+    let looker = handoff.clone();
+    let buckets = buckets.map(|bucket| bucket.id).collect();
     let held = worker::block("looking what may be deleted", move || keys_in(&looker, partition, &buckets)).await?;
     if !held.is_empty() {
         tracing::info!(%partition, keys = held.len(), "others have purged since what was deleted; all is brought anew");

@@ -52,7 +52,8 @@ impl Handoff {
             Some(Some(after)) => Some(after),
             None => None,
         };
-        let (me, assignment) = (self.cluster.who.node, view.assignment(partition));
+        let me = self.cluster.who.node;
+        let assignment = view.assignment(partition);
         let given = view.state.buckets.values().filter(|bucket| assignment.gives(me, to, bucket.numbers));
         let walk = Walk { partition, buckets: given.map(|bucket| bucket.id).collect(), after };
         let this = self.clone();
@@ -64,7 +65,8 @@ impl Handoff {
     }
 
     fn objects(&self, walk: &Walk) -> Result<Response, NodeError> {
-        let (mut objects, mut bytes) = (Vec::new(), 0);
+        let mut objects = Vec::new();
+        let mut bytes = 0;
         let more = walk.visit(&self.store, &mut |key, object| {
             let sealed = Sealed::of(key, &object);
             let full = objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
@@ -95,7 +97,9 @@ impl Handoff {
         if !self.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
-        let (mut objects, mut bytes, mut more) = (Vec::new(), 0, false);
+        let mut objects = Vec::new();
+        let mut bytes = 0;
+        let mut more = false;
         for index_key in keys {
             let Ok((key, object)) = self.replica.held(index_key) else { return Response::Refused(Why::NotYet) };
             let Some(object) = object else { continue };

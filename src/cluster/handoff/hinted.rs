@@ -89,7 +89,8 @@ pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, key: &IndexKey) -> (
     if !view.assignment(key.partition()).is_owner(to, known.numbers) {
         return (Delivery::All, 0);
     }
-    let (store, floor) = (&handoff.store, handoff.store.floor(key.partition()));
+    let store = &handoff.store;
+    let floor = handoff.store.floor(key.partition());
     // What is damaged or given up here is not ours to tell.
     let Ok(Some(object)) = store.read(key) else {
         let is_on_its_way = store.newest(key).is_ok_and(|newest| newest.is_some());
@@ -116,9 +117,11 @@ pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, key: &IndexKey) -> (
 /// Brings whatever differs in a partition to a node.
 async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> Delivery {
     let Some(theirs) = digests_of(handoff, to, partition).await else { return Delivery::Silent };
-    let (mut after, mut told) = (None, Delivery::All);
+    let mut after = None;
+    let mut told = Delivery::All;
     loop {
-        let (reader, from) = (handoff.clone(), after.clone());
+        let reader = handoff.clone();
+        let from = after.clone();
         let page = worker::block("comparing a partition", move || {
             reader.keys.wait_for_index()?;
             let mut page = Vec::new();
@@ -144,7 +147,8 @@ async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> 
 
 /// What a node holds of a partition, in short; nothing where it may not say yet: then all is told.
 async fn digests_of(handoff: &Handoff, to: NodeId, partition: PartitionId) -> Option<BTreeMap<IndexKey, u64>> {
-    let (mut all, mut after) = (BTreeMap::new(), None);
+    let mut all = BTreeMap::new();
+    let mut after = None;
     loop {
         let request = Request::PageOfDigests { partition, after: after.as_ref().map(WireKey::from) };
         let body = handoff.keys.question(&handoff.control.view(), partition, time::millis(ANSWER_BUDGET), request);

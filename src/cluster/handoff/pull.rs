@@ -55,7 +55,8 @@ impl Pulling {
         before: Option<Self>,
     ) -> Self {
         let (goes_on, until) = watch::channel(());
-        let (wanted, before) = (sources.clone(), before.map(|before| before.task));
+        let wanted = sources.clone();
+        let before = before.map(|before| before.task);
         let task = worker::spawn("merging a partition", async move {
             // One that failed brought nothing that is known of.
             let brought = match before {
@@ -109,10 +110,12 @@ impl Transfer {
         here: Here,
         mut until: watch::Receiver<()>,
     ) -> Here {
-        let (me, from) = (self.handoff.cluster.who.node, self.handoff.cluster.nearest(sources.from()));
+        let me = self.handoff.cluster.who.node;
+        let from = self.handoff.cluster.nearest(sources.from());
         let is_source = self.view.assignment(self.partition).now.is_synced(me);
         let mut pull = Pull::new(me, from, if is_source { Here::All } else { here });
-        let (mut turn, mut paused) = (None, turns.paused.subscribe());
+        let mut turn = None;
+        let mut paused = turns.paused.subscribe();
         while !sources.enough(pull.merged()) {
             if until.has_changed().is_err() {
                 return pull.here();
@@ -149,7 +152,8 @@ impl Transfer {
                 }
             }
         }
-        let (partition, since) = (self.partition, sources.since);
+        let partition = self.partition;
+        let since = sources.since;
         let purged = self.handoff.store.purged(partition);
         let noted = self.handoff.cluster.change_marks(move |marks| {
             marks.synced.insert(partition, since);
@@ -213,7 +217,8 @@ impl Transfer {
     /// Brings certain objects, in as many answers as it takes; each is durable before the next is asked for, so that no
     /// more than one is in memory. Returns how many bytes came; none where not all of them did.
     pub async fn fetch(&self, from: NodeId, keys: &[IndexKey], until: &watch::Receiver<()>) -> Option<u64> {
-        let (mut left, mut bytes) = (keys, 0);
+        let mut left = keys;
+        let mut bytes = 0;
         loop {
             let request = Request::These { partition: self.partition, keys: left.iter().map(WireKey::from).collect() };
             let answer = self.ask(from, request).await?;
@@ -259,7 +264,8 @@ impl Transfer {
     /// Merges what came; returns how many bytes when all of it is durable. Not faster than handoff may be. None where that
     /// cannot be.
     async fn store(&self, objects: &[(WireKey, Sealed)], read: Read, until: &watch::Receiver<()>) -> Option<u64> {
-        let (began, mut bytes) = (time::mono(), 0_u64);
+        let began = time::mono();
+        let mut bytes = 0_u64;
         let mut pendings = Vec::with_capacity(objects.len());
         for (key, object) in objects {
             bytes += object.len() as u64;

@@ -80,7 +80,8 @@ impl Repair {
     /// The tree of what this node and another one both own of a partition, as it is now; none where it cannot be read, or
     /// this node is no source of it.
     pub(super) async fn tree_of(self: &Arc<Self>, view: &View, other: NodeId, partition: PartitionId) -> Option<Tree> {
-        let (walk, this) = (self.walk(view, other, partition, None)?, self.clone());
+        let walk = self.walk(view, other, partition, None)?;
+        let this = self.clone();
         let tree = worker::block("making a partition's tree", move || {
             this.keys.wait_for_index()?;
             let mut tree = Tree::default();
@@ -103,10 +104,12 @@ impl Repair {
         after: Option<IndexKey>,
         until: Option<Option<IndexKey>>,
     ) -> Option<Page> {
-        let (walk, this) = (self.walk(view, other, partition, after)?, self.clone());
+        let walk = self.walk(view, other, partition, after)?;
+        let this = self.clone();
         let page = worker::block("reading a page of a partition's leaves", move || -> Result<Page, NodeError> {
             this.keys.wait_for_index()?;
-            let (mut digests, mut last): (Vec<(IndexKey, u64)>, _) = (Vec::new(), None);
+            let mut digests: Vec<(IndexKey, u64)> = Vec::new();
+            let mut last = None;
             walk.visit(&this.store, &mut |key, object| {
                 let is_behind = until.as_ref().is_some_and(|end| end.as_ref().is_some_and(|end| key > end));
                 let is_full = until.is_none() && digests.len() >= HANDOFF_PAGE_OBJECTS;

@@ -158,7 +158,8 @@ impl Comparing {
         let here = |key: &IndexKey| self.repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
         // Nobody ends it but the node's own end.
         let (_goes_on, until) = watch::channel(());
-        let (transfer, mut changed) = (Transfer::new(&self.repair.handoff, &self.view, self.partition), 0);
+        let transfer = Transfer::new(&self.repair.handoff, &self.view, self.partition);
+        let mut changed = 0;
         for some in keys.chunks(HANDOFF_PAGE_OBJECTS) {
             let before: Vec<_> = some.iter().map(here).collect();
             let bytes = transfer.fetch(self.other, some, &until).await?;
@@ -172,7 +173,8 @@ impl Comparing {
 
     /// Has the other one merge what is here and not there.
     async fn send(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
-        let (repair, counts) = (&self.repair, &self.repair.counts);
+        let repair = &self.repair;
+        let counts = &self.repair.counts;
         let here = |key: &IndexKey| repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
         let differing: Vec<_> = keys.iter().filter(|(key, theirs)| here(key) != *theirs).map(|(key, _)| key).collect();
         for some in differing.chunks(HINTS_AT_ONCE) {

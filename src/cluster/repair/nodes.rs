@@ -111,7 +111,8 @@ impl Repair {
         if let Some(known) = digested.as_ref().filter(|known| Arc::ptr_eq(&known.state, &view.state)) {
             return (known.control, known.layout);
         }
-        let (control, layout) = (agree::digest(&*view.state), agree::digest(&view.state.layout));
+        let control = agree::digest(&*view.state);
+        let layout = agree::digest(&view.state.layout);
         *digested = Some(Digested { state: Arc::clone(&view.state), control, layout });
         (control, layout)
     }
@@ -126,7 +127,8 @@ impl Repair {
             .copies()
             .filter_map(|(partition, other, copy)| Some((partition, other, copy.differs_since_ms?)))
             .collect();
-        let (since_ms, live) = (differing.iter().map(|(.., since_ms)| *since_ms).max()?, self.cluster.live());
+        let since_ms = differing.iter().map(|(.., since_ms)| *since_ms).max()?;
+        let live = self.cluster.live();
         if differing.iter().any(|(_, other, _)| !live.contains(other)) {
             return None;
         }

@@ -190,10 +190,13 @@ impl Repair {
         let mut survey = Survey::begin(store.changed(partition).min(store.journal().durable()));
         let mut after = None;
         loop {
-            let (began, repair) = (time::mono(), self.clone());
+            let began = time::mono();
+            let repair = self.clone();
             let page = worker::block("looking through a partition", move || {
                 repair.keys.wait_for_index()?;
-                let (mut bytes, mut last, time) = (0, None, repair.clock.time_to_remove());
+                let mut bytes = 0;
+                let mut last = None;
+                let time = repair.clock.time_to_remove();
                 let view = repair.control.view();
                 repair.store.scan_partition(partition, after.as_ref(), &mut |key, object| {
                     bytes += survey.add(&view, key, &object, time);

@@ -80,7 +80,8 @@ impl Repair {
 
     /// Lets some tombstones of a partition go, where this node is the one to begin and everybody is there.
     async fn purge(self: &Arc<Self>, partition: PartitionId) {
-        let (view, me) = (self.control.view(), self.cluster.who.node);
+        let view = self.control.view();
+        let me = self.cluster.who.node;
         let members: BTreeSet<NodeId> =
             view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some()).collect();
         let live = self.cluster.live();
@@ -206,12 +207,15 @@ impl Repair {
         view: &View,
         partition: PartitionId,
     ) -> Result<(Tombstones, Option<Stamp>), NodeError> {
-        let (assignment, me, this) = (view.assignment(partition), self.cluster.who.node, self.clone());
+        let assignment = view.assignment(partition);
+        let me = self.cluster.who.node;
+        let this = self.clone();
         let mine = view.state.buckets.values().filter(|bucket| assignment.is_owner(me, bucket.numbers));
         let walk = Walk { partition, buckets: mine.map(|bucket| bucket.id).collect(), after: None };
         worker::block("looking for tombstones", move || {
             this.keys.wait_for_index()?;
-            let (mut tombstones, mut highest) = (Vec::new(), None);
+            let mut tombstones = Vec::new();
+            let mut highest = None;
             let time = this.clock.time_to_remove();
             let unsent = (this.unsent)(partition);
             let view = this.control.view();
@@ -260,7 +264,8 @@ impl Repair {
         if !self.is_at_rest(view, partition) || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
             return Response::Refused(Why::NotYet);
         }
-        let (assignment, me) = (view.assignment(partition), self.cluster.who.node);
+        let assignment = view.assignment(partition);
+        let me = self.cluster.who.node;
         let mut owned = Vec::with_capacity(tombstones.len());
         for (key, print) in tombstones {
             let Some(key) = key.get().filter(|key| key.partition() == partition) else {

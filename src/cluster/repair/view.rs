@@ -112,7 +112,8 @@ impl Repair {
     /// Bytes of what this node holds as an owner, as it was looked through last; none before all of it was. An index takes
     /// 64 MiB also where it is nearly empty, so it does not tell.
     pub fn surveyed_bytes(&self) -> Option<u64> {
-        let (view, me) = (self.control.view(), self.cluster.who.node);
+        let view = self.control.view();
+        let me = self.cluster.who.node;
         let surveys = self.surveys.lock();
         let mut mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
         mine.try_fold(0, |bytes, (id, _)| Some(bytes + surveys.get(&id)?.bytes))
@@ -120,7 +121,8 @@ impl Repair {
 
     /// What each bucket holds in some of this node's partitions, as they were looked through last, and in how many of them.
     pub fn sizes_here(&self, partitions: Partitions) -> (BTreeMap<BucketId, BucketSize>, usize) {
-        let (mut sizes, mut counted) = (BTreeMap::<BucketId, BucketSize>::new(), 0);
+        let mut sizes = BTreeMap::<BucketId, BucketSize>::new();
+        let mut counted = 0;
         let surveys = self.surveys.lock();
         for survey in partitions.iter().filter_map(|partition| surveys.get(&partition)) {
             counted += 1;
@@ -142,7 +144,9 @@ impl Repair {
     }
 
     pub(super) fn partitions_compared(&self) -> Vec<PartitionConvergence> {
-        let (view, me, now) = (self.control.view(), self.cluster.who.node, now_ms());
+        let view = self.control.view();
+        let me = self.cluster.who.node;
+        let now = now_ms();
         let copies: Vec<_> =
             self.ledger.lock().copies().map(|(partition, other, at)| (partition, other, *at)).collect();
         let seconds = |ms: Option<u64>| ms.map(|ms| now.saturating_sub(ms) / 1000);

@@ -45,7 +45,8 @@ struct Row {
 /// `GET /data`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["after", "removed"])?;
-    let (after, removed) = (query.text("after")?, query.text("removed")?.map(str::to_owned));
+    let after = query.text("after")?;
+    let removed = query.text("removed")?.map(str::to_owned);
     let buckets = node.control.buckets();
     let activity = node.activities.recent(Range::Fine).await;
     let behind = buckets.iter().filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));

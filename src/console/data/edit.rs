@@ -171,7 +171,8 @@ fn editable(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static s
         return Err(TOO_LONG);
     }
     let text = std::str::from_utf8(bytes).map_err(|_bytes| NO_TEXT)?;
-    let (lines, ends) = (text.matches('\n').count(), text.matches("\r\n").count());
+    let lines = text.matches('\n').count();
+    let ends = text.matches("\r\n").count();
     let line_ends_survive = text.matches('\r').count() == ends && (ends == 0 || ends == lines);
     let unseen = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\r' | '\t');
     if !line_ends_survive || text.contains(unseen) {
@@ -374,7 +375,8 @@ async fn store(
 ) -> Result<(), NodeError> {
     let context = Some(base.context.clone()).filter(|context| !context.is_empty());
     let options = WriteOptions { context, ttl_ms, ..WriteOptions::default() };
-    let (bucket, key) = (&subject.bucket, subject.key.clone());
+    let bucket = &subject.bucket;
+    let key = subject.key.clone();
     node.keys.put_unchanged(bucket, key, action, base.state.clone(), options).await?;
     node.control.note_edit(&visit.caller, bucket, &subject.key).await;
     Ok(())

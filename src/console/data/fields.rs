@@ -59,7 +59,8 @@ pub fn of(text: &str) -> Vec<Field> {
 
 fn field(name: &str, raw: &str) -> Option<Field> {
     let text = serde_json::from_str::<String>(raw).ok();
-    let (is_text, value) = (text.is_some(), text.unwrap_or_else(|| raw.to_owned()));
+    let is_text = text.is_some();
+    let value = text.unwrap_or_else(|| raw.to_owned());
     let is_flat = is_text || !raw.starts_with(['{', '[']);
     let fits = |text: &str| !text.contains(char::is_control);
     (is_flat && fits(&value) && fits(name)).then(|| Field { name: name.to_owned(), value, is_text })

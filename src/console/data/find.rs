@@ -99,7 +99,8 @@ fn has_text(value: &Value, lower: &str) -> bool {
 /// Whether a value, or its field at this path, has the text in any case.
 #[must_use]
 pub fn contains(object: &Object, path: &[String], text: &str) -> bool {
-    let (now_ms, lower) = (time::wall_ms(), text.to_lowercase());
+    let now_ms = time::wall_ms();
+    let lower = text.to_lowercase();
     let mut found = object.siblings.iter().filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
     found.any(|json| {
         serde_json::from_str(json).map_or_else(|_| json.to_lowercase().contains(&lower), |it| has_text(&it, &lower))
@@ -109,7 +110,8 @@ pub fn contains(object: &Object, path: &[String], text: &str) -> bool {
 impl Filter<'_> {
     /// The name and type of the column's index.
     pub fn index(&self, node: &Node) -> Option<(String, Type)> {
-        let (id, field) = (node.control.bucket_here(self.bucket).ok()?.id, pointer::join(self.path.as_ref()?));
+        let id = node.control.bucket_here(self.bucket).ok()?.id;
+        let field = pointer::join(self.path.as_ref()?);
         let state = node.control.state();
         state
             .schema(id)

@@ -105,7 +105,8 @@ impl Imports {
         let job = {
             let mut jobs = self.0.lock();
             let id = jobs.back().map_or(1, |last| last.id + 1);
-            let (bucket, file) = (bucket.to_owned(), file.to_owned());
+            let bucket = bucket.to_owned();
+            let file = file.to_owned();
             let job = Arc::new(Job { id, bucket, file, begun: time::mono(), state: Mutex::default() });
             jobs.push_back(Arc::clone(&job));
             if jobs.len() > KEPT {
@@ -131,7 +132,8 @@ impl Imports {
     }
 
     fn find(&self, uri: &Uri) -> Result<Arc<Job>, Problem> {
-        let (bucket, id) = (data::bucket_of(uri)?, path::segment(uri.path(), 3)?);
+        let bucket = data::bucket_of(uri)?;
+        let id = path::segment(uri.path(), 3)?;
         let jobs = self.0.lock();
         let found = jobs.iter().find(|job| job.bucket == bucket && job.id.to_string() == id);
         found.cloned().ok_or_else(|| {
@@ -170,7 +172,8 @@ pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> An
     let job = imports.find(&uri)?;
     let mut lines = "\u{feff}line,column,reason,row\r\n".to_owned();
     for (RowError { line, column, reason }, row) in &job.state.lock().rejected {
-        let (reason, row) = (reason.replace('"', "\"\""), table::cell(row.trim_end()));
+        let reason = reason.replace('"', "\"\"");
+        let row = table::cell(row.trim_end());
         lines.push_str(&format!("{line},{column},\"{reason}\",{row}\r\n"));
     }
     let headers = [

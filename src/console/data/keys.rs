@@ -109,7 +109,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &PARAMETERS)?;
     let Bucket { id, columns, definition, .. } = node.control.bucket_view(&bucket).await?;
     let choices = find::columns(&node, &bucket).await?;
-    let (prefix, column) = (query.bytes("prefix").unwrap_or_default(), query.text("column")?.unwrap_or_default());
+    let prefix = query.bytes("prefix").unwrap_or_default();
+    let column = query.text("column")?.unwrap_or_default();
     let shown = if columns.is_empty() && definition.kind != Kind::Map { 0 } else { COLUMNS_MAX };
     let mut columns: Vec<Column> = choices.iter().take(shown).cloned().collect();
     let asked = KeysQuery { bucket: &bucket, prefix, columns: &columns };
@@ -180,7 +181,8 @@ async fn filtered(
             columns.truncate(COLUMNS_MAX - 1);
             columns.push(matched);
         }
-        let (count, now_ms) = (hits.len(), time::wall_ms());
+        let count = hits.len();
+        let now_ms = time::wall_ms();
         let value = |object: Option<Arc<Object>>| Some(object?.live(now_ms).next()?.live(now_ms)?.1.clone());
         let (mut keys, values): (Vec<_>, Vec<_>) =
             hits.into_iter().map(|(listed, object)| (listed, value(object))).unzip();
@@ -259,7 +261,8 @@ async fn walk(
 
 /// The rows of the first keys, as many as a page bears and at least one; the other keys are left to the next page.
 fn rows(asked: KeysQuery<'_>, keys: &mut Vec<Listed>, values: &[Option<Blob>]) -> (Vec<Row>, bool) {
-    let (mut rows, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    let mut rows = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
     for (at, listed) in keys.iter().enumerate() {
         let value = values.get(at).and_then(Option::as_ref);
         let row = Row {

@@ -223,7 +223,9 @@ fn seen(text: &str, bytes_max: usize, note: Option<String>) -> Shown {
 fn laid_out(json: &str, bytes_max: usize) -> (String, bool) {
     let mut text = String::with_capacity(json.len().min(bytes_max));
     let mut letters = json.chars().peekable();
-    let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut quoted = false;
+    let mut escaped = false;
     while let Some(letter) = letters.next() {
         if text.len() >= bytes_max {
             return (text, false);

@@ -107,7 +107,8 @@ fn subject(uri: &Uri) -> Result<(String, Key, Query), Problem> {
 
 impl Record {
     async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
-        let (value, mut rows) = (node.keys.get(&bucket, key, ReadOptions::default()).await?, Vec::new());
+        let value = node.keys.get(&bucket, key, ReadOptions::default()).await?;
+        let mut rows = Vec::new();
         let json = value.as_ref().and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
         let id = node.control.bucket_here(&bucket)?.id;
         collect(
@@ -116,7 +117,8 @@ impl Record {
             &node.control.state().schema(id).strong,
             &mut rows,
         );
-        let (count, mut bytes) = (rows.len(), 0);
+        let count = rows.len();
+        let mut bytes = 0;
         rows.retain(|row| {
             bytes += ROW_BYTES + bytes_in_html(&[&row.pointer, &row.shown, &row.editable].map(String::as_str).concat());
             bytes += 5 * bytes_in_html(&row.name);
@@ -151,7 +153,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 /// The patch that a form means.
 fn patch(form: &Form) -> Result<Patch, String> {
-    let (value, text) = (form.text("value").trim(), json!(form.text("value")));
+    let value = form.text("value").trim();
+    let text = json!(form.text("value"));
     let is_json = serde_json::from_str::<&RawValue>(value).is_ok();
     let operation = match form.text("do") {
         _ if form.text("field").is_empty() => return Err("name the field".to_owned()),
@@ -173,8 +176,8 @@ fn patch(form: &Form) -> Result<Patch, String> {
 
 pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
-    let ((bucket, key, _), form) =
-        (subject(&parts.uri)?, Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?);
+    let (bucket, key, _) = subject(&parts.uri)?;
+    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
     let once = ["visit", "field", "do", "value"].map(|name| form.text(name)).join("\0").into_bytes();
     let options =
         WriteOptions { idempotency: Some(once).filter(|_| !form.text("visit").is_empty()), ..WriteOptions::default() };

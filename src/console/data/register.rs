@@ -100,13 +100,15 @@ fn link(bucket: &str, id: &[u8]) -> Link {
 pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
     let [prefix, after] = ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
-    let (by, url) = (query.text("by")?.unwrap_or_default().trim().to_owned(), data::bucket_url(&bucket));
+    let by = query.text("by")?.unwrap_or_default().trim().to_owned();
+    let url = data::bucket_url(&bucket);
     let here = format!("{url}?prefix={}&by={}", data::escape(&prefix), show::escaped(&by));
-    let (typed, first) =
-        (String::from_utf8(prefix.clone()).unwrap_or_default(), (!after.is_empty()).then(|| here.clone()));
+    let typed = String::from_utf8(prefix.clone()).unwrap_or_default();
+    let first = (!after.is_empty()).then(|| here.clone());
     let filter = Filter { prefix, after, by: Some(by.clone()).filter(|by| !by.is_empty()), limit: PAGE_ROWS_MAX };
     let (views, mut next) = node.registers.list(&bucket, filter).await?;
-    let (mut ids, mut bytes) = (Vec::new(), 0);
+    let mut ids = Vec::new();
+    let mut bytes = 0;
     for view in views {
         let id = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
         let link = link(&bucket, &id);
@@ -141,7 +143,9 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 /// A bad parameter, or no quorum.
 pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["k", "after", "done"])?;
-    let (id, after, registers) = (data::key_of(&query)?, query.text("after")?.unwrap_or_default(), &node.registers);
+    let id = data::key_of(&query)?;
+    let after = query.text("after")?.unwrap_or_default();
+    let registers = &node.registers;
     let (view, present) = registers.look_up(&bucket, &id).await?;
     let (listed, next) = registers.refused(&bucket, Some(&id), after, REFUSED_COMPARED).await?;
     let bytes_max = PREVIEWS_BYTES_MAX / (listed.len() + 1);
@@ -178,10 +182,13 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 /// `POST` of [`RESTORE`], [`FREE`] and [`DISCARD`].
 pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
-    let (bucket, action) = (data::bucket_of(&parts.uri)?, path::segment(parts.uri.path(), 2)?);
+    let bucket = data::bucket_of(&parts.uri)?;
+    let action = path::segment(parts.uri.path(), 2)?;
     let id = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
     let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
-    let (registers, caller, kept) = (&node.registers, &visit.caller, form.text("kept"));
+    let registers = &node.registers;
+    let caller = &visit.caller;
+    let kept = form.text("kept");
     let seen = Some(form.text("etag")).filter(|etag| !etag.is_empty());
     let done = match action.as_str() {
         "restore" => registers.restore(caller, &bucket, &id, kept, seen).await,

@@ -162,7 +162,8 @@ mod tests {
     fn no_byte_of_a_key_reaches_a_program_unencoded() {
         let key: Vec<u8> = (0..128).map(|number| number * 2 + 1).collect();
         for origin in ["http://127.0.0.1:7480", "https://store.example"] {
-            let (hostile, plain) = (of(origin, "b", &key), of(origin, "b", b"k"));
+            let hostile = of(origin, "b", &key);
+            let plain = of(origin, "b", b"k");
             assert_eq!((&hostile.export, &plain.export), (&None, &None));
             for (with, without) in hostile.programs.iter().zip(plain.programs) {
                 let path = crate::data::escape(&key);

@@ -39,7 +39,8 @@ pub async fn import(
     match begin(&node, &imports, &visit, &bucket, &fields, upload).await {
         Ok(url) => Ok(page::see_other(&url)),
         Err(problem) => {
-            let (status, origin) = (problem.status, host::origin(&node, &parts));
+            let status = problem.status;
+            let origin = host::origin(&node, &parts);
             let notes = PageNotes { wrong_import: Some(show::sentence(&problem.detail)), ..PageNotes::default() };
             about::draw(&node, &visit, status, &bucket, &origin, notes)
         }

@@ -94,7 +94,8 @@ impl Answers {
             "never" => (5, 3, Class::Critical),
             _ => (3, 2, Class::Normal),
         };
-        let (kind, majority) = (self.kind(), n / 2 + 1);
+        let kind = self.kind();
+        let majority = n / 2 + 1;
         let (r, w) = match self.stale.as_str() {
             _ if kind.is_strong() => (majority, majority),
             "yes" => (1, w),
@@ -164,7 +165,8 @@ fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
 
 fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
     let definition = answers.definition(ttl_ms);
-    let (kind, class) = (definition.kind.name(), promise::class(definition.class));
+    let kind = definition.kind.name();
+    let class = promise::class(definition.class);
     let Definition { n, r, w, .. } = definition;
     let ttl = if answers.ttl.is_empty() { String::new() } else { format!(" --ttl {}", answers.ttl) };
     let name = &answers.name;

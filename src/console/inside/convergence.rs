@@ -116,7 +116,8 @@ fn view(node: &Node) -> View {
     let mut open: Vec<Row> = partitions.iter().filter(needs_a_look).map(|partition| of(partition, &names)).collect();
     // Those that differ first, the oldest difference before all.
     open.sort_by_key(|row| std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max()));
-    let (all, owns) = (nodes.len(), partitions.len());
+    let all = nodes.len();
+    let owns = partitions.len();
     let mut rows = nodes;
     if all > MEMBERS_ROWS_MAX {
         rows.sort_by_key(|row| row.verdict == Verdict::Same);

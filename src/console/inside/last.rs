@@ -91,7 +91,8 @@ fn said(line: &ringfort_diagnostics::logs::merged::LineView) -> LogRow {
 /// None where it was 0 all the time.
 fn row(looks: &[LookView], name: &'static str, figure: &str, write: Write) -> Option<Row> {
     let values: Vec<f64> = looks.iter().map(|look| look.get(figure)).collect();
-    let (least, most) = (values.iter().copied().reduce(f64::min)?, values.iter().copied().reduce(f64::max)?);
+    let least = values.iter().copied().reduce(f64::min)?;
+    let most = values.iter().copied().reduce(f64::max)?;
     let end = values.last().copied().unwrap_or_default();
     (least < 0.0 || most > 0.0).then(|| Row { name, end: write(end), least: write(least), most: write(most) })
 }
@@ -129,10 +130,12 @@ fn charts(looks: &[LookView]) -> Vec<Chart> {
         ("last-disk", "Free disk space", Unit::Bytes, vec![line("Free", "c1", "disk_free_bytes", 1.0)]),
     ];
     let instants: Vec<u64> = looks.iter().map(|look| time::parse_rfc3339(&look.at).unwrap_or_default()).collect();
-    let (first, last) = (instants.first().copied().unwrap_or_default(), instants.last().copied().unwrap_or_default());
+    let first = instants.first().copied().unwrap_or_default();
+    let last = instants.last().copied().unwrap_or_default();
     let span_ms = last.saturating_sub(first);
     let plot = |(id, title, unit, lines)| {
-        let (instants, marks) = (instants.clone(), Vec::new());
+        let instants = instants.clone();
+        let marks = Vec::new();
         chart::draw(&Plot { id, title, unit, instants, end_ms: last, span_ms, lines, marks })
     };
     drawn.into_iter().map(plot).collect()

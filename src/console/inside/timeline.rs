@@ -63,7 +63,8 @@ impl Choice {
     /// A 400 for what is none.
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let text = |name| query.text(name).map(|text| text.unwrap_or_default().to_owned());
-        let (since, kind) = (text("since")?, text("kind")?);
+        let since = text("since")?;
+        let kind = text("kind")?;
         if !since.is_empty() {
             Filter::instant(&since)
                 .map_err(|why| Problem::bad_request("bad_parameter", format!("`since` is {why}")))?;

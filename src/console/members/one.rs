@@ -120,7 +120,8 @@ pub fn live(node: &Node, id: &str) -> Option<Live> {
 }
 
 fn view(node: &Node, member: MemberView) -> View {
-    let (ring, id) = (node.ring.view(), member.id);
+    let ring = node.ring.view();
+    let id = member.id;
     let owned = |partition: &&PartitionView| is_among(&partition.now, id);
     let ids: Vec<u8> = ring.partitions.iter().filter(owned).map(|partition| partition.id.0).collect();
     let may_return = node.ring.may_return(id);
@@ -263,7 +264,8 @@ fn answer(node: &Node, visit: &Visit, member: MemberView, tried: ActionResult) -
         Ok("removed") => Ok(page::see_other("/members?done=removed")),
         Ok(done) => Ok(page::see_other(&format!("/members/{}?done={done}", member.id))),
         Err(problem) => {
-            let (wrong, loses) = (show::sentence(&problem.detail), problem.code == "would_lose_data");
+            let wrong = show::sentence(&problem.detail);
+            let loses = problem.code == "would_lose_data";
             page::render_refused(&problem, &One { wrong, loses, open: tried.what, ..draw(node, visit, member) })
         }
     }

@@ -87,7 +87,9 @@ fn page(rows: Vec<Row>, choice: Choice) -> String {
         alarms: Vec::new(),
     };
     let view = view_of(rows, &choice);
-    let (invite, lifetime, wrong) = (None, String::new(), String::new());
+    let invite = None;
+    let lifetime = String::new();
+    let wrong = String::new();
     Members { page, view, choice, may_invite: true, invite, lifetime, count: 1, wrong, done: "" }.render().unwrap()
 }
 
@@ -135,7 +137,9 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
 fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way() {
     // All of them need a look, so this is the heaviest page there is, too.
     let troubled = || rows(15_000).into_iter().filter(|row| row.needs_a_look).collect::<Vec<_>>();
-    let (mut at, mut seen, mut pages) = ("/members?show=trouble&find=MACHINE".to_owned(), Vec::new(), Vec::new());
+    let mut at = "/members?show=trouble&find=MACHINE".to_owned();
+    let mut seen = Vec::new();
+    let mut pages = Vec::new();
     loop {
         let html = page(troubled(), choice(&at));
         assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));

@@ -34,7 +34,8 @@ type Filled = Vec<Option<Sample>>;
 
 impl Slots {
     pub fn of(activity: &Activity, range: Range, now_ms: u64) -> Self {
-        let (full_ms, width_ms) = (time::millis(range.span()), width_ms(range));
+        let full_ms = time::millis(range.span());
+        let width_ms = width_ms(range);
         let first =
             activity.machines.values().filter_map(|machine| machine.samples.first()).map(|first| first.at_ms).min();
         let have_ms =
@@ -84,7 +85,9 @@ impl Slots {
             .collect();
         let plot = |id, title, unit, lines| {
             let instants = (1..=self.count as u64).map(|slot| self.begin_ms + slot * self.width_ms).collect();
-            let (end_ms, span_ms, marks) = (self.end_ms(), self.span_ms(), marks.clone());
+            let end_ms = self.end_ms();
+            let span_ms = self.span_ms();
+            let marks = marks.clone();
             chart::draw(&Plot { id, title, unit, instants, end_ms, span_ms, lines, marks })
         };
         let mut charts = vec![

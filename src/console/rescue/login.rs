@@ -35,7 +35,8 @@ pub async fn ask(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer
 pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read_small(&parts.headers, body).await?;
-    let (name, next) = (form.text("name"), page::local_path(form.text("next")));
+    let name = form.text("name");
+    let next = page::local_path(form.text("next"));
     let password = Redacted::new(form.text("password").to_owned());
     match rescue.sign_in(name, password, visit.caller.from).await {
         Ok(session) => {

@@ -98,7 +98,8 @@ struct CrashPage {
 /// `GET /crashes/{id}`.
 pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let report = rescue.crash(&path::segment(uri.path(), 1)?).await?;
-    let (page, parts) = (Frame::new(&rescue, &visit, crashes::LIST, "Crash report"), crashes::parts(&report));
+    let page = Frame::new(&rescue, &visit, crashes::LIST, "Crash report");
+    let parts = crashes::parts(&report);
     page::render(&CrashPage { page, report, parts })
 }
 
@@ -160,7 +161,8 @@ struct DiskPage {
 
 /// `GET /disk`.
 pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
-    let (seen, examined) = (rescue.overview().await?, rescue.examined());
+    let seen = rescue.overview().await?;
+    let examined = rescue.examined();
     let is_running = examined.as_ref().is_some_and(|view| view.running);
     let page = Frame::new(&rescue, &visit, DISK, "Disk");
     page::render(&DiskPage { page, seen, examined, is_running, may_examine: visit.caller.may(Need::Operate) })

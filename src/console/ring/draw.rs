@@ -157,7 +157,8 @@ fn degrees(at: usize) -> String {
 /// A dash for each run of neighbours, a gap between them; an even number of lengths that are 256 in all, so that they
 /// are not repeated otherwise. `at` is sorted.
 fn dashes(at: &[usize]) -> String {
-    let (mut text, mut end) = (String::new(), 0);
+    let mut text = String::new();
+    let mut end = 0;
     let mut rest = at;
     let mut first = true;
     while let Some(&begin) = rest.first() {

@@ -48,8 +48,8 @@ fn draw(node: &Node, visit: &Visit, done: &'static str, problem: Option<&Problem
         warning: view.warning(time::wall_ms()),
         view,
     };
-    let (certificate, wrong) =
-        (node.configuration.now().certificate.clone().map(shown), problem.map(|it| show::sentence(&it.detail)));
+    let certificate = node.configuration.now().certificate.clone().map(shown);
+    let wrong = problem.map(|it| show::sentence(&it.detail));
     page::render_or_refuse(
         problem,
         &Certificates { page, authority: &node.authority, certificate, done, wrong: wrong.unwrap_or_default() },
@@ -66,7 +66,8 @@ pub async fn upload(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     let put = async {
         let mut upload = Upload::begin(&headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
         let fields = upload.fields().await?;
-        let (mut pieces, mut certificate) = (upload.file(), Vec::new());
+        let mut pieces = upload.file();
+        let mut certificate = Vec::new();
         // A longer file is refused, so the rest need not be read.
         while certificate.len() <= PEM_BYTES_MAX
             && let Some(piece) = pieces.recv().await

@@ -91,7 +91,8 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
         }
         Err(problem) => {
             let ticked = form.all("scope").filter_map(Scope::parse).collect();
-            let (only, lifetime) = (form.text("only").to_owned(), form.text("lifetime").to_owned());
+            let only = form.text("only").to_owned();
+            let lifetime = form.text("lifetime").to_owned();
             let wrong = show::sentence(&problem.detail);
             page::render_refused(&problem, &Tokens { name, ticked, only, lifetime, wrong, ..blank(&node, &visit) })
         }

@@ -69,7 +69,8 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
         return Ok(page::see_other(&format!("/settings/users/{}?done=added", show::escaped(form.text("name")))));
     };
     let page = Page::new(&node, &visit, Section::Access, "Users");
-    let (name, ticked) = (form.text("name").to_owned(), form.all("scope").filter_map(Scope::parse).collect());
+    let name = form.text("name").to_owned();
+    let ticked = form.all("scope").filter_map(Scope::parse).collect();
     let wrong = show::sentence(&problem.detail);
     page::render_refused(&problem, &Users { page, users: node.access.users(), name, ticked, wrong, done: "" })
 }
@@ -108,13 +109,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     )?;
     let user = one(&node, &uri)?;
     let page = Page::new(&node, &visit, Section::Access, format!("User {}", user.name));
-    let (link, link_until) = (String::new(), String::new());
+    let link = String::new();
+    let link_until = String::new();
     std::future::ready(page::render(&OneUser { page, user, wrong: String::new(), done, link, link_until })).await
 }
 
 fn again(node: &Node, visit: &Visit, user: UserView, problem: &Problem) -> Answer {
     let page = Page::new(node, visit, Section::Access, format!("User {}", user.name));
-    let (wrong, link, link_until) = (show::sentence(&problem.detail), String::new(), String::new());
+    let wrong = show::sentence(&problem.detail);
+    let link = String::new();
+    let link_until = String::new();
     page::render_refused(problem, &OneUser { page, user, wrong, done: "", link, link_until })
 }
 

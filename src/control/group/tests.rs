@@ -162,7 +162,8 @@ impl Cluster {
         group.0.stop();
         group.0.raft.shutdown().await.unwrap();
         group.0.writer.close();
-        let (old, copy) = (self.dir(node), self.dirs[&node].path().join("copy"));
+        let old = self.dir(node);
+        let copy = self.dirs[&node].path().join("copy");
         std::fs::create_dir(&copy).unwrap();
         for file in std::fs::read_dir(&old).unwrap() {
             let file = file.unwrap();

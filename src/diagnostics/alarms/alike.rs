@@ -20,7 +20,8 @@ impl Alarms {
 
     /// Adds to what every one of them says that it does.
     pub(super) fn note_alike(&self, alarms: &mut [Alarm]) {
-        let (machines, me) = (self.machines(), self.cluster.who.node);
+        let machines = self.machines();
+        let me = self.cluster.who.node;
         let own = |alarm: &Alarm| alarm.node.filter(|node| alarm.said_by.unwrap_or(me) == *node);
         let codes = of_every(&machines, alarms.iter().filter_map(|alarm| Some((alarm.code.name(), own(alarm)?))));
         for alarm in alarms.iter_mut().filter(|alarm| own(alarm).is_some() && codes.contains(alarm.code.name())) {

@@ -52,7 +52,9 @@ impl Alarms {
 
     /// What those that are there said last of themselves.
     pub(super) fn gossiped_alarms(&self) -> Vec<Alarm> {
-        let (state, peer_status, now_ms) = (self.control.state(), self.cluster.peer_status(), time::wall_ms());
+        let state = self.control.state();
+        let peer_status = self.cluster.peer_status();
+        let now_ms = time::wall_ms();
         let mut heard = self.heard.lock();
         let before = std::mem::take(&mut *heard);
         let mut told = Vec::new();

@@ -23,7 +23,9 @@ pub(super) struct Known {
 
 pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: Known) -> Vec<Finding> {
     let Known { told, trouble, heard } = known;
-    let (subject, name, mut found) = (Subject::Node(node), &member.name, Vec::new());
+    let subject = Subject::Node(node);
+    let name = &member.name;
+    let mut found = Vec::new();
     let fails_at_its_start = seen.status == Status::Leaving && told.is_some();
     // However it went: what is at its place now is not it.
     let stranger = trouble.clone().filter(|trouble| trouble.kind == Kind::Stranger && !is_there(seen));

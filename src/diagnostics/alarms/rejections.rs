@@ -12,7 +12,8 @@ use ringfort_proto::diagnostics::alarm::rejections::{Fault, ManyRejected};
 
 impl Alarms {
     pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
-        let (state, many) = (self.control.state(), self.refusals.many_rejected(self.telemetry.of_values()));
+        let state = self.control.state();
+        let many = self.refusals.many_rejected(self.telemetry.of_values());
         let (code, fault) = match (&many, failing.first()) {
             (Some(many), _) => (many.code, many.fault),
             (None, largest) => (largest?.code.as_str(), Fault::Theirs),

@@ -30,7 +30,8 @@ pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
 /// Whether what is there now is the root of a file system.
 fn is_mounted_over(path: &Path) -> bool {
     let device = |path: &Path| path.metadata().map(|there| there.dev()).ok();
-    let (here, above) = (device(path), path.parent().and_then(device));
+    let here = device(path);
+    let above = path.parent().and_then(device);
     here.is_some() && above.is_some() && here != above
 }
 

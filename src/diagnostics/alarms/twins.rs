@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn both_machines_are_named_as_far_as_they_are_known() {
-        let (at, from) = (|text: &str| Met::At(text.parse().unwrap()), |text: &str| Met::From(text.parse().unwrap()));
+        let at = |text: &str| Met::At(text.parse().unwrap());
+        let from = |text: &str| Met::From(text.parse().unwrap());
         let refused =
             |there, other| in_words(DuplicateNode::Refused { node: NodeId(3), there, other }, ", at 10.0.0.1:7400");
         let both = refused(at("10.0.0.3:7400"), Some(from("10.0.0.9")));

@@ -70,7 +70,8 @@ impl BlackBox {
         if self.logs().is_none() {
             return;
         }
-        let (mut before, mut log) = (self.counted(), None);
+        let mut before = self.counted();
+        let mut log = None;
         loop {
             let lag = tokio::select! {
                 () = self.closing.begun() => return,
@@ -83,7 +84,9 @@ impl BlackBox {
             let mut figures = self.figures_since(&before, &now);
             figures.insert(Figure::Lag, lag.as_secs_f64() * 1000.0);
             before = now;
-            let (node, dir, kept) = (self.cluster.who.node, self.blackbox_dir().join(FIGURES_DIR), log.take());
+            let node = self.cluster.who.node;
+            let dir = self.blackbox_dir().join(FIGURES_DIR);
+            let kept = log.take();
             let look = Look { stamp: Stamp(self.cluster.stamp()), figures };
             let written = worker::block(WRITING, move || {
                 write(kept, dir, node, look).map_err(|source| NodeError::Io { doing: WRITING, source })
@@ -138,7 +141,8 @@ impl BlackBox {
 
 /// Rests for so long; returns by how much the runtime was late at the most meanwhile.
 async fn late_in(rest: Duration) -> Duration {
-    let (end, mut late) = (time::mono() + rest, Duration::ZERO);
+    let end = time::mono() + rest;
+    let mut late = Duration::ZERO;
     loop {
         let due = time::mono() + RUNTIME_BEAT;
         if due > end {
@@ -184,7 +188,8 @@ fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
 /// Looks at what has to be read, and writes all of it.
 fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Result<LogFile> {
     let mut log = log.map_or_else(|| open(dir), Ok)?;
-    let (me, mut look) = (std::process::id(), look);
+    let me = std::process::id();
+    let mut look = look;
     let memory = procfs::memory(me, None);
     let read = [
         (Figure::Memory, memory.resident),

@@ -55,7 +55,8 @@ pub struct BoxesView {
 impl BlackBox {
     /// For another node: whose logs are kept here.
     pub async fn answer_boxes(&self) -> DiagnosisResponse {
-        let (peers, crashes) = (self.blackbox_dir().join(PEERS_DIR), Crashes::of(self.disk.dir()));
+        let peers = self.blackbox_dir().join(PEERS_DIR);
+        let crashes = Crashes::of(self.disk.dir());
         let looked = worker::block("looking at black boxes", move || Ok(kept_in(&peers, &crashes)));
         let kept = looked.await.unwrap_or_default();
         DiagnosisResponse::Boxes(

@@ -235,7 +235,8 @@ fn of_orders(documents: &Documents) -> Vec<Finding> {
 /// One for each machine and cause.
 fn of_crashes(documents: &Documents) -> Vec<Finding> {
     let crashes = list(documents, "crashes", "/crashes");
-    let (key, mut seen) = (|crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint")), BTreeSet::new());
+    let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
+    let mut seen = BTreeSet::new();
     let newest = crashes.iter().filter(|crash| seen.insert(key(crash))).take(PAST_MAX);
     let times = |crash: &Value| {
         let alike = crashes.iter().filter(|other| key(other) == key(crash));

@@ -73,7 +73,8 @@ impl Bundles {
         }
         tracing::warn!(by = %caller.name, what, "the audit could not be told");
         let step = Step { at: time::rfc3339(time::wall_ms()), by: caller.name.to_string(), from: caller.from, what };
-        let (this, doing) = (self.clone(), "noting who got a bundle");
+        let this = self.clone();
+        let doing = "noting who got a bundle";
         let writing = worker::block(doing, move || {
             let _alone = this.noting.lock();
             append(&this.disk.dir().join(FILE), step).map_err(|source| NodeError::Io { doing, source })

@@ -30,9 +30,11 @@ pub fn files(
     me: &str,
     now_ms: u64,
 ) -> Result<Vec<(FileView, Vec<u8>)>, String> {
-    let (mut files, mut gaps) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut gaps = Vec::new();
     for (name, Origin { source, took_ms, failed }) in origins {
-        let (path, document) = (format!("data/{name}.json"), documents.get(name));
+        let path = format!("data/{name}.json");
+        let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose().map_err(|error| error.to_string())?;
         // The report says itself who is silent.
         gaps.extend(failed.clone().or_else(|| older(document?)).map(|why| format!("{path}: {why}")));
@@ -40,11 +42,13 @@ pub fn files(
     }
     let begun = time::mono();
     let logs = report::plain_logs(documents);
-    let (took_ms, missing) = (time::millis(begun.elapsed()), documents.get("log").and_then(cut));
+    let took_ms = time::millis(begun.elapsed());
+    let missing = documents.get("log").and_then(cut);
     for (name, log) in logs {
         files.push(file(format!("logs/{name}.log"), log.into(), "data/log.json", took_ms, missing.clone()));
     }
-    let (begun, missing) = (time::mono(), joined(&gaps));
+    let begun = time::mono();
+    let missing = joined(&gaps);
     let page = report::render(documents, gaps, me, now_ms).map_err(|error| error.to_string())?;
     files.push(file("report.html".to_owned(), page.into(), "data/*.json", time::millis(begun.elapsed()), missing));
     Ok(files)

@@ -112,7 +112,8 @@ impl Hidden {
     fn without_names(&mut self, text: &str) -> String {
         let is_part_of_word = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
         let found: Vec<_> = self.finder.iter().flat_map(|finder| finder.find_iter(text)).collect();
-        let (mut shown, mut at) = (String::with_capacity(text.len()), 0);
+        let mut shown = String::with_capacity(text.len());
+        let mut at = 0;
         for found in found {
             let before = text.get(..found.start()).and_then(|before| before.chars().next_back());
             let behind = text.get(found.end()..).and_then(|behind| behind.chars().next());
@@ -152,7 +153,8 @@ impl Hidden {
     /// Of IPv4 and IPv6, but for those that every machine has.
     fn without_addresses(&mut self, text: &str) -> String {
         let is_of_one = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
-        let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
+        let mut shown = String::with_capacity(text.len());
+        let mut rest = text;
         while let Some(begin) = rest.find(is_of_one) {
             let (before, word) = rest.split_at(begin);
             let end = word.find(|c| !is_of_one(c)).unwrap_or(word.len());

@@ -112,8 +112,11 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
     // What came last is what somebody asks about.
     tables.iter_mut().filter(|table| table.id == "timeline").for_each(|table| table.rows.reverse());
     tables.retain(|table| !table.rows.is_empty());
-    let (made, findings) = (time::rfc3339(now_ms), Findings::of(documents));
-    let (charts, crashes, lines) = (charts(documents), crashes(documents), lines(documents));
+    let made = time::rfc3339(now_ms);
+    let findings = Findings::of(documents);
+    let charts = charts(documents);
+    let crashes = crashes(documents);
+    let lines = lines(documents);
     Report { me, made, findings, availability: availability(documents), tables, charts, crashes, lines, missing }
         .render()
 }
@@ -281,14 +284,16 @@ impl Point {
 
 /// A line that is broken where a machine told nothing.
 fn path(points: &[Point], top: f64) -> String {
-    let (first_ms, last_ms) =
-        (points.first().map_or(0, |point| point.at_ms), points.last().map_or(0, |point| point.at_ms));
+    let first_ms = points.first().map_or(0, |point| point.at_ms);
+    let last_ms = points.last().map_or(0, |point| point.at_ms);
     let width_ms = last_ms.saturating_sub(first_ms).max(1) as f64;
-    let (mut path, mut before_ms) = (String::new(), None);
+    let mut path = String::new();
+    let mut before_ms = None;
     for point in points {
         let goes_on = before_ms.is_some_and(|before_ms| point.at_ms.saturating_sub(before_ms) <= 2 * point.span_ms);
         let x = WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
-        let (command, y) = (if goes_on { 'L' } else { 'M' }, HEIGHT * (1.0 - point.value / top));
+        let command = if goes_on { 'L' } else { 'M' };
+        let y = HEIGHT * (1.0 - point.value / top);
         // Writing to a String cannot fail. `h0` draws a point that stands alone.
         let _infallible = write!(path, "{command}{x:.1} {y:.1}h0");
         before_ms = Some(point.at_ms);

@@ -64,7 +64,8 @@ mod tests {
     fn the_tool_age_and_this_program_read_each_other() {
         let key = Command::new("age-keygen").output().expect("the tool age").stdout;
         let dir = tempfile::tempdir().unwrap();
-        let (key_file, file) = (dir.path().join("key"), dir.path().join("file"));
+        let key_file = dir.path().join("key");
+        let file = dir.path().join("file");
         std::fs::write(&key_file, &key).unwrap();
         let public = str::from_utf8(&key).unwrap().split_whitespace().find(|word| word.starts_with("age1")).unwrap();
         for bytes in [0, 1, 64 * 1024, 64 * 1024 + 1] {

@@ -72,7 +72,8 @@ impl Secrets {
         secrets: impl Iterator<Item = (String, Vec<u8>)>,
         passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
     ) -> Self {
-        let (mut forms, mut of) = (Vec::new(), Vec::new());
+        let mut forms = Vec::new();
+        let mut of = Vec::new();
         for (name, secret) in secrets {
             for piece in secret.chunks_exact(PIECE_BYTES) {
                 for form in forms_of(piece) {
@@ -104,7 +105,8 @@ pub fn mask_tokens(text: &str) -> String {
 
 fn mask(text: &str, prefix: &str) -> String {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
+    let mut shown = String::with_capacity(text.len());
+    let mut rest = text;
     while let Some((before, behind)) = rest.split_once(prefix) {
         shown.push_str(before);
         let (letters, after) = behind.split_at(behind.find(|c| !is_letter(c)).unwrap_or(behind.len()));

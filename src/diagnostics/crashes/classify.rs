@@ -300,7 +300,8 @@ mod tests {
         let panic = PanicRecord { number: 2, message: "no".to_owned(), ..PanicRecord::default() };
         let said = CrashContext { panic: Some(panic), told: 1, ..CrashContext::default() };
         let told = CrashContext { told: 2, ..said.clone() };
-        let (limit, exit) = (Some(Some(1 << 28)), |code: i32| code << 8);
+        let limit = Some(Some(1 << 28));
+        let exit = |code: i32| code << 8;
         let cases = [
             (6, true, None, &quiet, Kind::Watchdog, "did not turn for 3 s"),
             (9, true, limit, &quiet, Kind::Watchdog, "did not turn"),

@@ -148,7 +148,8 @@ pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String
         key: files.key,
     };
     let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
-    let (mut kept, wanted) = (0, CRASH_COPIES.min(list.peers.len()));
+    let mut kept = 0;
+    let wanted = CRASH_COPIES.min(list.peers.len());
     for peer in &list.peers {
         if kept >= wanted {
             break;
@@ -190,7 +191,8 @@ async fn give(proof: &PeerIdentity, peer: &PeerNoted, request: &DiagnosisRequest
 }
 
 fn question(request: DiagnosisRequest, within: Duration) -> Vec<u8> {
-    let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(within));
+    let steady_ms = time::steady_ms().0;
+    let left_ms = time::millis(within);
     RequestFrame {
         epoch: 0,
         view: 0,

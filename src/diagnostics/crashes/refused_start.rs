@@ -60,7 +60,8 @@ fn may_tell(data: &Path) -> bool {
 
 /// Keeps it, where that may be. Returns what is to be sent; nothing, where others were told the same since the node last ran.
 fn kept(data: &Path, report: Report) -> Option<Report> {
-    let (crashes, ran) = (Crashes::of(data), crash_sender::peers_noted(data).ok()?);
+    let crashes = Crashes::of(data);
+    let ran = crash_sender::peers_noted(data).ok()?;
     let ran_ms = u64::try_from(ran.mtime()).unwrap_or(0) * 1000;
     // A date after now comes from a wrong clock, and says nothing about what was told lately.
     let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
@@ -83,7 +84,8 @@ fn kept(data: &Path, report: Report) -> Option<Report> {
     }
     // Where nothing can be noted here, the others know it by its name.
     let again_ms = time::millis(REFUSAL_AGAIN);
-    let (ran_s, ran_ns) = (ran.mtime().to_le_bytes(), ran.mtime_nsec().to_le_bytes());
+    let ran_s = ran.mtime().to_le_bytes();
+    let ran_ns = ran.mtime_nsec().to_le_bytes();
     let digest = checksum::sha256(&[report.reason.as_bytes(), &ran_s, &ran_ns]);
     let draw = digest.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
     let id = CrashId::new(report.at_ms - report.at_ms % again_ms, report.node, draw);

@@ -85,7 +85,8 @@ impl CrashReports {
             }
             self.find_crashes().await
         };
-        let (mut found, mut unheard) = (BTreeMap::<CrashId, CrashView>::new(), Vec::new());
+        let mut found = BTreeMap::<CrashId, CrashView>::new();
+        let mut unheard = Vec::new();
         for said in self.cluster.diagnose_all(&request, own).await {
             let reports = match said.found {
                 Ok(DiagnosisResponse::Crashes(reports)) => reports,
@@ -116,7 +117,8 @@ impl CrashReports {
             }
         }
         let damaged = crashes::list(self.disk.dir()).await.map(|listing| listing.damaged).unwrap_or_default();
-        let (mut found, now_ms) = (Vec::from_iter(found.into_values()), time::wall_ms());
+        let mut found = Vec::from_iter(found.into_values());
+        let now_ms = time::wall_ms();
         found.sort_by_cached_key(|view| view.crash.id.rank(now_ms));
         CrashesView { crashes: found.into_iter().rev().take(SHOWN_MAX).collect(), unheard, damaged }
     }

@@ -30,7 +30,8 @@ pub fn report(data: &Path, release: &str, status: ExitStatus, lived: Duration, o
     let Some(mut report) = classify::report(who.node, kind, reason.clone(), &context) else { return reason };
     (report.name, report.release, report.build) = (who.name, release.to_owned(), String::new());
     report.uptime_ms = time::millis(lived);
-    let (crashes, report) = (Crashes::of(data), report.finish());
+    let crashes = Crashes::of(data);
+    let report = report.finish();
     if let Err(error) = crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id)) {
         tracing::error!(%error, reason, "a crash report could not be kept");
     }

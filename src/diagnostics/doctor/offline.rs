@@ -254,7 +254,8 @@ async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {
 /// A register's row may go back to an earlier fence, which would then be given again.
 async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
     let group = open_group(dir, me).await?;
-    let (state, mut ended) = (group.state(), Ok(()));
+    let state = group.state();
+    let mut ended = Ok(());
     for (name, _) in state.buckets.iter().filter(|(_, bucket)| bucket.definition.kind == Kind::Register) {
         ended = group.propose(Command::RaiseFences { register: name.clone(), floor: 0 }).await.map(drop);
         if ended.is_err() {

@@ -71,7 +71,8 @@ impl EventWatcher {
 
     /// Looks at the cluster whenever something may have changed, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (mut moved, mut peer_status_changes) = (self.control.moved(), self.cluster.peer_status_changes());
+        let mut moved = self.control.moved();
+        let mut peer_status_changes = self.cluster.peer_status_changes();
         let mut tick = tokio::time::interval(EVENTS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Of what is wrong at the beginning the first look tells.
@@ -84,18 +85,19 @@ impl EventWatcher {
         self.record_start().await;
         loop {
             tokio::select! {
-                () = self.stopping.begun() => {
-                    let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
-                    let stops = format!("node {node} ({name}) stops, as it was told");
-                    let mut events: Vec<Event> =
-                        repairs.end().map(|repaired| Event::repaired(node, repaired)).into_iter().collect();
-                    events.push(Event::of_node(Kind::NodeStopped, node, stops));
-                    return self.timeline.record_events(events);
-                }
-                Ok(()) = moved.changed() => {}
-                Ok(()) = peer_status_changes.changed() => {}
-                _at = tick.tick() => {}
-            }
+                            () = self.stopping.begun() => {
+                                let node = self.cluster.who.node;
+            let name = &self.cluster.who.name;
+                                let stops = format!("node {node} ({name}) stops, as it was told");
+                                let mut events: Vec<Event> =
+                                    repairs.end().map(|repaired| Event::repaired(node, repaired)).into_iter().collect();
+                                events.push(Event::of_node(Kind::NodeStopped, node, stops));
+                                return self.timeline.record_events(events);
+                            }
+                            Ok(()) = moved.changed() => {}
+                            Ok(()) = peer_status_changes.changed() => {}
+                            _at = tick.tick() => {}
+                        }
             let mut after = self.scene();
             after.leader = after.leader.or(before.leader);
             if before.members != after.members {
@@ -114,7 +116,8 @@ impl EventWatcher {
 
     /// That this node began, and how its life before ended.
     async fn record_start(&self) {
-        let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
+        let node = self.cluster.who.node;
+        let name = &self.cluster.who.name;
         let ended = tokio::time::timeout(TIMELINE_LOOK_BACK, self.timeline.last_unclean_exit()).await.ok().flatten();
         let ended = ended.map(|how| Event::of_node(Kind::Crash, node, format!("node {node} ({name}) {how}")));
         let mut events: Vec<Event> = ended.into_iter().collect();
@@ -135,7 +138,9 @@ impl EventWatcher {
     }
 
     fn scene(&self) -> ClusterSnapshot {
-        let (state, peer_status, me) = (self.control.state(), self.cluster.peer_status(), self.cluster.who.node);
+        let state = self.control.state();
+        let peer_status = self.cluster.peer_status();
+        let me = self.cluster.who.node;
         let member = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match peer_status.get(node) {
                 _ if *node == me => (Status::Up, Reason::Answers),
@@ -143,7 +148,8 @@ impl EventWatcher {
                 None => (Status::Down, Reason::NeverHeard),
             };
             let drained = drain_of(member).map(|drain| drain.reason);
-            let (name, reason) = (member.name.clone(), reason.in_words());
+            let name = member.name.clone();
+            let reason = reason.in_words();
             let addresses = member.addresses.clone();
             (*node, MemberSnapshot { name, part: member.state, addresses, status, reason, drained })
         };

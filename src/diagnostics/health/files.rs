@@ -9,7 +9,8 @@ impl DiskMonitor {
     pub(super) async fn check_files(self: &Arc<Self>) {
         let this = self.clone();
         let looked = worker::block("looking for its files", move || {
-            let (store, journal) = (&this.store, this.disk.dir().join("journal"));
+            let store = &this.store;
+            let journal = this.disk.dir().join("journal");
             let mut files = this.files.lock();
             Ok(files.taken(|| store.files(&journal)))
         });

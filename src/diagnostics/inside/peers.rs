@@ -53,11 +53,13 @@ pub enum Connect {
 impl Introspection {
     /// Blocks.
     pub(super) fn peers_inside(&self) -> Vec<PeerView> {
-        let (reach, callers) = (&self.membership.reach, LazyCell::new(half_open::callers));
+        let reach = &self.membership.reach;
+        let callers = LazyCell::new(half_open::callers);
         let calls = |address: &String| address.parse::<SocketAddr>().is_ok_and(|at| callers.contains(&at.ip()));
         let others = self.membership.list().into_iter().filter(|member| member.id != self.cluster.who.node);
         let views = others.map(|member| {
-            let (pings, trouble) = (self.cluster.pings(member.id), reach.trouble(member.id));
+            let pings = self.cluster.pings(member.id);
+            let trouble = reach.trouble(member.id);
             let connect = trouble.as_ref().map(|trouble| match trouble.kind {
                 Kind::Refused => Connect::Refused,
                 Kind::Mute => Connect::Mute,

@@ -127,7 +127,8 @@ impl Words {
             self.message = value;
             return;
         }
-        let (never, starter) = (NEVER.contains(&name), name == FOR_THE_STARTER);
+        let never = NEVER.contains(&name);
+        let starter = name == FOR_THE_STARTER;
         let shown = if never && !starter { NOT_WRITTEN.to_owned() } else { text::lines(shown) };
         self.shown.push_str(&format!(" {name}={shown}"));
         self.fields.insert(name.to_owned(), if never { NOT_WRITTEN.to_owned() } else { value });

@@ -164,7 +164,8 @@ impl LogSearch {
     /// Lines of one node, from itself, or from whoever has the most recent box of it.
     async fn lines_of(&self, node: NodeId, query: &LogQuery, direction: Direction, after: Option<Key>) -> NodeLines {
         let lines_max = u32::try_from(query.lines_max).unwrap_or(u32::MAX);
-        let (search, before) = (query.search.clone(), query.before);
+        let search = query.search.clone();
+        let before = query.before;
         let mut request = LinesRequest { of: None, search, after, before, direction, lines_max };
         let silent = match self
             .cluster
@@ -197,7 +198,9 @@ impl LogSearch {
         let name = |node: NodeId| {
             state.members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
         };
-        let (mut parts, mut silent, mut damaged) = (Vec::new(), Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut silent = Vec::new();
+        let mut damaged = 0;
         for NodeLines { node, found, box_on, silent: reason } in heard {
             let LinesFound { lines, reached, damaged: unreadable, last } = found;
             let records = lines.iter().filter_map(|line| Record::parse(&line.0)).filter(|record| record.node == node);

@@ -92,13 +92,16 @@ mod tests {
     #[test]
     fn a_wrong_clock_neither_repeats_the_mail_of_a_crash_nor_silences_its_cause() {
         const DAY: u64 = 86_400_000;
-        let (now, ahead, behind) = (21_000 * DAY, 21_365 * DAY, 19_000 * DAY);
+        let now = 21_000 * DAY;
+        let ahead = 21_365 * DAY;
+        let behind = 19_000 * DAY;
         let crash = |at_ms| {
             let id = CrashId::new(at_ms, NodeId(1), 7);
             Report::new(id, time::rfc3339(at_ms), at_ms, Kind::Exit, "exit status 1".to_owned()).finish().short()
         };
         for at_ms in [now, ahead, behind] {
-            let (mut ledger, all) = (Ledger::default(), vec![crash(now - 30 * DAY), crash(at_ms)]);
+            let mut ledger = Ledger::default();
+            let all = vec![crash(now - 30 * DAY), crash(at_ms)];
             assert_eq!(ledger.new_crashes(all.clone(), now), [crash(at_ms)]);
             ledger.crashes.insert(crash(at_ms).fingerprint);
             ledger.reports.insert(crash(at_ms).id);
@@ -114,7 +117,8 @@ mod tests {
     #[test]
     fn an_old_crash_that_is_reported_only_now_is_mailed() {
         const DAY: u64 = 86_400_000;
-        let (now, then) = (21_000 * DAY, 20_970 * DAY);
+        let now = 21_000 * DAY;
+        let then = 20_970 * DAY;
         let id = CrashId::new(now, NodeId(1), 7);
         let crash = Report::new(id, time::rfc3339(then), then, Kind::Power, "killed".to_owned()).finish().short();
         assert_eq!(Ledger::default().new_crashes(vec![crash], now).len(), 1);

@@ -68,7 +68,8 @@ struct Wait {
 
 impl Wait {
     fn after(before: Option<Self>, failure: Failure) -> Self {
-        let (now, doubled) = (time::mono(), before.as_ref().map(|wait| (wait.pause * 2).min(RETRY_MAX)));
+        let now = time::mono();
+        let doubled = before.as_ref().map(|wait| (wait.pause * 2).min(RETRY_MAX));
         let pause = if failure.kind == Kind::Login { LOGIN_RETRY } else { doubled.unwrap_or(RETRY_FIRST) };
         Self { since: before.map_or(now, |wait| wait.since), until: now + pause, pause, failure }
     }
@@ -111,7 +112,8 @@ impl Outbox {
     pub(super) async fn queue(&self, options: &MailOptions, mail: Vec<u8>) -> Result<(), NodeError> {
         // In the order in which they were written.
         let prefix = format!("{:016x}-{:08x}", time::wall_ms(), self.queued.fetch_add(1, Ordering::Relaxed));
-        let (directory, people) = (self.directory.clone(), options.to.clone());
+        let directory = self.directory.clone();
+        let people = options.to.clone();
         let failed = |source| NodeError::Io { doing: "queueing a mail", source };
         worker::block("queueing a mail", move || {
             fs::create_dir_all(&directory).map_err(failed)?;
@@ -126,11 +128,13 @@ impl Outbox {
 
     /// Sends what is due. If `checks_login`, it also logs in now and then without a mail.
     pub(super) async fn send(&self, options: &MailOptions, trusted: Time, checks_login: bool) {
-        let (directory, given) = (self.directory.clone(), options.clone());
+        let directory = self.directory.clone();
+        let given = options.clone();
         let look = move || Ok((queue::waiting(&directory, trusted, time::wall_ms()), given.password().ok().flatten()));
         let Ok((found, password)) = worker::block("looking for mail", look).await else { return };
         let needs_check = {
-            let (mut troubles, under) = (self.troubles.lock(), Some((options.clone(), password)));
+            let mut troubles = self.troubles.lock();
+            let under = Some((options.clone(), password));
             if troubles.under != under {
                 *troubles = Troubles { under, ..Troubles::default() };
             }
@@ -182,7 +186,8 @@ impl Outbox {
         let mail = options
             .text("Ringfort: a test", format!("This is a test of machine {machine}. Alarms will come like this.\n"))?;
         for to in &options.to {
-            let (person, mail) = (to.clone(), mail.clone());
+            let person = to.clone();
+            let mail = mail.clone();
             let sent = Relay::with(options, COMMAND_PATIENCE, move |relay| relay.send(&person, &mail)).await;
             sent.map_err(|failure| format!("the mail to {to} was not taken: {}", failure.why))?;
         }

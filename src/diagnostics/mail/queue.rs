@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn a_mail_outlives_a_jump_of_the_clock_but_not_its_three_days() {
-        let (ahead, behind) = (NOW + 365 * DAY, NOW - 2000 * DAY);
+        let ahead = NOW + 365 * DAY;
+        let behind = NOW - 2000 * DAY;
         for (queued_ms, then_ms) in [(NOW, ahead), (ahead, NOW), (NOW, behind), (behind, NOW)] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("1.mail");

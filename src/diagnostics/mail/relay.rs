@@ -133,8 +133,8 @@ impl Relay {
             let wrong = |_| Kind::Never.because(format!("{} is no mail address", private(text)));
             text.parse::<Mailbox>().map(|mailbox| mailbox.email).map_err(wrong)
         };
-        let (from, to) =
-            (address(&self.options.from)?, to.iter().map(|to| address(to)).collect::<Result<Vec<_>, _>>()?);
+        let from = address(&self.options.from)?;
+        let to = to.iter().map(|to| address(to)).collect::<Result<Vec<_>, _>>()?;
         let parameters = [
             to.iter().chain([&from]).any(|it| !it.to_string().is_ascii()).then_some(MailParameter::SmtpUtfEight),
             is_eight_bit.then_some(MailParameter::Body(MailBodyParameter::EightBitMime)),

@@ -47,7 +47,9 @@ impl Rescue {
             ("crashes", Ok(json!({ "crashes": crashes, "damaged": found.damaged, "more": more }))),
             ("log", log),
         ];
-        let (data, name, vendor) = (self.0.place.data.clone(), self.0.name.clone(), self.0.vendor_key.clone());
+        let data = self.0.place.data.clone();
+        let name = self.0.name.clone();
+        let vendor = self.0.vendor_key.clone();
         let packing =
             move || pack_files(documents, &data, options, &name, vendor.as_ref()).map_err(NodeError::Unsuitable);
         let bundle = Arc::new(worker::block("packing a bundle", packing).await?);

@@ -116,7 +116,10 @@ impl Examining {
     pub(super) fn view(&self) -> Option<ExaminingView> {
         let so_far = self.0.as_ref()?.seen();
         let Examination { checks, damaged } = so_far.found.clone();
-        let (running, part, read, seconds) = (so_far.running, so_far.part, so_far.read, so_far.seconds);
+        let running = so_far.running;
+        let part = so_far.part;
+        let read = so_far.read;
+        let seconds = so_far.seconds;
         Some(ExaminingView { running, part, read, seconds, checks, damaged })
     }
 }

@@ -272,7 +272,8 @@ impl DataLocation {
         let mib = |bytes: u64| bytes / (1024 * 1024);
         match space::look(&self.data) {
             Ok(space) if space.free < self.room_needed(space) => {
-                let (free, needed) = (mib(space.free), mib(self.room_needed(space)));
+                let free = mib(space.free);
+                let needed = mib(self.room_needed(space));
                 Check::fail("room", format!("only {free} MiB are free, and a start needs {needed} MiB: make room"))
             }
             Ok(space) => match space.short_of_files() {

@@ -113,7 +113,8 @@ impl Rescue {
 
     /// Read at each sign-in: it is rare, and the file may be put right meanwhile.
     async fn operator(&self, name: &str) -> Result<Option<Operator>, NodeError> {
-        let (identity, name) = (self.0.people.identity.clone(), name.to_owned());
+        let identity = self.0.people.identity.clone();
+        let name = name.to_owned();
         self.look("reading who may sign in", move |_place| {
             let failed =
                 |error| NodeError::Io { doing: "reading who may sign in", source: std::io::Error::other(error) };
@@ -159,7 +160,9 @@ mod tests {
     use ringfort_store::identity::operators::Operator;
 
     fn rescue(data: &Path) -> Rescue {
-        let (name, names, told) = ("n1".to_owned(), Vec::new(), RescueHandover::default());
+        let name = "n1".to_owned();
+        let names = Vec::new();
+        let told = RescueHandover::default();
         Rescue::open(RescueOptions { data: data.to_owned(), names, name, reserve: 0, told, vendor_key: None }).unwrap()
     }
 
@@ -204,7 +207,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let rescue = rescue(dir.path());
         let begin = || rescue.0.people.begin("ann", vec![Scope::Admin]).unwrap();
-        let (first, second) = (begin(), begin());
+        let first = begin();
+        let second = begin();
         (0..RESCUE_SESSIONS_MAX - 1).for_each(|_| drop(begin()));
         assert!(rescue.caller_of_session(first.secret.reveal(), None).is_none());
         assert!(rescue.caller_of_session(second.secret.reveal(), None).is_some());

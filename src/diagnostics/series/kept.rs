@@ -63,7 +63,8 @@ impl Sampler {
     }
 
     pub(super) async fn save_history(&self) {
-        let (dir, kept) = (self.disk.dir().join(blackbox::DIR), self.series.lock().keep());
+        let dir = self.disk.dir().join(blackbox::DIR);
+        let kept = self.series.lock().keep();
         let written = worker::block("keeping the history", move || {
             let bytes = codec::seal(VERSION, CONTEXT, &kept);
             write(&dir, &bytes).map_err(|source| NodeError::Io { doing: "keeping the history", source })

@@ -169,7 +169,8 @@ mod tests {
         let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
         let now_ms = time::wall_ms();
-        let (started_ms, alive_ms) = (now_ms - 600_000, now_ms - 120_000);
+        let started_ms = now_ms - 600_000;
+        let alive_ms = now_ms - 120_000;
         let running = json!({ "boot": "b", "supervisor": 1, "worker": 2, "started": time::rfc3339(started_ms) });
         std::fs::write(data.join(FILE), running.to_string()).unwrap();
         write_line(data, TIMELINE_DIR, started_ms);

@@ -208,7 +208,8 @@ impl WatchedWorker {
 
     /// How many it may have, where it got no more.
     fn threads_refused(&self) -> Option<u64> {
-        let (before, now) = (self.refused?, cgroup::thread_limit()?);
+        let before = self.refused?;
+        let now = cgroup::thread_limit()?;
         (now.refused > before).then_some(now.limit)
     }
 
@@ -229,7 +230,9 @@ impl WatchedWorker {
         let crashes = Crashes::of(&self.data);
         let id = match may_write.then(|| crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id))) {
             Some(Ok(())) => {
-                let (id, kind, reason) = (report.id.as_str(), report.kind.name(), &report.reason);
+                let id = report.id.as_str();
+                let kind = report.kind.name();
+                let reason = &report.reason;
                 tracing::error!(id, kind, reason, "a crash report is kept");
                 Some(id.to_owned())
             }
@@ -274,7 +277,8 @@ impl WatchedWorker {
         report.disk = space::look(&self.data).ok().map(|space| Disk { free: space.free, total: space.total });
         report.kernel = kernel;
         if let Some(group) = group.as_ref().filter(|_| killed_more) {
-            let (path, now) = (group.path().display(), group.killed());
+            let path = group.path().display();
+            let now = group.killed();
             report.kernel.push(format!("{path}: processes ended for memory: {before} before, {now} now"));
         }
         Some(report.finish())

@@ -21,7 +21,8 @@ impl Backups {
     }
 
     fn interrupted_restore(&self) -> Option<Finding> {
-        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let state = self.control.state();
+        let me = self.cluster.who.node;
         let (node, closed) = state
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))

@@ -150,7 +150,9 @@ impl Contents {
     /// Reads a file to its last line.
     fn of(mut file: &File, options: &RestoreOptions) -> Result<Self, NodeError> {
         file.rewind().map_err(refused)?;
-        let (mut reader, mut contents, mut is_wanted) = (Reader::open(file).map_err(refused)?, Self::default(), false);
+        let mut reader = Reader::open(file).map_err(refused)?;
+        let mut contents = Self::default();
+        let mut is_wanted = false;
         let now_ms = time::wall_ms();
         loop {
             let number = reader.number() + 1;
@@ -261,10 +263,13 @@ impl Restore {
         }
         let file = if is_whole { backups.restore_documents(&caller, file, &mut report).await? } else { file };
         let buckets = claim.create(heads).await?;
-        let (claim, progress) = (Arc::new(claim), Progress::new(to, contents.rows));
+        let claim = Arc::new(claim);
+        let progress = Progress::new(to, contents.rows);
         let stored = worker::block("restoring a backup", {
             // The attempt lasts as long as this thread, also when the request is gone.
-            let (backups, claim, buckets) = (Arc::clone(&backups), Arc::clone(&claim), buckets.clone());
+            let backups = Arc::clone(&backups);
+            let claim = Arc::clone(&claim);
+            let buckets = buckets.clone();
             move || {
                 let _place = place;
                 Ok((store(&backups, &claim, &file, &options, buckets, progress)?, file))
@@ -315,10 +320,13 @@ impl Backups {
         mut file: File,
         report: &mut RestoreReport,
     ) -> Result<File, NodeError> {
-        let (backups, caller, runtime) = (Arc::clone(self), caller.clone(), tokio::runtime::Handle::current());
+        let backups = Arc::clone(self);
+        let caller = caller.clone();
+        let runtime = tokio::runtime::Handle::current();
         let read = worker::block("restoring documents", move || {
             file.rewind().map_err(refused)?;
-            let (mut reader, mut kept) = (Reader::open(&file).map_err(refused)?, Vec::new());
+            let mut reader = Reader::open(&file).map_err(refused)?;
+            let mut kept = Vec::new();
             let mut last_numbers = BTreeMap::new();
             while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
                 let Part::Version(saved) = *part else { continue };
@@ -352,7 +360,8 @@ impl Backups {
             return Ok(());
         }
         report.note_removed(&format!("source {name}"), &saved.from);
-        let (definition, task) = (saved.parse()?, saved.task(&name)?);
+        let definition = saved.parse()?;
+        let task = saved.task(&name)?;
         let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
         self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
     }
@@ -376,10 +385,13 @@ impl Backups {
             }
         }
         let Some(mut file) = file else { return Ok(()) };
-        let (sinks, runtime) = (Arc::clone(&self.sinks), tokio::runtime::Handle::current());
+        let sinks = Arc::clone(&self.sinks);
+        let runtime = tokio::runtime::Handle::current();
         worker::block("restoring undelivered changes", move || {
             file.rewind().map_err(refused)?;
-            let (mut reader, mut page, mut bytes) = (Reader::open(&file).map_err(refused)?, Vec::new(), 0);
+            let mut reader = Reader::open(&file).map_err(refused)?;
+            let mut page = Vec::new();
+            let mut bytes = 0;
             while let Some(line) = reader.next_line().map_err(refused)? {
                 if let Line::Part(part) = line
                     && let Part::Undelivered(change) = *part
@@ -452,8 +464,9 @@ fn store(
     let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
     let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
     let mut storing = Storing::new(backups.keys.clone(), first, existing, ImportReport::default(), progress);
-    let (mut reader, mut buckets, mut current) =
-        (Reader::open(file).map_err(refused)?, buckets.iter(), None::<&Bucket>);
+    let mut reader = Reader::open(file).map_err(refused)?;
+    let mut buckets = buckets.iter();
+    let mut current = None::<&Bucket>;
     let mut name = String::new();
     loop {
         let number = reader.number() + 1;

@@ -141,9 +141,11 @@ impl Backups {
 
     /// Why this node has no good backup of late, where it should have one.
     pub(crate) fn overdue(&self) -> Option<(PathBuf, String)> {
-        let (Backups { failed, good_ms, .. }, schedule) = (self, self.schedule()?);
+        let Backups { failed, good_ms, .. } = self;
+        let schedule = self.schedule()?;
         let failed = failed.lock().clone();
-        let (good_ms, now_ms) = (good_ms.load(Ordering::Relaxed), time::steady_ms().0);
+        let good_ms = good_ms.load(Ordering::Relaxed);
+        let now_ms = time::steady_ms().0;
         let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(good_ms) / 60_000);
         let why = failed.or_else(|| schedule.is_too_old(good_ms, now_ms).then(too_old))?;
         Some((schedule.dir.clone(), why))
@@ -151,11 +153,14 @@ impl Backups {
 
     async fn back_up_if_due(&self, schedule: &Schedule) -> Result<(), NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
-        let (state, who) = (self.control.state(), self.cluster.who.clone());
-        let (dir, owner) = (schedule.dir.clone(), who.clone());
+        let state = self.control.state();
+        let who = self.cluster.who.clone();
+        let dir = schedule.dir.clone();
+        let owner = who.clone();
         let look = move || Ok((files::list(&dir)?.len(), files::own(&dir, &owner)?));
         let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
-        let (now_ms, steady_ms) = (time::wall_ms(), time::steady_ms().0);
+        let now_ms = time::wall_ms();
+        let steady_ms = time::steady_ms().0;
         // No file is made, and it counts as overdue: other buckets may take writes meanwhile.
         if state.is_being_restored() {
             return Ok(());
@@ -197,7 +202,8 @@ impl Backups {
     /// Writes a backup into a file. It is begun only where there is a place for it.
     async fn write_backup(&self, dir: &Path, part: &Path) -> Result<File, NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
-        let (is_inside, part) = (self.is_inside(dir), part.to_owned());
+        let is_inside = self.is_inside(dir);
+        let part = part.to_owned();
         let mut file = worker::block(KEEPING, move || files::create(&part, is_inside).map_err(failed)).await?;
         let mut pieces = self.make(&Caller::local()).await?;
         while let Some(piece) = pieces.recv().await {

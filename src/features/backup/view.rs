@@ -62,7 +62,8 @@ impl Backups {
 
     /// Writes and removes a small file.
     pub async fn try_directory(&self, Schedule { dir, .. }: Schedule) -> Result<String, String> {
-        let (is_inside, path) = (self.is_inside(&dir), dir.join(format!("ringfort-{}.test", self.cluster.who.name)));
+        let is_inside = self.is_inside(&dir);
+        let path = dir.join(format!("ringfort-{}.test", self.cluster.who.name));
         let shown = dir.display().to_string();
         let write = move || {
             let synced = files::create(&path, is_inside).and_then(|file| file.sync_all());

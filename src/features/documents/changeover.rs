@@ -29,7 +29,8 @@ impl DocumentService {
 
     /// The part that never waits for another node.
     async fn keep_served(&self) {
-        let (mut moved, mut on_disk) = (self.control.moved(), *self.served.lock());
+        let mut moved = self.control.moved();
+        let mut on_disk = *self.served.lock();
         loop {
             let documents = self.all();
             let now_ms = self.settled_now_ms(&documents).await;

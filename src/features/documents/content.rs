@@ -83,7 +83,8 @@ fn table(sent: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
     }
     let text = table.text();
     if text.len() > routes::TABLE_BYTES_MAX {
-        let (has, most) = (text.len().div_ceil(1024), routes::TABLE_BYTES_MAX >> 10);
+        let has = text.len().div_ceil(1024);
+        let most = routes::TABLE_BYTES_MAX >> 10;
         return Err(invalid(format!(
             "the rules have {has} KiB, and {most} KiB is the most; put a large map into a bucket"
         )));

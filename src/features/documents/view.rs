@@ -78,7 +78,8 @@ impl DocumentView {
         let view = |version| VersionView::new(version, current.map(|current| current.number), now_ms);
         let mut staged: Vec<_> = document.staged(now_ms).collect();
         staged.sort_by_key(|version| version.from_ms);
-        let (staged, versions) = (staged.into_iter().map(view).collect(), document.versions.len() as u64);
+        let staged = staged.into_iter().map(view).collect();
+        let versions = document.versions.len() as u64;
         Self { name: name.to_owned(), current: current.map(view), staged, versions }
     }
 }
@@ -116,7 +117,8 @@ impl DocumentService {
     ) -> Result<VersionsView, NodeError> {
         check_read(caller, name)?;
         let documents = self.all_with(name).await;
-        let (document, now_ms) = (documents.named(name)?, self.settled_now_ms(&documents).await);
+        let document = documents.named(name)?;
+        let now_ms = self.settled_now_ms(&documents).await;
         let current = document.in_force(now_ms).map(|version| version.number);
         let page = document.versions.iter().rev().filter(|version| before.is_none_or(|before| version.number < before));
         let versions: Vec<_> = page.take(limit).map(|version| VersionView::new(version, current, now_ms)).collect();
@@ -149,7 +151,8 @@ impl DocumentService {
             Some(number) => Some(self.version(caller, name, number).await?),
             None => None,
         };
-        let (before, after) = (self.lines(old.as_ref()).await?, self.lines(Some(&new)).await?);
+        let before = self.lines(old.as_ref()).await?;
+        let after = self.lines(Some(&new)).await?;
         let titles = [old.map_or(0, |old| old.number), new.number].map(|number| format!("{name} version {number}"));
         worker::block("comparing documents", move || {
             let diff = TextDiff::configure().timeout(DIFF_BUDGET).diff_lines(&before, &after);
@@ -173,7 +176,8 @@ impl DocumentService {
 
 impl Subsystem for DocumentService {
     fn gauges(&self) -> Vec<Gauge> {
-        let (documents, gauge) = (self.all(), |name, help, value: usize| Gauge { name, help, value: value as u64 });
+        let documents = self.all();
+        let gauge = |name, help, value: usize| Gauge { name, help, value: value as u64 };
         let now_ms = self.shown_now_ms(&documents);
         vec![
             gauge(
@@ -192,7 +196,9 @@ impl Subsystem for DocumentService {
 
 /// Breaks valid JSON into lines and leaves its numbers and the order of its members as they are.
 fn one_member_a_line(json: &str) -> String {
-    let (mut text, mut is_quoted, mut is_escaped) = (String::new(), false, false);
+    let mut text = String::new();
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for letter in json.chars() {
         if !is_quoted && matches!(letter, '}' | ']') && !text.ends_with('\n') {
             text.push('\n');

@@ -235,8 +235,9 @@ impl Fleets {
         let own: Vec<&Pattern> =
             definition.patterns().enumerate().filter(is_first).map(|(_, it)| it).filter(|it| it.has_id()).collect();
         for pattern in own {
-            let (area, read, write) =
-                (pattern.area(id), definition.read.contains(pattern), definition.write.contains(pattern));
+            let area = pattern.area(id);
+            let read = definition.read.contains(pattern);
+            let write = definition.write.contains(pattern);
             let mut part = PartView {
                 bucket: area.bucket,
                 prefix: area.prefix,
@@ -298,7 +299,8 @@ pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
 /// The commands that bring fleets back, and the fleets that are here already with keys. Their definition stays, and they get
 /// the blocks too.
 fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
-    let (mut commands, mut kept) = (Vec::new(), Vec::new());
+    let mut commands = Vec::new();
+    let mut kept = Vec::new();
     for lines in saved.chunk_by(|one, next| one.name == next.name) {
         let Some(SavedFleet { name, definition, .. }) = lines.first() else { continue };
         let bytes_per_hour = definition.volume.unwrap_or(0);

@@ -172,7 +172,8 @@ fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Wrong> {
     let (content_type, body) = match (line.value, line.value_b64) {
         (Some(value), None) => (JSON.to_owned(), Blob(value.get().as_bytes().to_vec().into())),
         (None, Some(value)) => {
-            let (kind, coding) = (line.content_type.unwrap_or_default(), line.content_encoding.unwrap_or_default());
+            let kind = line.content_type.unwrap_or_default();
+            let coding = line.content_encoding.unwrap_or_default();
             // Checked on its own: with a line feed in it the rest would pass for a coding.
             check_content_type(&kind).map_err(|bad| wrong(bad.to_string()))?;
             let content_type = coding::join(&kind, &coding).map_err(|bad| wrong(bad.to_string()))?;

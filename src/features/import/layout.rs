@@ -114,7 +114,8 @@ impl Sample<'_> {
             && let Ok(Some(_)) = table.next_row()
         {
             let fields = table.fields();
-            let (begins_quoted, is_spaced) = (fields.begins_quoted(), table.is_spaced());
+            let begins_quoted = fields.begins_quoted();
+            let is_spaced = table.is_spaced();
             records.push(Record { fields: fields.iter().map(str::to_owned).collect(), begins_quoted, is_spaced });
         }
         if !self.is_whole && records.len() > 1 {
@@ -288,7 +289,8 @@ fn other_layout(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Sh
             return Ok(Some(Layout { separator, lacks_first_name: true, ..Layout::default() }));
         }
         if count > 1 {
-            let (line, fields) = (sample.line, count + 1);
+            let line = sample.line;
+            let fields = count + 1;
             return Err(refused(format!(
                 "line {line} has {count} names, and the rows below it have {fields} fields; add the missing name, or put \
                  quotes around values that contain {}; {SKIP_ADVICE}",
@@ -297,7 +299,8 @@ fn other_layout(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Sh
         }
     }
     let Some(Candidate { layout, .. }) = header else { return Ok(None) };
-    let (first, line) = (sample.line, sample.line + u64::from(layout.title_lines));
+    let first = sample.line;
+    let line = sample.line + u64::from(layout.title_lines);
     Err(refused(format!(
         "line {first} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
          the header (`--skip-lines {}`)",
@@ -346,7 +349,8 @@ fn filled(line: Sample<'_>, separator: u8) -> usize {
 /// line above it.
 fn judge(above: &[usize], records: &[Record], is_list: bool) -> Option<bool> {
     let (header, rows) = records.split_first()?;
-    let (width, names) = (header.width(), header.filled());
+    let width = header.width();
+    let names = header.filled();
     let fitting = rows.iter().filter(|row| row.fits(width)).count();
     let titles = above.iter().filter(|filled| **filled > 0).count();
     if !header.is_names() || titles == 0 || fitting == 0 || fitting * 4 < rows.len() * 3 {

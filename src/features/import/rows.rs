@@ -348,7 +348,8 @@ fn named_separator(text: &[u8]) -> (Option<u8>, usize) {
 }
 
 fn check_size(columns: &[String]) -> io::Result<()> {
-    let (count, bytes) = (columns.len(), columns.iter().map(String::len).sum::<usize>());
+    let count = columns.len();
+    let bytes = columns.iter().map(String::len).sum::<usize>();
     if count > IMPORT_COLUMNS_MAX {
         return Err(refused(format!("the header row has {count} columns; 1 to {IMPORT_COLUMNS_MAX} are possible")));
     }
@@ -367,7 +368,8 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
     let mut places = BTreeMap::new();
     for (at, column) in columns.iter().enumerate() {
         if let Some(before) = places.insert(column, at) {
-            let (first, second) = (before + 1, at + 1);
+            let first = before + 1;
+            let second = at + 1;
             let same = format!("columns {first} and {second} of the header row have the same name, `{column}`");
             return Err(refused(format!("{same}; {SKIP_ADVICE}")));
         }
@@ -377,7 +379,8 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
 
 /// A row as one JSON object of strings in header order.
 fn row_of(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Wrong> {
-    let (columns, margin) = (&header.columns, header.layout.margin);
+    let columns = &header.columns;
+    let margin = header.layout.margin;
     let width = margin + columns.len();
     let misfit = |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));
     let has_text = |at: &usize| fields.get(*at).is_some_and(|field| !field.is_empty());

@@ -142,7 +142,10 @@ impl<R: BufRead> Table<R> {
 
     fn read_row(&mut self) -> io::Result<Option<Row>> {
         self.fields.clear();
-        let (mut state, mut is_too_long, mut quoted_at, mut begins) = (State::Begin, false, self.line, None);
+        let mut state = State::Begin;
+        let mut is_too_long = false;
+        let mut quoted_at = self.line;
+        let mut begins = None;
         loop {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() {
@@ -152,7 +155,8 @@ impl<R: BufRead> Table<R> {
                 self.fields.end();
                 return Ok(begins.map(|line| Row { line, is_too_long }));
             }
-            let (mut used, mut is_over) = (0, false);
+            let mut used = 0;
+            let mut is_over = false;
             for byte in chunk {
                 used += 1;
                 if std::mem::take(&mut self.after_cr) && *byte == b'\n' {

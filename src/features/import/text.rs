@@ -217,7 +217,9 @@ impl<R: Read> Text<R> {
             }
         }
         let Some((byte, encoding)) = wrong else { return Ok(()) };
-        let (line, column, name) = (self.line, self.column, encoding.name());
+        let line = self.line;
+        let column = self.column;
+        let name = encoding.name();
         let what_to_do = if encoding == UTF_8 {
             "save it as \"CSV UTF-8\" or UTF-8, or name its encoding (`--encoding`): files of Windows in Western Europe mostly have \
              windows-1252, those of DOS cp850"

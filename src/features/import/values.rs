@@ -145,13 +145,17 @@ impl<R: BufRead> Values<R> {
 
     fn read_brackets(&mut self) -> io::Result<Option<Row>> {
         self.text.clear();
-        let (mut depth, mut in_text, mut escaped, mut row) = (0_usize, false, false, None::<Row>);
+        let mut depth = 0_usize;
+        let mut in_text = false;
+        let mut escaped = false;
+        let mut row = None::<Row>;
         loop {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() {
                 return Ok(row);
             }
-            let (mut used, mut is_over) = (0, false);
+            let mut used = 0;
+            let mut is_over = false;
             for byte in chunk {
                 let between = depth == 0 && !in_text && (byte.is_ascii_whitespace() || b",]".contains(byte));
                 // What follows an element may be the end of its array.

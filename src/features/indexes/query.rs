@@ -103,7 +103,8 @@ impl Indexes {
         let mut span = selection.span(if query.reverse { Way::Back } else { Way::Forward });
         query.after.iter().for_each(|after| span.pass(after));
         // One more than are shown says whether there are more.
-        let (prefix, limit) = (Blob(query.prefix.clone().into()), u32::try_from(query.limit + 1).unwrap_or(u32::MAX));
+        let prefix = Blob(query.prefix.clone().into());
+        let limit = u32::try_from(query.limit + 1).unwrap_or(u32::MAX);
         let search =
             Search { index: Index::new(bucket.id, &definition), partitions: Partitions::ALL, prefix, span, limit };
         let _turn = self.permits.list_turn().await?;
@@ -130,7 +131,8 @@ impl Run<'_> {
 
     async fn page(mut self) -> Result<Found, NodeError> {
         // The cursor is always a candidate. Any other position could tell a limited token of keys outside its prefix.
-        let (mut found, mut passed) = (Found::new(self.query.limit, self.query.with_values), None);
+        let mut found = Found::new(self.query.limit, self.query.with_values);
+        let mut passed = None;
         loop {
             let Candidates { positions, reached } = self.candidates().await?;
             let at_once = AT_ONCE.min(self.query.limit + 1);
@@ -154,7 +156,9 @@ impl Run<'_> {
     }
 
     async fn read(&self, position: Blob) -> Result<(Blob, Option<(Listed, Arc<Object>)>), NodeError> {
-        let (Search { index, span, .. }, keys, wall_ms) = (&self.search, &self.indexes.keys, time::wall_ms());
+        let Search { index, span, .. } = &self.search;
+        let keys = &self.indexes.keys;
+        let wall_ms = time::wall_ms();
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
         let index_key = IndexKey::new(index.bucket, &key);
         let object = keys.read_key(&index_key, None).await?;
@@ -176,7 +180,8 @@ impl Run<'_> {
     /// Asks other owners where one fails, and begins again where the layout has moved on.
     async fn candidates(&mut self) -> Result<Candidates, NodeError> {
         while self.left_ms() > 0 {
-            let (view, bucket) = (self.indexes.control.view(), self.search.index.bucket);
+            let view = self.indexes.control.view();
+            let bucket = self.search.index.bucket;
             let known =
                 view.bucket(bucket).ok_or_else(|| bucket_gone(&IndexKey::in_partition(PartitionId(0), bucket, &[])))?;
             let rules: Vec<_> = view
@@ -223,13 +228,15 @@ impl Run<'_> {
 
     /// The error has the view of an owner that knows a newer layout.
     async fn ask(&self, view: &View, node: NodeId, partitions: Partitions) -> Result<IndexResponse, Option<u64>> {
-        let (request, cluster) =
-            (IndexRequest::Search(Search { partitions, ..self.search.clone() }), &self.indexes.cluster);
-        let (epoch, left_ms) = (view.state.layout.version, self.left_ms().min(time::millis(ROWS_BUDGET)));
+        let request = IndexRequest::Search(Search { partitions, ..self.search.clone() });
+        let cluster = &self.indexes.cluster;
+        let epoch = view.state.layout.version;
+        let left_ms = self.left_ms().min(time::millis(ROWS_BUDGET));
         let (response, ahead) = if node == cluster.who.node {
             (self.indexes.answer(epoch, request).await, 0)
         } else {
-            let (request, stamp) = (Request::Index(Box::new(request)), cluster.stamp());
+            let request = Request::Index(Box::new(request));
+            let stamp = cluster.stamp();
             let frame =
                 RequestFrame { epoch, view: view.index, steady_ms: now_ms(), left_ms, floor: 0, stamp, request };
             let answer = cluster

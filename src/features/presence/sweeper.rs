@@ -95,9 +95,11 @@ impl Presence {
     async fn read_all(&self, tracked: &Tracked, announces_each: bool) -> Result<(), NodeError> {
         tracked.sweeps_from_ms.store(u64::MAX, Ordering::Relaxed);
         tracked.table.lock().doubt_all();
-        let (mut roster, all) = (Roster::default(), Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward });
+        let mut roster = Roster::default();
+        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
         let read = self.keys.visit_objects(tracked.rows, all, 4 * ROWS_MAX, |key, object| {
-            let (id, rows) = (String::from_utf8_lossy(key), Row::all_of(object));
+            let id = String::from_utf8_lossy(key);
+            let rows = Row::all_of(object);
             self.observe(tracked, &id, &rows);
             if roster.update(&id, &rows) && announces_each {
                 self.announce(tracked, &id, &rows);

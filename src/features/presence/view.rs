@@ -98,7 +98,9 @@ impl Presence {
         let Some(tracked) = self.find(bucket).await? else { return Ok(Listing::default()) };
         let Count { ids: count, unknown, by_node } = self.count(&tracked, prefix).await?;
         let machines = by_node.into_iter().map(|(node, count)| AtMachine { name: self.name_of(node), count }).collect();
-        let (mut ids, mut next, until_ms) = (Vec::<Present>::new(), None, now_ms() + PAGE_MS_MAX);
+        let mut ids = Vec::<Present>::new();
+        let mut next = None;
+        let until_ms = now_ms() + PAGE_MS_MAX;
         if limit > 0 {
             let page = self.keys.visit_objects(tracked.rows, range(prefix, after), limit + 1, |key, object| {
                 let id = String::from_utf8_lossy(key);

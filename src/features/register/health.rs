@@ -20,7 +20,8 @@ impl Registers {
 
 impl Subsystem for Registers {
     fn gauges(&self) -> Vec<Gauge> {
-        let (counts, gauge) = (self.counts(), |name, help, value| Gauge { name, help, value });
+        let counts = self.counts();
+        let gauge = |name, help, value| Gauge { name, help, value };
         vec![
             gauge("ringfort_register_takes_total", "Takes of ids that this machine granted.", counts.takes),
             gauge("ringfort_register_takeovers_total", "Those of them whose holder had not let go.", counts.takeovers),

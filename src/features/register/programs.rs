@@ -49,7 +49,8 @@ impl Heard {
 
     /// None if that life is over.
     pub(super) fn holder(&self, lives: &Lives, life: &str) -> Option<ProgramRef> {
-        let (enrolment, heard) = (lives.get(life)?, self.find(life));
+        let enrolment = lives.get(life)?;
+        let heard = self.find(life);
         let url = heard.and_then(|(program, _)| program.url.clone()).or_else(|| enrolment.url.clone());
         let silent_ms = heard.map(|(_, silent_ms)| silent_ms);
         Some(ProgramRef { name: enrolment.life.name.clone(), life: Some(life.to_owned()), url, silent_ms })
@@ -57,7 +58,8 @@ impl Heard {
 
     /// The first program in the id's rendezvous order, beside its holder. The order goes by names, so a restart keeps it.
     pub(super) fn next(&self, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Option<ProgramRef> {
-        let (age_ms, seed) = (now_ms() - self.at_ms, xxh3_64_with_seed(key.user_key(), 0));
+        let age_ms = now_ms() - self.at_ms;
+        let seed = xxh3_64_with_seed(key.user_key(), 0);
         let up = self.all.iter().filter(|(life, program, silent_ms)| {
             Some(life.as_str()) != holder && silent_ms + age_ms < program.life.patience_ms
         });
@@ -68,7 +70,8 @@ impl Heard {
                 xxh3_64_with_seed(program.life.name.as_bytes(), seed),
             )
         })?;
-        let (name, url) = (program.life.name.clone(), program.url.clone());
+        let name = program.life.name.clone();
+        let url = program.url.clone();
         Some(ProgramRef { name, life: None, url, silent_ms: Some(silent_ms + age_ms) })
     }
 }

@@ -38,8 +38,8 @@ pub struct RefusedView {
 
 impl RefusedView {
     fn of(name: &str, RefusedState { id_b64, by, at, row }: RefusedState) -> Self {
-        let ((id, id_b64), size) =
-            (id_texts(&codec::from_base64(&id_b64).unwrap_or_default()), row.size().unwrap_or(0));
+        let (id, id_b64) = id_texts(&codec::from_base64(&id_b64).unwrap_or_default());
+        let size = row.size().unwrap_or(0);
         let content_type = row.content_type.unwrap_or_default();
         Self { name: name.to_owned(), id, id_b64, fence: row.fence, by, at, size, content_type }
     }
@@ -113,11 +113,13 @@ impl Registers {
         after: &str,
         limit: usize,
     ) -> Result<(Vec<RefusedView>, Option<String>), NodeError> {
-        let (view, limit) = (self.control.view_with(name).await?, limit.clamp(1, PAGE_MAX));
+        let view = self.control.view_with(name).await?;
+        let limit = limit.clamp(1, PAGE_MAX);
         let bucket = view.state.buckets.get(&refused_bucket(register(&view, name)?.id));
         let bucket = bucket.ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?.id;
         let prefix = id.map(|id| key_of(id.as_bytes(), "")).unwrap_or_default().into();
-        let (mut found, wall_ms) = (Vec::new(), time::wall_ms());
+        let mut found = Vec::new();
+        let wall_ms = time::wall_ms();
         let visit = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
             let view = |kept| RefusedView::of(key.rsplit('/').next().unwrap_or_default(), kept);
@@ -159,7 +161,8 @@ impl Registers {
         kept: &str,
         if_match: Option<&str>,
     ) -> Result<(), NodeError> {
-        let ((_, state), began_ms) = (self.refused_state(name, id, kept).await?, now_ms());
+        let (_, state) = self.refused_state(name, id, kept).await?;
+        let began_ms = now_ms();
         self.audit(caller, "restores a refused state", name, id).await?;
         loop {
             let mut found = self.find(name, id).await?;

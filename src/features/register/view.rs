@@ -60,13 +60,15 @@ pub(super) fn id_texts(id: &[u8]) -> (Option<String>, Option<String>) {
 
 impl IdView {
     fn of(id: &[u8], row: &Row, etag: Option<String>) -> Self {
-        let ((id, id_b64), since) = (id_texts(id), row.since.clone());
+        let (id, id_b64) = id_texts(id);
+        let since = row.since.clone();
         let content_type = row.content_type.clone();
         Self { id, id_b64, fence: row.fence, etag, holder: None, since, next: None, size: row.size(), content_type }
     }
 
     fn with_programs(self, heard: &Heard, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Self {
-        let (next, holder) = (heard.next(lives, key, holder), holder.and_then(|life| heard.holder(lives, life)));
+        let next = heard.next(lives, key, holder);
+        let holder = holder.and_then(|life| heard.holder(lives, life));
         Self { since: self.since.filter(|_| holder.is_some()), holder, next, ..self }
     }
 }
@@ -77,7 +79,8 @@ impl Registers {
         if holder.is_some_and(|life| !is_known(&found.view.state.tasks.lives, life)) {
             self.control.catch_up_if_possible().await;
         }
-        let (heard, state) = (self.programs.heard().await, self.control.state());
+        let heard = self.programs.heard().await;
+        let state = self.control.state();
         IdView::of(id.as_bytes(), &found.row, found.etag.clone()).with_programs(
             &heard,
             &state.tasks.lives,
@@ -99,16 +102,22 @@ impl Registers {
     /// [`NodeError`].
     pub async fn list(&self, name: &str, filter: Filter) -> Result<(Vec<IdView>, Option<Vec<u8>>), NodeError> {
         let Filter { prefix, after, by, limit } = filter;
-        let (view, limit) = (self.control.view_with(name).await?, limit.clamp(1, LIST_PAGE_MAX));
+        let view = self.control.view_with(name).await?;
+        let limit = limit.clamp(1, LIST_PAGE_MAX);
         let bucket = register(&view, name)?.id;
-        let (mut rows, mut looked_at, mut last, mut next, mut failure) = (Vec::new(), 0, Vec::new(), None, None);
+        let mut rows = Vec::new();
+        let mut looked_at = 0;
+        let mut last = Vec::new();
+        let mut next = None;
+        let mut failure = None;
         let mut take = |id: &[u8], value| -> Result<bool, NodeError> {
             if rows.len() == limit || looked_at == LOOK_AT_MAX {
                 next = Some(std::mem::take(&mut last));
                 return Ok(false);
             }
             (looked_at, last) = (looked_at + 1, id.to_vec());
-            let (row, key): (Row, _) = (from_json(&value)?, IndexKey::new(bucket, &Key::new(id.to_vec())?));
+            let row: Row = from_json(&value)?;
+            let key = IndexKey::new(bucket, &Key::new(id.to_vec())?);
             let holder = row.holder(floor_of(&view, &key)).map(str::to_owned);
             if by.is_none() || holder.as_deref().and_then(|life| life.splitn(3, '.').nth(2)) == by.as_deref() {
                 rows.push((IdView::of(id, &row, Some(operation::etag(value.dot))), key, holder));
@@ -124,7 +133,8 @@ impl Registers {
         if rows.iter().filter_map(|(.., holder)| holder.as_ref()).any(|life| !is_known(&view.state.tasks.lives, life)) {
             self.control.catch_up_if_possible().await;
         }
-        let (heard, state) = (self.programs.heard().await, self.control.state());
+        let heard = self.programs.heard().await;
+        let state = self.control.state();
         let views = rows
             .into_iter()
             .map(|(id, key, holder)| id.with_programs(&heard, &state.tasks.lives, &key, holder.as_deref()));

@@ -28,7 +28,8 @@ impl SinkService {
         if from_ms > to_ms {
             return Err(invalid("from", "it is after `to`"));
         }
-        let (mut first, mut last) = (from_ms / HOUR_MS, to_ms / HOUR_MS);
+        let mut first = from_ms / HOUR_MS;
+        let mut last = to_ms / HOUR_MS;
         if last - first > HOURS_MAX {
             let born_ms = self.control.state().birth.as_ref().map_or(0, |birth| birth.at_ms);
             (first, last) = (first.max(born_ms / HOUR_MS), last.min(self.cluster.time_ms() / HOUR_MS + 1));
@@ -44,7 +45,8 @@ impl SinkService {
         log: BucketId,
         hours: &RangeInclusive<u64>,
     ) -> Result<BTreeMap<Segment, Progress>, NodeError> {
-        let (mut all, after) = (BTreeMap::new(), entry::key_prefix(PROGRESS, *hours.start()).to_vec());
+        let mut all = BTreeMap::new();
+        let after = entry::key_prefix(PROGRESS, *hours.start()).to_vec();
         let collect = |key: &[u8], object: &Object| match Slot::of(log, key) {
             Some(Slot::Progress(segment)) if hours.contains(&segment.hour) => {
                 all.insert(segment, Progress::of(Some(object)));
@@ -61,7 +63,8 @@ impl SinkService {
         log: BucketId,
         hours: &RangeInclusive<u64>,
     ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
-        let (mut all, mut told) = (BTreeMap::<Segment, Tally>::new(), BTreeSet::new());
+        let mut all = BTreeMap::<Segment, Tally>::new();
+        let mut told = BTreeSet::new();
         for (node, answer) in
             self.ask_all(SinkRequest::Held { log, first_hour: *hours.start(), last_hour: *hours.end() }).await
         {
@@ -94,7 +97,8 @@ impl SinkService {
         for day in self.days(from_ms, to_ms)? {
             for Fed { id: feed, log, .. } in feeds.iter().cloned() {
                 // In this order: an entry goes only after its progress is saved.
-                let (held, mut progress) = (self.held_by_quorum(log, &day).await?, self.progress_of(log, &day).await?);
+                let held = self.held_by_quorum(log, &day).await?;
+                let mut progress = self.progress_of(log, &day).await?;
                 for segment in held.keys() {
                     progress.entry(*segment).or_default();
                 }

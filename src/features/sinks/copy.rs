@@ -60,7 +60,8 @@ impl SinkService {
     }
 
     fn copies(&self) -> bool {
-        let (up, state) = (self.members_up(), self.control.state());
+        let up = self.members_up();
+        let state = self.control.state();
         let knows_who_is_up = up.len() == state.members.keys().filter(|node| state.member(**node).is_some()).count()
             || time::millis(self.cluster.started.elapsed()) > TAKEOVER_MS;
         knows_who_is_up && up.first() == Some(&self.cluster.who.node)
@@ -71,7 +72,11 @@ impl SinkService {
         let (log, _) = view.log_of(id).ok_or(NodeError::Busy)?;
         self.keys.check_log_room(log)?;
         let after = feed.copied_to.as_ref().map(|key| key.0.to_vec()).unwrap_or_default();
-        let (mut changes, mut keys, mut bytes, mut to, logged_ms) = (Vec::new(), 0, 0, None, time::wall_ms());
+        let mut changes = Vec::new();
+        let mut keys = 0;
+        let mut bytes = 0;
+        let mut to = None;
+        let logged_ms = time::wall_ms();
         let collect = |key: &[u8], object: &Object| {
             let key = Blob(key.to_vec().into());
             let new = changes_of(&key, object, with_deleted, logged_ms);

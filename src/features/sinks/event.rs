@@ -88,7 +88,8 @@ impl<'e> Event<'e> {
 }
 
 pub(super) fn render(cluster: ClusterId, id: EntryId, bucket: &str, change: &Change) -> Box<RawValue> {
-    let (sibling, key) = (&change.version, &change.key.0);
+    let sibling = &change.version;
+    let key = &change.key.0;
     let mut event = Event {
         specversion: "1.0",
         id: id.to_string(),

@@ -41,7 +41,9 @@ fn time_left(hours: u64) -> String {
 impl SinkService {
     /// Of the partitions that this node leads.
     pub(super) fn count_backlog(&self) -> Status {
-        let (state, bytes_max, wall_ms) = (self.control.state(), self.bytes_max(), time::wall_ms());
+        let state = self.control.state();
+        let bytes_max = self.bytes_max();
+        let wall_ms = time::wall_ms();
         let up = self.arranged_for.lock().clone();
         let mut status = Status { bytes: self.backlog().bytes().values().sum(), bytes_max, sinks: Vec::new(), up };
         let free = self.disk.health().space.map_or(u64::MAX, |space| space.free.saturating_sub(self.disk.reserve()));
@@ -86,7 +88,9 @@ impl SinkService {
     }
 
     fn view_of(&self, name: &str, sink: &Sink, answers: &[(NodeId, SinkResponse)], may_define: bool) -> SinkView {
-        let (state, mut told, mut silent) = (self.control.state(), Vec::new(), Vec::new());
+        let state = self.control.state();
+        let mut told = Vec::new();
+        let mut silent = Vec::new();
         for (node, answer) in answers {
             let status = if let SinkResponse::Status(status) = answer { Some(status) } else { None };
             told.extend(status);
@@ -96,7 +100,8 @@ impl SinkService {
         }
         let parts = || told.iter().flat_map(|status| &status.sinks).filter(|backlog| backlog.sink == name);
         let copying = sink.feeds.iter().filter(|(_, feed)| feed.copied_to.is_some()).map(|(bucket, _)| bucket.clone());
-        let (copying, waiting): (Vec<_>, u64) = (copying.collect(), parts().map(|it| it.waiting).sum());
+        let copying: Vec<_> = copying.collect();
+        let waiting: u64 = parts().map(|it| it.waiting).sum();
         let last_error = parts().find_map(|it| it.last_error.clone());
         let states = [
             (sink.paused, "paused"),
@@ -127,7 +132,8 @@ impl SinkService {
 
 impl Subsystem for SinkService {
     fn gauges(&self) -> Vec<Gauge> {
-        let (status, gauge) = (self.status.lock(), |name, help, value| Gauge { name, help, value });
+        let status = self.status.lock();
+        let gauge = |name, help, value| Gauge { name, help, value };
         let sum = |of: fn(&Backlog) -> u64| status.sinks.iter().map(of).sum();
         let oldest_ms = status.sinks.iter().filter_map(|it| it.oldest_ms).min();
         let oldest_s = oldest_ms.map_or(0, |since| time::wall_ms().saturating_sub(since) / 1000);
@@ -146,10 +152,12 @@ impl Subsystem for SinkService {
 
     /// Each node speaks for the partitions that it leads. A paused sink raises them too, because its log still fills.
     fn findings(&self) -> Vec<Finding> {
-        let (state, status, me) =
-            (self.control.state(), self.status.lock().clone(), Subject::Node(self.cluster.who.node));
+        let state = self.control.state();
+        let status = self.status.lock().clone();
+        let me = Subject::Node(self.cluster.who.node);
         let Some(first) = status.sinks.first() else { return Vec::new() };
-        let (mut found, wall_ms) = (Vec::new(), time::wall_ms());
+        let mut found = Vec::new();
+        let wall_ms = time::wall_ms();
         let is_behind = |it: &&Backlog| {
             let allowed_ms = state.sink(&it.sink).map_or(u64::MAX, |sink| sink.definition.behind_ms);
             it.hours_left.is_some() && it.oldest_ms.is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)

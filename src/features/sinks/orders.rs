@@ -72,7 +72,9 @@ fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally
 impl SinkService {
     pub(super) fn parked_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
         self.learn_changes();
-        let (state, backlog, mut all) = (self.control.state(), self.backlog(), Vec::new());
+        let state = self.control.state();
+        let backlog = self.backlog();
+        let mut all = Vec::new();
         for fed in state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink)) {
             let later = backlog.parked(fed.id, fed.log).filter(|(id, _)| Some(*id) > after);
             all.extend(later.take(limit).map(|(id, why)| (id, why.to_owned())));
@@ -174,7 +176,8 @@ impl SinkService {
             Order::Park => "parks waiting events",
         };
         self.control.order_in_words(caller, format!("{verb} of sink `{name}`"), Command::Note).await?;
-        let (feeds, number) = (&feeds, draw());
+        let feeds = &feeds;
+        let number = draw();
         let amend = |(segment, numbers): (Segment, Tally)| async move {
             let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else { return Ok(Affected::default()) };
             let stored = self.keys.read_key(&segment.index_key(), None).await?;

@@ -108,7 +108,9 @@ impl SinkService {
             if all.len() >= limit || bytes_max == 0 || !all.is_empty() && self.cluster.is_silent(node) {
                 break;
             }
-            let (sink, limit, lease_ms) = (name.to_owned(), limit - all.len(), time::millis(lease));
+            let sink = name.to_owned();
+            let limit = limit - all.len();
+            let lease_ms = time::millis(lease);
             if let SinkResponse::Taken { lease, changes } =
                 self.ask(node, SinkRequest::Take { sink, limit, bytes_max, lease_ms }).await
             {
@@ -230,7 +232,8 @@ impl SinkService {
 
     /// As many of these entries as fit and can be read now.
     pub(super) async fn changes_of(&self, name: &str, items: Vec<Item>, bytes_max: usize) -> Vec<(Item, Change)> {
-        let (mut found, mut bytes) = (Vec::with_capacity(items.len()), 0);
+        let mut found = Vec::with_capacity(items.len());
+        let mut bytes = 0;
         for (feed, id) in items {
             let Some(change) = self.entry_here(id) else {
                 // Repair brings a damaged entry again.
@@ -259,7 +262,8 @@ impl SinkService {
 
     pub(super) async fn lease_here(&self, name: &str, limit: usize, bytes_max: usize, lease_ms: u64) -> SinkResponse {
         let _turn = self.leasing.lock().await;
-        let (found, lease) = (self.gather(name, limit, bytes_max, &[]).await, draw());
+        let found = self.gather(name, limit, bytes_max, &[]).await;
+        let lease = draw();
         let items: Vec<Item> = found.iter().map(|(item, _)| *item).collect();
         if items.is_empty() || !self.backlog().lease(name, lease, items, now_ms(), now_ms().saturating_add(lease_ms)) {
             return SinkResponse::NotNow;
@@ -278,7 +282,8 @@ impl SinkService {
 
     /// Records entries as delivered, or as parked where they have a reason.
     pub(super) fn record<'w>(&self, answers: impl Iterator<Item = (Item, Option<&'w str>)>) {
-        let (mut backlog, wall_ms) = (self.backlog(), time::wall_ms());
+        let mut backlog = self.backlog();
+        let wall_ms = time::wall_ms();
         for (item, why) in answers {
             self.delivered.fetch_add(u64::from(why.is_none()), Ordering::Relaxed);
             backlog.record(item, why.map_or(Outcome::Delivered, |_| Outcome::Parked), why.unwrap_or_default(), wall_ms);

@@ -65,7 +65,8 @@ struct Target {
 
 impl Target {
     fn of(sink: &Sink) -> Option<Self> {
-        let (url, key) = (sink.definition.url.clone()?, sink::signing_key(sink.secret.as_ref()?)?);
+        let url = sink.definition.url.clone()?;
+        let key = sink::signing_key(sink.secret.as_ref()?)?;
         (!sink.paused).then_some(Self { url, single: sink.definition.single, key })
     }
 }
@@ -142,7 +143,8 @@ struct Sender {
 impl SinkService {
     /// Runs one sender for each push sink. A change of its target starts it again, without the pause of earlier failures.
     pub(super) async fn keep_pushing(self: &Arc<Self>) {
-        let (mut senders, mut moved) = (BTreeMap::<String, Running>::new(), self.control.moved());
+        let mut senders = BTreeMap::<String, Running>::new();
+        let mut moved = self.control.moved();
         loop {
             let state = self.control.state();
             let wanted =
@@ -288,8 +290,8 @@ impl Sender {
             ("application/cloudevents-batch+json", format!("[{events}]"))
         };
         // The same events get the same id, as the standard asks of a retry.
-        let (id, seconds) =
-            (format!("msg_{}", codec::hex(&checksum::sha256_16(&[body.as_bytes()]))), time::wall_ms() / 1000);
+        let id = format!("msg_{}", codec::hex(&checksum::sha256_16(&[body.as_bytes()])));
+        let seconds = time::wall_ms() / 1000;
         let headers = [
             ("user-agent", format!("ringfort/{}", release::own())),
             ("content-type", content_type.to_owned()),

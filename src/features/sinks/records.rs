@@ -55,8 +55,9 @@ impl SinkService {
         entries: Vec<(T, EntryId, Change)>,
         bytes_max: usize,
     ) -> (Vec<(T, Change)>, Vec<T>) {
-        let (mut maps, mut wanted, mut keys) =
-            (BTreeMap::new(), Vec::<(Bucket, IndexKey, Vec<Dot>)>::new(), Vec::new());
+        let mut maps = BTreeMap::new();
+        let mut wanted = Vec::<(Bucket, IndexKey, Vec<Dot>)>::new();
+        let mut keys = Vec::new();
         for (_, id, change) in &entries {
             let bucket = maps.entry(id.segment.bucket).or_insert_with(|| self.map_of(id.segment.bucket)).as_ref();
             let key = bucket.and_then(|bucket| Some(IndexKey::new(bucket.id, &Key::new(change.key.0.to_vec()).ok()?)));
@@ -71,14 +72,16 @@ impl SinkService {
             wanted.into_iter().map(|(bucket, key, writes)| self.read_record(bucket, key, writes)).collect();
         let mut reads =
             pin!(stream::iter(reads).buffer_unordered(AT_ONCE).take_until(tokio::time::sleep(READS_WITHIN)));
-        let (mut records, mut bytes) = (BTreeMap::new(), 0);
+        let mut records = BTreeMap::new();
+        let mut bytes = 0;
         while bytes < 4 * bytes_max
             && let Some((key, record)) = reads.next().await
         {
             bytes += record.as_ref().map_or(0, Object::bytes_about);
             records.insert(key, record);
         }
-        let (mut filled, mut bytes) = (Vec::with_capacity(entries.len()), 0);
+        let mut filled = Vec::with_capacity(entries.len());
+        let mut bytes = 0;
         let mut unreadable = Vec::new();
         for ((item, _, mut change), key) in entries.into_iter().zip(keys) {
             if let Some(key) = key {

@@ -63,7 +63,9 @@ impl SinkService {
     /// The next waiting and parked changes; none at the end. Copies are left out, because a restored sink makes a new one.
     pub async fn undelivered(&self, walk: &mut Undelivered) -> Result<Option<Vec<SavedChange>>, NodeError> {
         let Some(after) = walk.after.take() else { return Ok(None) };
-        let (Fed { bucket, id: feed, log }, mut page, mut bytes) = (&walk.fed, Vec::new(), 0);
+        let Fed { bucket, id: feed, log } = &walk.fed;
+        let mut page = Vec::new();
+        let mut bytes = 0;
         let collect = |key: &[u8], object: &Object| {
             if let (Some(Slot::Entry(id)), Some(change)) = (Slot::of(*log, key), Change::of(object)) {
                 bytes += change.bytes();
@@ -75,7 +77,8 @@ impl SinkService {
         self.keys
             .visit_objects(*log, Range { prefix: vec![ENTRY], after, way: Way::Forward }, PAGE_ENTRIES, collect)
             .await?;
-        let (mut saved, nothing) = (Vec::new(), Progress::default());
+        let mut saved = Vec::new();
+        let nothing = Progress::default();
         for (id, change) in page.into_iter().filter(|(_, change)| change.cause != Cause::Copy) {
             let hour = id.segment.hour;
             if walk.progress.0 != Some(hour) {
@@ -106,8 +109,8 @@ impl SinkService {
         let restore = |SavedChange { sink, bucket, entry }| async move {
             let unfit = || NodeError::Unsuitable(format!("an undelivered change of sink `{sink}` cannot be read"));
             let change = codec::from_base64(&entry).and_then(|bytes| Change::decode(&bytes)).ok_or_else(unfit)?;
-            let (feed, id) =
-                (view.state.sink(&sink)?.feeds.get(&bucket).ok_or_else(unfit)?.id, view.defined(&bucket)?.id);
+            let feed = view.state.sink(&sink)?.feeds.get(&bucket).ok_or_else(unfit)?.id;
+            let id = view.defined(&bucket)?.id;
             let (log, _) = view.log_of(id).ok_or_else(unfit)?;
             self.keys.log_for((log, Addressees::Only(feed)), id, Change { logged_ms: time::wall_ms(), ..change }).await
         };

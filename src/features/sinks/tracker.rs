@@ -104,8 +104,12 @@ impl SinkService {
 
     /// Tells the backlog which partitions this node leads: those of which it is the first live owner.
     fn arrange(&self, started_ms: u64) {
-        let (view, up, me, now_ms) = (self.control.view(), self.members_up(), self.cluster.who.node, now_ms());
-        let (mut backlog, mut leads) = (self.backlog(), BTreeMap::new());
+        let view = self.control.view();
+        let up = self.members_up();
+        let me = self.cluster.who.node;
+        let now_ms = now_ms();
+        let mut backlog = self.backlog();
+        let mut leads = BTreeMap::new();
         for log in view.logs.values().filter(|_| self.cluster.is_serving()) {
             let Some(known) = view.bucket(log.id) else { continue };
             // Nobody has sent a new log before. But a node that has just started does not know yet who is up.
@@ -127,7 +131,8 @@ impl SinkService {
     }
 
     async fn keep_arranged(&self, started_ms: u64) {
-        let (mut moved, mut peer_status) = (self.control.moved(), self.cluster.peer_status_changes());
+        let mut moved = self.control.moved();
+        let mut peer_status = self.cluster.peer_status_changes();
         let mut basis = None;
         loop {
             let now = (self.control.view().index, self.members_up(), self.cluster.is_serving());
@@ -151,7 +156,8 @@ impl SinkService {
 
     /// At the limit, only the logs with more than an even share refuse writes: one dead receiver must not stop all buckets.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
-        let (max, bytes) = (self.bytes_max(), self.backlog().bytes().clone());
+        let max = self.bytes_max();
+        let bytes = self.backlog().bytes().clone();
         let share = if bytes.values().sum::<u64>() < max { u64::MAX } else { max / bytes.len().max(1) as u64 };
         bytes.into_iter().filter(|(_, bytes)| *bytes >= share).map(|(log, _)| log).collect()
     }
@@ -216,7 +222,8 @@ impl SinkService {
 
     async fn keep_swept(self: &Arc<Self>) {
         for tick in 0_u64.. {
-            let (this, looks) = (Arc::clone(self), tick.is_multiple_of(LOOK_EVERY));
+            let this = Arc::clone(self);
+            let looks = tick.is_multiple_of(LOOK_EVERY);
             let swept = worker::block("freeing the change logs", move || {
                 if looks {
                     this.learn_changes();
@@ -236,7 +243,8 @@ impl SinkService {
 
     /// Removes entries for about one tick, so at most half of the time. Blocks.
     fn remove_done(&self) -> Result<(), NodeError> {
-        let (began, mut queued) = (time::mono(), 0);
+        let began = time::mono();
+        let mut queued = 0;
         while began.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
             let Some((segment, done)) = self.backlog().take_done() else { break };
             // A removal may fail later. The next look then finds what is left.

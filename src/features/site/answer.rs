@@ -32,7 +32,8 @@ fn forbidden(why: &str) -> NodeError {
 impl SiteService {
     fn admitted(&self, secret: &str) -> Option<Admitted> {
         self.control.check_membership().ok()?;
-        let (state, hash) = (self.control.state(), invite::hash(secret));
+        let state = self.control.state();
+        let hash = invite::hash(secret);
         let site = &state.sections.site;
         let invite = site.invite.as_ref().filter(|open| open.hash == hash && self.cluster.time_ms() < open.expires_ms);
         let link = site.link.as_ref().filter(|link| link.role == Role::Answers(hash));
@@ -121,7 +122,8 @@ impl SiteService {
     }
 
     async fn answer_linked(&self, link: &Link, call: Call) -> Result<Reply, NodeError> {
-        let (terms, direction) = (&link.terms, link.terms.direction);
+        let terms = &link.terms;
+        let direction = link.terms.direction;
         Ok(match call {
             Call::Beat(mut theirs) => {
                 let error = theirs.error.take();

@@ -56,7 +56,8 @@ impl SiteService {
 
     /// This site cannot call, so it leaves a wish for the other's next call.
     async fn wish_comparison(&self) -> Result<Vec<Compared>, NodeError> {
-        let (wish, began) = (draw(), time::mono());
+        let wish = draw();
+        let began = time::mono();
         loop {
             if let Some(result) = self.take_granted(wish) {
                 let all = result.map_err(|why| failed(format!("the calling site reports: {why}")))?;
@@ -76,12 +77,13 @@ impl SiteService {
     pub(super) async fn compare_over(&self, line: &mut Line<'_>, link: &Link) -> Result<Vec<Compared>, NodeError> {
         let mut all = Vec::new();
         for bucket in &link.terms.buckets {
-            let (mut compared, mut next) =
-                (Compared { bucket: bucket.clone(), ..Compared::default() }, Some(Blob::default()));
+            let mut compared = Compared { bucket: bucket.clone(), ..Compared::default() };
+            let mut next = Some(Blob::default());
             while let Some(after) = next {
                 let now_ms = self.cluster.time_ms();
                 let mine = self.page(bucket, &after, None, now_ms).await?;
-                let (until, sum) = (mine.until.clone(), mine.sum());
+                let until = mine.until.clone();
+                let sum = mine.sum();
                 let call = Call::Compare { bucket: bucket.clone(), after: after.clone(), until, sum, now_ms };
                 let Reply::Page(theirs) = line.call(call).await? else { return Err(unexpected()) };
                 let theirs = theirs.as_ref().unwrap_or(&mine);
@@ -104,10 +106,12 @@ impl SiteService {
         until: Option<Blob>,
         wall_ms: u64,
     ) -> Result<Page, NodeError> {
-        let (id, turn) = (self.control.view().named(bucket)?.id, Arc::new(self.permits.list_turn().await?));
+        let id = self.control.view().named(bucket)?.id;
+        let turn = Arc::new(self.permits.list_turn().await?);
         let range = Range { prefix: Vec::new(), after: after.0.to_vec(), way: Way::Forward };
         let mut walk = Walk::new(&self.keys, id, range, Depth::Brief, ROWS_MAX, turn);
-        let (mut page, mut seen) = (Page { rows: Vec::new(), until }, 0);
+        let mut page = Page { rows: Vec::new(), until };
+        let mut seen = 0;
         while seen < PAGE_KEYS {
             match walk.ready() {
                 Ready::Entry(entry) if page.until.as_ref().is_none_or(|until| entry.key() <= &*until.0) => {

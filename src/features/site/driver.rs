@@ -28,7 +28,8 @@ impl SiteService {
         let mut moved = self.control.moved();
         while !self.stopping.has_begun() {
             moved.mark_unchanged();
-            let (link, is_linked) = (self.driven_link(), self.control.state().site_link().is_some());
+            let link = self.driven_link();
+            let is_linked = self.control.state().site_link().is_some();
             let drive = async {
                 match link.as_ref().and_then(|link| Some((link, link.dial()?))) {
                     Some((link, dial)) => Box::pin(self.drive(link, dial)).await,
@@ -57,8 +58,10 @@ impl SiteService {
     }
 
     async fn drive(&self, link: &Link, dial: &Dial) {
-        let (errors, wish) = (<[Mutex<Option<String>>; 2]>::default(), watch::Sender::new(None));
-        let ([sending, receiving], line) = (&errors, || Line::new(self, link.other, dial));
+        let errors = <[Mutex<Option<String>>; 2]>::default();
+        let wish = watch::Sender::new(None);
+        let [sending, receiving] = &errors;
+        let line = || Line::new(self, link.other, dial);
         tokio::join!(
             self.keep_flowing(link, line(), true, sending),
             self.keep_flowing(link, line(), false, receiving),

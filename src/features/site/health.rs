@@ -72,7 +72,8 @@ fn wall_time(steady_ms: u64) -> String {
 
 impl SiteService {
     fn contact(&self) -> MutexGuard<'_, Contact> {
-        let (link, mut contact) = (self.control.state().site_link().map(|link| link.since_ms), self.contact.lock());
+        let link = self.control.state().site_link().map(|link| link.since_ms);
+        let mut contact = self.contact.lock();
         if contact.link != link || link.is_none() {
             *contact = Contact { link, good_ms: now_ms(), ..Contact::default() };
         }
@@ -89,14 +90,16 @@ impl SiteService {
                 theirs.oldest.take_if(|text| time::parse_rfc3339(text).is_none());
             }
         }
-        let (state, notice) = (self.control.state(), Notice::Site(Box::new(news.clone())));
+        let state = self.control.state();
+        let notice = Notice::Site(Box::new(news.clone()));
         let others = state.members.keys().filter(|node| **node != self.cluster.who.node && self.cluster.is_up(**node));
         others.for_each(|node| self.cluster.say(*node, &notice));
         self.hear(news);
     }
 
     pub fn hear(&self, news: News) {
-        let (mut contact, now_ms) = (self.contact(), now_ms());
+        let mut contact = self.contact();
+        let now_ms = now_ms();
         match news {
             News::Contact { theirs, error } => {
                 match &error {
@@ -154,8 +157,10 @@ impl SiteService {
     async fn link_view(&self, link: &Link) -> LinkView {
         let direction = link.terms.direction;
         let sink = if direction.sends() { self.sinks.view(SITE, false).await.ok() } else { None };
-        let (contact, is_copying) = (self.contact(), sink.as_ref().is_some_and(|sink| !sink.copying.is_empty()));
-        let (failure, parked) = (contact.failure(), sink.as_ref().map_or(0, |sink| sink.parked));
+        let contact = self.contact();
+        let is_copying = sink.as_ref().is_some_and(|sink| !sink.copying.is_empty());
+        let failure = contact.failure();
+        let parked = sink.as_ref().map_or(0, |sink| sink.parked);
         let outgoing = sink.map(|sink| Backlog { waiting: sink.waiting, oldest: sink.oldest });
         let told = contact.heard.as_ref().filter(|_| direction.receives());
         let incoming = told.map(|(_, report)| Backlog { waiting: report.waiting, oldest: report.oldest.clone() });
@@ -187,7 +192,8 @@ impl SiteService {
 
 impl Subsystem for SiteService {
     fn gauges(&self) -> Vec<Gauge> {
-        let (contact, gauge) = (self.contact(), |name, help, value| Gauge { name, help, value });
+        let contact = self.contact();
+        let gauge = |name, help, value| Gauge { name, help, value };
         let [sent, received] = [&self.sent, &self.received].map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge("ringfort_site_linked", "1 if the cluster has a second site.", u64::from(contact.link.is_some())),

@@ -112,7 +112,8 @@ impl<'s> Line<'s> {
     async fn try_each_address(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
         let is_new_call = matches!(call, Call::Survey(_));
         let body = Bytes::from(self.site.frame(call).encode());
-        let (mut refused, mut unreached) = (None, None);
+        let mut refused = None;
+        let mut unreached = None;
         self.refused = None;
         self.retry_after = Duration::ZERO;
         self.lost_an_answer = false;

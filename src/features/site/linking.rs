@@ -110,7 +110,8 @@ impl SiteService {
         }
         let mine = self.stock(&terms).await?;
         self.require_level_for_maps(caller, &terms, &definitions(&theirs)).await?;
-        let (hash, since_ms) = (invite::hash(lasting.secret.reveal()), self.cluster.time_ms());
+        let hash = invite::hash(lasting.secret.reveal());
+        let since_ms = self.cluster.time_ms();
         let command = Command::Site(SiteCommand::Link {
             link: Box::new(Link { other, terms, role: Role::Calls(lasting), since_ms }),
             theirs: definitions(&theirs),
@@ -206,7 +207,8 @@ impl SiteService {
 
     /// Those buckets of a link that this site has.
     pub(super) async fn stock(&self, terms: &Terms) -> Result<BTreeMap<String, Stock>, NodeError> {
-        let (state, mut all) = (self.control.state(), BTreeMap::new());
+        let state = self.control.state();
+        let mut all = BTreeMap::new();
         for (name, bucket) in state.visible_buckets().filter(|(name, _)| terms.buckets.contains(*name)) {
             self.control.view().check_open(name)?;
             let mut has_values = false;

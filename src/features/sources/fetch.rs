@@ -260,7 +260,8 @@ mod tests {
         std::fs::write(&path, vec![b'x'; 1 << 20]).unwrap();
         let (to, mut pieces) = mpsc::channel(1);
         let copied = std::thread::scope(|scope| {
-            let (dir, path) = (dir.path(), &path);
+            let dir = dir.path();
+            let path = &path;
             let copying = scope.spawn(move || copy(dir, path, &to));
             assert!(pieces.blocking_recv().is_some());
             File::options().append(true).open(path).unwrap().write_all(b"more").unwrap();

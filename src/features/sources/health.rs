@@ -48,7 +48,8 @@ impl Sources {
 
 impl Subsystem for Sources {
     fn gauges(&self) -> Vec<Gauge> {
-        let (state, gauge) = (self.control.state(), |name, help, value| Gauge { name, help, value });
+        let state = self.control.state();
+        let gauge = |name, help, value| Gauge { name, help, value };
         let [tries, rows] = [&self.tries, &self.rows_written].map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge("ringfort_sources", "Sources of the cluster.", state.sections.sources.len() as u64),
@@ -68,7 +69,8 @@ impl Subsystem for Sources {
             let run = |it: SourceRunView| json!({ "at": it.tick, "by": it.by, "verdict": it.outcome, "what": it.counts.to_string(), "failure": it.failure });
             let source = |it: SourceView| {
                 let runs: Vec<Value> = it.runs.into_iter().map(run).collect();
-                let (kind, schedule) = (it.definition.mode, it.schedule);
+                let kind = it.definition.mode;
+                let schedule = it.schedule;
                 json!({ "name": it.name, "kind": kind, "schedule": schedule, "state": it.state, "failure": it.failure, "runs": runs })
             };
             json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source).collect::<Vec<_>>() })

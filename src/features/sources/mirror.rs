@@ -39,7 +39,8 @@ impl<'f> Vanished<'f> {
 
     /// None after the last one.
     pub(super) async fn next_page(&mut self) -> Result<Option<Vec<Key>>, NodeError> {
-        let (mut page, wall_ms) = (Vec::new(), time::wall_ms());
+        let mut page = Vec::new();
+        let wall_ms = time::wall_ms();
         while page.len() < LIST_PAGE_MAX {
             match self.walk.ready() {
                 Ready::Entry(entry) if entry.live(wall_ms).is_none() => {}
@@ -65,7 +66,8 @@ pub(super) async fn remove(
     lease: LeaseWatch,
 ) -> Result<u64, NodeError> {
     let (to, mut told) = mpsc::channel(1);
-    let (progress, report) = (Progress::new(to, keys.len() as u64), ImportReport::default());
+    let progress = Progress::new(to, keys.len() as u64);
+    let report = ImportReport::default();
     let mut storing =
         Storing::new(imports.keys.clone(), bucket.clone(), ExistingRow::Replace, report, progress).under(Some(lease));
     let removed = worker::block("removing vanished rows", move || {

@@ -71,7 +71,8 @@ struct Attempt<'a> {
 impl Sources {
     /// Runs a try and reports its end. None where the source is gone.
     pub async fn run(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<Outcome> {
-        let (began, state) = (time::mono(), self.control.state());
+        let began = time::mono();
+        let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
         // Rows with a TTL may have expired, and a run by hand is meant to mend the bucket.
         let may_skip =
@@ -125,7 +126,8 @@ impl Attempt<'_> {
 
     /// Brings the bucket in step with a file.
     async fn follow(&mut self, file: File, facts: Facts) -> Result<(), Failure> {
-        let (definition, hash) = (&self.source.definition, facts.hash());
+        let definition = &self.source.definition;
+        let hash = facts.hash();
         let mut shape = shape(definition, &facts.head)?;
         // Many servers name Latin-1 for every file, so their word counts only for a file that is not UTF-8.
         if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
@@ -187,12 +189,15 @@ impl Attempt<'_> {
     }
 
     async fn store(&mut self, surveyed: Surveyed) -> Result<Bucket, Failure> {
-        let (imports, name) = (&self.sources.imports, &self.source.definition.bucket);
+        let imports = &self.sources.imports;
+        let name = &self.source.definition.bucket;
         let caller = Caller { name: format!("source {}", self.name).into(), ..Caller::local() };
         let import = imports.prepare(&caller, name, surveyed, Some(self.watch.clone())).await?;
         let bucket = self.sources.control.bucket_here(name)?;
         let report = import.finish().await.map_err(Failure::interrupted)?;
-        let (changed, unchanged, rejected) = (report.changed, report.unchanged, report.rejected);
+        let changed = report.changed;
+        let unchanged = report.unchanged;
+        let rejected = report.rejected;
         self.run.counts = Counts { added: report.stored - changed, changed, removed: 0, unchanged, rejected };
         let errors = report.errors.iter().take(3).map(|RowError { line, reason, .. }| format!("line {line}: {reason}"));
         self.run.detail = errors.chain(report.notes).collect::<Vec<_>>().join("; ");

@@ -109,7 +109,8 @@ impl Dispatcher {
         // State and clock are read under the lock, so the scheduler never sees either go back.
         let mut scheduler = self.scheduler.lock();
         let (leader, confirmed_ago_ms) = self.lead()?;
-        let (tasks, now) = (self.tasks(), Now { steady_ms: time::since_boot_ms(), wall_ms, confirmed_ago_ms });
+        let tasks = self.tasks();
+        let now = Now { steady_ms: time::since_boot_ms(), wall_ms, confirmed_ago_ms };
         scheduler.take_if(|scheduler| scheduler.leader() != leader);
         Some(run(scheduler.get_or_insert_with(|| Scheduler::new(leader, self.on(), &tasks)), &tasks, now))
     }

@@ -20,7 +20,8 @@ const BUNDLE_ROWS: usize = 30;
 impl TaskService {
     /// By name, with the reason. Sources have an alarm of their own.
     fn failing(&self, on: On) -> Vec<(String, String)> {
-        let (state, now_ms) = (self.control.state(), self.cluster.time_ms());
+        let state = self.control.state();
+        let now_ms = self.cluster.time_ms();
         let tasks = if on == On::One { self.shared.tasks() } else { self.local.tasks() };
         let own = tasks
             .all
@@ -59,7 +60,8 @@ impl Subsystem for TaskService {
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("tasks", async {
-            let (state, mut tasks) = (self.control.state(), Vec::new());
+            let state = self.control.state();
+            let mut tasks = Vec::new();
             for view in self.views(false).into_iter().filter(|view| !state.sections.sources.contains_key(&view.name)) {
                 let Some(task) = state.tasks.all.get(&view.name) else { continue };
                 let row = |run: RunView| {

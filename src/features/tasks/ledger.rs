@@ -81,7 +81,8 @@ impl TaskService {
         task: &Task,
         copied: &mut u64,
     ) -> Result<(), NodeError> {
-        let (view, after) = (self.control.view(), *copied);
+        let view = self.control.view();
+        let after = *copied;
         let Some(bucket) = view.state.buckets.get(BUCKET) else { return Ok(()) };
         for row in task.rows.settled().filter(|row| row.number > after) {
             let (position, node) = self.position(task, row);
@@ -92,7 +93,8 @@ impl TaskService {
             *copied = row.number;
             if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {
                 // Without the note: logs leave the site in bundles, and a program may answer anything.
-                let (tick, outcome) = (tick_text(row.ticks.first_ms), row.end.outcome.name());
+                let tick = tick_text(row.ticks.first_ms);
+                let outcome = row.end.outcome.name();
                 tracing::warn!(task = name, tick, outcome, "a run did not succeed; `ringfort task runs` says why");
             }
         }

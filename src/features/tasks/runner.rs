@@ -33,7 +33,8 @@ const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);
 impl TaskService {
     /// Does the work for tasks until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (cluster, local) = (&self.shared, &self.local);
+        let cluster = &self.shared;
+        let local = &self.local;
         let work = async {
             if !local.tasks().is_used() {
                 cluster.until(Tasks::is_used).await;
@@ -86,7 +87,8 @@ impl TaskService {
 
     /// Competes with the other nodes for the tries of a task, for as long as it has a `call`.
     async fn run_task(self: Arc<Self>, name: String) {
-        let (mut pause, mut holder) = (Duration::ZERO, self.holder(None));
+        let mut pause = Duration::ZERO;
+        let mut holder = self.holder(None);
         while !self.is_stopping() && self.called_definition(&name).is_some() {
             // A drained node only looks now and then, so the others come first.
             let (wait_ms, rest) = if self.cluster.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };

@@ -169,7 +169,9 @@ impl TaskService {
     /// All tasks by name. Only operators see the query of a `call`.
     #[must_use]
     pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
-        let (cluster, local, now_ms) = (self.shared.tasks(), self.local.tasks(), self.cluster.time_ms());
+        let cluster = self.shared.tasks();
+        let local = self.local.tasks();
+        let now_ms = self.cluster.time_ms();
         cluster
             .all
             .iter()

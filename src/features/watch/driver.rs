@@ -40,14 +40,16 @@ struct Driver {
 
 /// Runs until nobody watches the bucket, or it is gone.
 pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
-    let (mut moved, view) = (watches.control.moved(), watches.control.view());
+    let mut moved = watches.control.moved();
+    let view = watches.control.view();
     let Some(known) = view.bucket(watched.bucket) else {
         watches.try_to_end(&watched, true);
         return;
     };
     let tracker = Tracker::new(watches.cluster.who.node, &view.state.layout, known.numbers, now_ms());
     let mut driver = Driver { watches, watched, tracker, polled: BTreeSet::new(), waits: FuturesUnordered::new() };
-    let (mut ticks, stopping) = (tokio::time::interval(TICK), driver.watches.stopping.clone());
+    let mut ticks = tokio::time::interval(TICK);
+    let stopping = driver.watches.stopping.clone();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     drop(view);
     while !stopping.has_begun() {
@@ -108,7 +110,8 @@ impl Driver {
     }
 
     fn handle(&mut self, ended: Ended) {
-        let (bucket, now_ms) = (self.watched.bucket, now_ms());
+        let bucket = self.watched.bucket;
+        let now_ms = now_ms();
         let mut clients = self.watched.clients.lock();
         match ended {
             Ended::Poll(node, after, page) => {

@@ -42,7 +42,8 @@ impl Waiter {
     /// # Errors
     /// Of a read; the bucket is gone.
     pub async fn changed(&mut self, known: Option<&Value>) -> Result<Option<Value>, NodeError> {
-        let (state, key) = (Keys::state_of(known), IndexKey::new(self.watched.bucket, &self.key));
+        let state = Keys::state_of(known);
+        let key = IndexKey::new(self.watched.bucket, &self.key);
         let live = known.into_iter().flat_map(|known| known.object.live(known.now_ms));
         let ends_ms = live.filter_map(|sibling| sibling.expires_ms).min();
         loop {

@@ -48,7 +48,8 @@ impl Keys {
                 answers.entry(*at).or_default().push((*owner, merged));
             }
         }
-        let (now, mut outcomes) = (self.view(), Vec::with_capacity(all.len()));
+        let now = self.view();
+        let mut outcomes = Vec::with_capacity(all.len());
         for (at, (one, rules)) in all.iter().zip(&rules).enumerate() {
             let (held, missed): (Vec<_>, Vec<_>) =
                 answers.remove(&at).into_iter().flatten().partition(|(_, merged)| matches!(merged, Merged::Held(_)));
@@ -88,7 +89,8 @@ impl Keys {
     }
 
     async fn absorb_at(&self, view: &View, owner: NodeId, share: &[(usize, &Foreign)]) -> Vec<Merged> {
-        let (mut messages, mut bytes) = (Vec::<Vec<Merge>>::new(), 0);
+        let mut messages = Vec::<Vec<Merge>>::new();
+        let mut bytes = 0;
         for (_, Foreign { key, object, floor }) in share {
             let epoch = view.assignment(key.partition()).epoch;
             let merge = Merge { key: WireKey::from(key), object: Sealed::of(key, object), epoch, floor: *floor };
@@ -101,8 +103,11 @@ impl Keys {
             }
         }
         let send = |merges: Vec<Merge>| async move {
-            let (count, cluster) = (merges.len(), &self.0.cluster);
-            let (left_ms, stamp, request) = (time::millis(ANSWER_BUDGET), cluster.stamp(), Request::Merges(merges));
+            let count = merges.len();
+            let cluster = &self.0.cluster;
+            let left_ms = time::millis(ANSWER_BUDGET);
+            let stamp = cluster.stamp();
+            let request = Request::Merges(merges);
             let frame =
                 RequestFrame { epoch: 0, view: view.index, steady_ms: now_ms(), left_ms, floor: 0, stamp, request };
             if cluster.is_up(owner)

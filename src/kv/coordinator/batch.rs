@@ -52,7 +52,8 @@ struct Message {
 
 impl Batch {
     async fn run(mut self, mut turn: Turn) {
-        let (mut moved, mut timer) = (self.kv.0.control.moved(), Timer::default());
+        let mut moved = self.kv.0.control.moved();
+        let mut timer = Timer::default();
         let mut events = Vec::new();
         self.perform();
         loop {
@@ -73,7 +74,8 @@ impl Batch {
 
     fn handle(&mut self, events: Vec<(usize, Event)>) {
         // The view comes first: no answer counts under rules that this node knows to be over.
-        let (view, now_ms) = (self.kv.view(), now_ms());
+        let view = self.kv.view();
+        let now_ms = now_ms();
         self.writes.iter_mut().for_each(|run| run.refresh(&self.kv, &view));
         for (at, event) in events {
             self.sends_singly |= matches!(event, Event::Owner { merged: None, .. });
@@ -85,7 +87,8 @@ impl Batch {
 
     /// Starts what the writes need next.
     fn perform(&mut self) {
-        let (mut messages, mut syncs) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut syncs = Vec::new();
         let room = if self.sends_singly { 0 } else { WRITE_BATCH_BYTES };
         for (at, run) in self.writes.iter_mut().enumerate() {
             run.perform(&self.kv, &mut |step| match step {
@@ -112,11 +115,14 @@ impl Batch {
             Ok([Merge { key, object, epoch, floor }]) => (epoch, floor, Request::Merge { key, object, round: 0 }),
             Err(merges) => (0, 0, Request::Merges(merges)),
         };
-        let (steady_ms, left_ms, stamp) = (now_ms(), time::millis(ANSWER_BUDGET), self.kv.0.cluster.stamp());
+        let steady_ms = now_ms();
+        let left_ms = time::millis(ANSWER_BUDGET);
+        let stamp = self.kv.0.cluster.stamp();
         let view = self.kv.view().index;
         let body = RequestFrame { epoch, view, steady_ms, left_ms, floor, stamp, request }.encode();
         for from in to {
-            let (answer, writes) = (self.kv.0.cluster.ask(from, Lane::Requests, &body, ANSWER_BUDGET), writes.clone());
+            let answer = self.kv.0.cluster.ask(from, Lane::Requests, &body, ANSWER_BUDGET);
+            let writes = writes.clone();
             self.waits.push(Box::pin(async move {
                 let answer = answer.await.ok();
                 let event = |(at, epoch, round, mut merges): (_, _, _, Range<usize>)| {
@@ -141,7 +147,8 @@ fn pack(
     (at, round): (usize, u32),
 ) {
     to.sort_unstable();
-    let (bytes, epoch) = (merge.bytes_about() + entry.as_ref().map_or(0, |entry| entry.bytes_about()), merge.epoch);
+    let bytes = merge.bytes_about() + entry.as_ref().map_or(0, |entry| entry.bytes_about());
+    let epoch = merge.epoch;
     let add = |message: &mut Message| {
         let first = message.merges.len();
         message.merges.extend(entry.map(|entry| *entry));

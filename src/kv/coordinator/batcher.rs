@@ -65,7 +65,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unanswered_batches_delay_the_next_one_only_briefly() {
-        let (batcher, began) = (Batcher::default(), tokio::time::Instant::now());
+        let batcher = Batcher::default();
+        let began = tokio::time::Instant::now();
         let mut unanswered = Vec::new();
         for write in 0..WRITE_BATCHES_AT_ONCE {
             unanswered.push(batcher.push(write).unwrap().start().await);
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn a_batch_that_never_starts_drops_its_writes() {
-        let (batcher, write) = (Batcher::default(), Arc::new(()));
+        let batcher = Batcher::default();
+        let write = Arc::new(());
         drop([batcher.push(Arc::clone(&write)), batcher.push(Arc::clone(&write))]);
         assert_eq!(Arc::strong_count(&write), 1);
         assert!(batcher.push(write).is_some());

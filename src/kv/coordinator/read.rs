@@ -127,7 +127,8 @@ impl Run {
     fn begin(kv: Keys, key: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
         let view = kv.view();
         let (known, fanout, core) = core_of(&kv, &view, &key, level, deadline_ms).ok_or_else(|| bucket_gone(&key))?;
-        let (waits, floor) = (FuturesUnordered::new(), kv.0.store.floor(key.partition()));
+        let waits = FuturesUnordered::new();
+        let floor = kv.0.store.floor(key.partition());
         Ok(Self {
             kv,
             key,
@@ -232,7 +233,8 @@ impl Run {
     }
 
     fn look_here(&mut self, me: NodeId, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
-        let (now, partition) = (self.kv.view(), self.key.partition());
+        let now = self.kv.view();
+        let partition = self.key.partition();
         let input = if now.assignment(partition).epoch != self.view.assignment(partition).epoch {
             read::Input::Stale
         } else if self.kv.0.cluster.is_serving() {
@@ -246,7 +248,8 @@ impl Run {
 
     fn merge_here(&mut self, me: NodeId, object: &Object, round: u32) {
         let merged = self.kv.0.store.merge(&self.key, object, self.known.kind, self.floor);
-        let (kv, partition) = (self.kv.clone(), self.key.partition());
+        let kv = self.kv.clone();
+        let partition = self.key.partition();
         let epoch = self.view.assignment(partition).epoch;
         self.waits.push(Box::pin(async move {
             let durable = match merged {
@@ -268,7 +271,8 @@ impl Run {
         let left_ms = self.deadline_ms.saturating_sub(now_ms());
         let body = self.kv.0.cluster.question_at(&self.view, self.key.partition(), self.floor, left_ms, request);
         let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
-        let (key, kv) = (self.key.clone(), self.kv.clone());
+        let key = self.key.clone();
+        let kv = self.kv.clone();
         self.waits.push(Box::pin(async move {
             let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
             let input = match answer.response {

@@ -37,7 +37,8 @@ impl Keys {
 
     /// Mints the version and starts to replicate it. This node must hold what the write replaces.
     pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
-        let (view, floor) = (self.view(), self.0.store.floor(wanted.key.partition()));
+        let view = self.view();
+        let floor = self.0.store.floor(wanted.key.partition());
         let Minted { version, pending } = self.mint(&view, &wanted.key, &wanted.update, Rule::Always)?;
         let version = version.ok_or(NodeError::Unknown)?;
         let (tell, told) = oneshot::channel();
@@ -56,7 +57,8 @@ impl Keys {
     /// operation was done before is only known for certain with the others. And a condition is judged by what enough owners
     /// hold.
     async fn bring_what_was_seen(&self, wanted: &WriteRequest) -> Result<(), NodeError> {
-        let (key, update) = (&wanted.key, &wanted.update);
+        let key = &wanted.key;
+        let update = &wanted.update;
         let (misses_seen, names_nothing) = match &update.basis {
             Basis::Read(Some(seen)) => {
                 let here = self.0.store.newest(key)?;
@@ -176,10 +178,14 @@ impl Run {
     ) -> Result<Self, NodeError> {
         let rules = write_rules(&view, &wanted.key, wanted.w).ok_or_else(|| bucket_gone(&wanted.key))?;
         let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
-        let (me, deadline_ms) = (kv.me(), wanted.deadline_ms);
+        let me = kv.me();
+        let deadline_ms = wanted.deadline_ms;
         let core = Write::new(me, rules, Arc::clone(&version.object), wins, now_ms(), deadline_ms);
         let sync = Some(Step::Sync { pending, round: core.round(), nth: 0 });
-        let (ahead, again, pauses, tell) = (0, None, pulse::standstills(), Some(tell));
+        let ahead = 0;
+        let again = None;
+        let pauses = pulse::standstills();
+        let tell = Some(tell);
         Ok(Self { wanted, core, view, version, floor, ahead, sync, syncs: 0, again, pauses, tell })
     }
 
@@ -279,7 +285,8 @@ impl Run {
     }
 
     fn send(&self, to: Owners, object: &Object, round: u32) -> Step {
-        let (epoch, floor) = (self.epoch(), self.floor);
+        let epoch = self.epoch();
+        let floor = self.floor;
         let merge = |key, object| Merge { key: WireKey::from(key), object: Sealed::of(key, object), epoch, floor };
         let entry = self.version.entry.as_ref().map(|entry| Box::new(merge(&entry.key, &entry.object)));
         Step::Send { to, merge: merge(&self.wanted.key, object), entry, round }
@@ -288,7 +295,8 @@ impl Run {
     fn answer(&mut self, kv: &Keys, answer: write::Answer) {
         let result = match answer {
             write::Answer::Ok { acked_by } => {
-                let (update, context) = (&self.wanted.update, self.version.context.clone());
+                let update = &self.wanted.update;
+                let context = self.version.context.clone();
                 let done = Done { context, stamp: self.version.stamp, acked_by };
                 if update.keyed && update.kind == Kind::Lww && self.tell.is_some() {
                     kv.0.answered.keep((self.wanted.key.bucket(), update.op), done.clone());
@@ -305,7 +313,8 @@ impl Run {
     /// What stands here now, with this write in it, or what came after it; and the floor before it was read. None where the
     /// own journal has refused the write.
     fn read_again(&mut self, kv: &Keys) -> Option<Arc<Object>> {
-        let (store, key) = (&kv.0.store, &self.wanted.key);
+        let store = &kv.0.store;
+        let key = &self.wanted.key;
         self.floor = store.floor(key.partition());
         let newest = store.newest(key).ok().flatten();
         newest.filter(|object| object.context.covers(self.version.dot))

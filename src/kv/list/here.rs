@@ -112,7 +112,8 @@ impl Here {
         // Twice the even share: few partitions are asked a second time.
         self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
         self.open();
-        let (mut entries, mut weight) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut weight = 0;
         while self.lost.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
             let Some(entry) = self.held.take().or_else(|| self.next()) else { break };
             weight += entry.weight();
@@ -191,7 +192,8 @@ impl Source {
     fn fetch(&mut self, kv: &Keys, part: &Part, chunk: usize) -> Result<(), StoreError> {
         let Self { partition, ready, after, more } = self;
         *more = false;
-        let (last, prefix) = (after.clone(), part.range.prefix.as_slice());
+        let last = after.clone();
+        let prefix = part.range.prefix.as_slice();
         let share = AHEAD_BYTES / (chunk * part.partitions.len()).max(1);
         let mut visit = |index_key: &IndexKey, object: Object| {
             let key = index_key.user_key();

@@ -87,7 +87,8 @@ impl Walk {
         cut(&mut range); // The merge of two records needs their items.
         let depth =
             if kv.view().bucket(bucket).is_some_and(|known| known.kind == Kind::Map) { Depth::Whole } else { depth };
-        let (kv, without) = (kv.clone(), BTreeMap::new());
+        let kv = kv.clone();
+        let without = BTreeMap::new();
         Self {
             kv,
             bucket,
@@ -155,7 +156,8 @@ impl Walk {
                 }
                 Err(too_few) => return Err(self.too_few(too_few)),
             };
-            let (mut is_whole, mut ahead) = (true, None);
+            let mut is_whole = true;
+            let mut ahead = None;
             for (from, heard) in self.hear(&mut run, until_ms).await {
                 is_whole &= self.took(&mut run, from, heard, &mut ahead);
             }
@@ -187,7 +189,8 @@ impl Walk {
         for some in doubtful.chunks_mut(DOUBTS_AT_ONCE) {
             let found = try_join_all(some.iter().map(|entry| self.kv.read_strong(&entry.key))).await?;
             for (entry, object) in some.iter_mut().zip(found) {
-                let (key, object) = (entry.key.clone(), object.map(Arc::unwrap_or_clone).unwrap_or_default());
+                let key = entry.key.clone();
+                let object = object.map(Arc::unwrap_or_clone).unwrap_or_default();
                 **entry = match self.depth {
                     Depth::Brief => Entry::brief(key, object, run.kind),
                     Depth::Whole => Entry::whole(key, object),
@@ -199,7 +202,8 @@ impl Walk {
 
     /// By the present view, with those that are not known to be of no use.
     fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
-        let (view, me) = (self.kv.view(), self.kv.me());
+        let view = self.kv.view();
+        let me = self.kv.me();
         let known = view.bucket(self.bucket).ok_or_else(|| self.bucket_gone())?;
         let partitions = view.state.layout.assignments().filter(|(partition, _)| self.partitions.contains(*partition));
         let rules: Vec<(PartitionId, Quorum)> =
@@ -222,7 +226,8 @@ impl Walk {
 
     async fn hear(&self, run: &mut Run, until_ms: u64) -> Vec<(NodeId, OwnerRows)> {
         let me = self.kv.me();
-        let (mut looks, mut asks) = (None, Vec::new());
+        let mut looks = None;
+        let mut asks = Vec::new();
         for (node, partitions, after) in run.merging.wanted() {
             if node == me {
                 looks = run.here.take();
@@ -248,7 +253,9 @@ impl Walk {
         if !self.kv.0.cluster.is_serving() {
             return (None, OwnerRows::Without(Partitions::ALL, None));
         }
-        let (limit, turn, partitions) = (self.limit, Arc::clone(&self.turn), here.partitions());
+        let limit = self.limit;
+        let turn = Arc::clone(&self.turn);
+        let partitions = here.partitions();
         let looked = worker::block("listing keys", move || {
             let _turn = turn;
             let gathered = here.gather(limit);
@@ -289,7 +296,8 @@ impl Walk {
         let left_ms = until_ms.saturating_sub(now_ms()).min(time::millis(ROWS_BUDGET));
         let epoch = view.state.layout.version;
         let request = Request::Rows(Box::new(request));
-        let (steady_ms, stamp) = (time::steady_ms().0, self.kv.0.cluster.stamp());
+        let steady_ms = time::steady_ms().0;
+        let stamp = self.kv.0.cluster.stamp();
         let question = RequestFrame { epoch, view: view.index, steady_ms, left_ms, floor: 0, stamp, request };
         let lane = match self.depth {
             Depth::Brief => Lane::Requests,

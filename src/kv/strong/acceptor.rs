@@ -46,7 +46,9 @@ impl Acceptor {
 
     /// Returns when all promises and proposals that it answers for are durable.
     pub(super) async fn answer(&self, questions: Vec<Question>) -> Vec<Answer> {
-        let (view, is_serving, mut bytes) = (self.control.view(), self.cluster.is_serving(), 0);
+        let view = self.control.view();
+        let is_serving = self.cluster.is_serving();
+        let mut bytes = 0;
         let begin = |question| {
             let vote =
                 if is_serving && bytes < ANSWER_BYTES_MAX { self.vote(&view, question) } else { Err(Answer::Failed) };
@@ -65,7 +67,8 @@ impl Acceptor {
             }
         }
         // Meanwhile this node may have given a partition's new owners all that it had, without this vote.
-        let (view, is_serving) = (self.control.view(), self.cluster.is_serving());
+        let view = self.control.view();
+        let is_serving = self.cluster.is_serving();
         let end = |vote: Result<Vote, Answer>| match vote {
             Ok(vote) if view.assignment(vote.partition).is_too_late(vote.epoch) => Answer::Outdated { floor: 0 },
             Ok(_) if !is_serving => Answer::Failed,

@@ -132,14 +132,17 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
 }
 
 fn ask(acceptor: &Arc<Acceptor>, from: NodeId, letters: Vec<usize>, questions: Vec<Question>) -> Waiting<Answers> {
-    let (cluster, view) = (&acceptor.cluster, acceptor.control.view().index);
+    let cluster = &acceptor.cluster;
+    let view = acceptor.control.view().index;
     if from == cluster.who.node {
         let acceptor = Arc::clone(acceptor);
         return Box::pin(async move {
             Answers { from, letters, answers: acceptor.answer(questions).await, view, steady_ms: None }
         });
     }
-    let (left_ms, stamp, request) = (time::millis(ANSWER_BUDGET), cluster.stamp(), Request::Votes(questions));
+    let left_ms = time::millis(ANSWER_BUDGET);
+    let stamp = cluster.stamp();
+    let request = Request::Votes(questions);
     let frame = RequestFrame { epoch: 0, view, steady_ms: now_ms(), left_ms, floor: 0, stamp, request };
     let answer = cluster.ask(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
     Box::pin(async move {

@@ -96,7 +96,8 @@ struct Queue {
 
 /// Adds a request to the queue of its key, and starts that queue if there is none.
 pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, push: Push) {
-    let (mut queues, mut mail) = (strong.queues.lock(), Mail::Push(Box::new(push)));
+    let mut queues = strong.queues.lock();
+    let mut mail = Mail::Push(Box::new(push));
     if let Some(queue) = queues.get(key) {
         match queue.try_send(mail) {
             Err(TrySendError::Closed(returned)) => mail = returned,
@@ -108,8 +109,11 @@ pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, push: Push) {
     let _receiver_is_here = back.try_send(mail);
     queues.insert(key.clone(), back.clone());
     drop(queues);
-    let (core, basis, failing) = Default::default();
-    let (strong, key) = (Arc::clone(strong), key.clone());
+    let core = Default::default();
+    let basis = Default::default();
+    let failing = Default::default();
+    let strong = Arc::clone(strong);
+    let key = key.clone();
     let queue = Queue {
         strong,
         key,
@@ -239,7 +243,8 @@ impl Queue {
     /// None if the bucket is gone.
     fn start(&mut self) -> Option<()> {
         let Strong { store, control, dots, counts, .. } = &*self.strong;
-        let ((rules, epoch), partition) = (rules_of(&control.view(), &self.key)?, self.key.partition());
+        let (rules, epoch) = rules_of(&control.view(), &self.key)?;
+        let partition = self.key.partition();
         let floor = store.floor(partition);
         let own = store.newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(own.as_deref());
@@ -255,7 +260,8 @@ impl Queue {
             },
         };
         count(&counts.proposals);
-        let (known, began_ms) = (own.filter(|_| accepted != Ballot::ZERO), now_ms());
+        let known = own.filter(|_| accepted != Ballot::ZERO);
+        let began_ms = now_ms();
         self.basis = Basis { epoch, floor, known, began_ms, only_reads: self.writes == 0, ..Basis::default() };
         self.is_due = false;
         self.core.start(start, began_ms);

@@ -45,7 +45,8 @@ impl Session {
         bytes_max: usize,
         patience: Duration,
     ) -> Result<Answer, String> {
-        let (Self { endpoint, sender, connection }, upload_s) = (self, body.len() as u64 / BYTES_PER_S_MIN);
+        let Self { endpoint, sender, connection } = self;
+        let upload_s = body.len() as u64 / BYTES_PER_S_MIN;
         let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
         let request = Request::post(endpoint.uri.path())
             .header(header::HOST, endpoint.uri.authority().map_or("", |authority| authority.as_str()))
@@ -59,7 +60,9 @@ impl Session {
         let response = timeout(patience + Duration::from_secs(upload_s), sent).await;
         let response = response.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?;
         let retry_after = retry_after(response.headers());
-        let (status, mut body, mut all) = (response.status(), response.into_body(), Vec::new());
+        let status = response.status();
+        let mut body = response.into_body();
+        let mut all = Vec::new();
         let stalled = |_late| failed(&"the answer stopped");
         while let Some(frame) = timeout(patience, connection.drive(body.frame())).await.map_err(stalled)? {
             all.extend_from_slice(&frame.map_err(|error| failed(&error))?.into_data().unwrap_or_default());

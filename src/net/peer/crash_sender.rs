@@ -45,7 +45,8 @@ impl CrashSender {
             Ok(_) => return shared.counters.add(Count::FrameUnexpected),
             Err(ended) => return shared.count_end(&ended),
         };
-        let (node, question) = (self.node, frame.body);
+        let node = self.node;
+        let question = frame.body;
         let answering = AssertUnwindSafe(async { shared.inbox.crash_sender(node, question).await }).catch_unwind();
         let said = match answering.await {
             Ok(answer) => self.stream.say(Kind::Answer, frame.id, &answer).await,

@@ -46,7 +46,8 @@ impl UnauthenticatedPeer {
             return self.stream.close().await;
         };
         place.leave();
-        let (from, question) = (self.from, frame.body);
+        let from = self.from;
+        let question = frame.body;
         let answering = AssertUnwindSafe(async { shared.inbox.guest(from, question).await }).catch_unwind();
         let said = match answering.await {
             Ok(answer) if answer.len() <= GUEST_BODY_BYTES_MAX => {

@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn late_pings_are_counted_over_connections_and_a_long_way_makes_none_late() {
-        let (mut trips, now) = (RoundTrips::default(), time::mono());
+        let mut trips = RoundTrips::default();
+        let now = time::mono();
         for ms in [300, 510, 320, 900] {
             trips.ask(now);
             trips.answered(now + Duration::from_millis(ms));
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn the_middle_of_the_last_ones_is_told_and_a_single_slow_one_is_none() {
-        let (mut trips, mut now) = (RoundTrips::default(), time::mono());
+        let mut trips = RoundTrips::default();
+        let mut now = time::mono();
         trips.answered(now);
         let mut trip = |trips: &mut RoundTrips, ms: u64| {
             trips.ask(now);
@@ -107,7 +109,8 @@ mod tests {
         assert_eq!(trips.middle(), Some(Duration::from_millis(400)));
         assert_eq!(trips.took.len(), ROUND_TRIPS_KEPT);
         // Several are under way where each takes longer than the time between two.
-        let (mut slow, began) = (RoundTrips::default(), time::mono());
+        let mut slow = RoundTrips::default();
+        let began = time::mono();
         let at = |ms: u64| began + Duration::from_millis(ms);
         for step in 0..20 {
             slow.ask(at(step * 500));

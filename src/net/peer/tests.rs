@@ -199,7 +199,8 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 /// Two nodes that know each other.
 async fn pair() -> (Node, Node) {
     let authority = Authority::new();
-    let (one, two) = (Node::start(&authority.node(1)), Node::start(&authority.node(2)));
+    let one = Node::start(&authority.node(1));
+    let two = Node::start(&authority.node(2));
     one.know(&two);
     two.know(&one);
     one.all_up(&two).await;

@@ -59,7 +59,8 @@ impl Shared {
     /// Whether this incarnation of a peer, which was met there, is the one to speak with; where not, there are two of it. In words
     /// for the one that is refused.
     pub(super) fn admit(&self, peer: &Peer, incarnation: Option<Incarnation>, there: Met) -> Result<(), String> {
-        let (listens, counted) = (peer.listens_at(), peer.incarnations.counts());
+        let listens = peer.listens_at();
+        let counted = peer.incarnations.counts();
         let is_silent = || peer.last_heard().is_none_or(|heard| heard.elapsed() >= self.twin_remembered);
         if peer.incarnations.admit(incarnation, is_silent) {
             if counted.is_some_and(|counted| Some(counted) != incarnation) && listens.is_some() {
@@ -67,7 +68,8 @@ impl Shared {
             }
             return Ok(());
         }
-        let (node, before) = (peer.node, *peer.before());
+        let node = peer.node;
+        let before = *peer.before();
         // A connection to the earlier one may not have ended yet.
         let listens = listens.filter(|listens| Some(*listens) != before).map(Met::At);
         let other = listens.or_else(|| peer.calls_from().map(Met::From));

@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn all_that_waits_is_taken_at_once_and_in_order() {
-        let (mut waiting, mut batch) = (Waiting::to_peer(Lane::Requests), Vec::new());
+        let mut waiting = Waiting::to_peer(Lane::Requests);
+        let mut batch = Vec::new();
         assert!(!waiting.take(&mut batch) && waiting.is_empty());
         assert_eq!((push(&mut waiting, b"a"), push(&mut waiting, b"bc")), (Ok((0, 0)), Ok((11, 0))));
         assert!(waiting.take(&mut batch) && waiting.is_empty());
@@ -148,7 +149,8 @@ mod tests {
 
     #[test]
     fn memory_is_used_again_but_not_kept_for_ever() {
-        let (mut waiting, mut batch) = (Waiting::to_peer(Lane::Bulk), Vec::new());
+        let mut waiting = Waiting::to_peer(Lane::Bulk);
+        let mut batch = Vec::new();
         push(&mut waiting, &vec![1; 2 * PEER_QUEUE_BYTES_KEPT]).unwrap();
         for _ in 0..3 {
             assert!(waiting.take(&mut batch));

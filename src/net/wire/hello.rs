@@ -99,7 +99,8 @@ impl Versions {
                 self.lowest, self.highest, theirs.lowest, theirs.highest
             ));
         }
-        let (unknown, missing) = (theirs.required & !self.features, self.required & !theirs.features);
+        let unknown = theirs.required & !self.features;
+        let missing = self.required & !theirs.features;
         if unknown | missing != 0 {
             return Err(format!("features are missing: {unknown:#x} on this node, {missing:#x} on the other"));
         }
@@ -155,7 +156,8 @@ impl Hello {
             features: u64::from_le_bytes(take(&mut rest)?),
         };
         let [purpose] = take(&mut rest)?;
-        let (start, draw) = (take(&mut rest).ok(), take(&mut rest).ok());
+        let start = take(&mut rest).ok();
+        let draw = take(&mut rest).ok();
         let incarnation = start.zip(draw).map(|(start, draw)| (u64::from_le_bytes(start), u64::from_le_bytes(draw)));
         let incarnation = incarnation.map(|(start, draw)| Incarnation { start, draw });
         Ok(Self { versions, purpose: Purpose::from_code(purpose), incarnation })

@@ -21,7 +21,8 @@ fn trusting() -> Decoder {
 }
 
 fn read_by(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
-    let (mut rest, mut frames) = (bytes, Vec::new());
+    let mut rest = bytes;
+    let mut frames = Vec::new();
     while let Some(frame) = decoder.next(&mut rest)? {
         frames.push(frame);
     }
@@ -124,7 +125,8 @@ fn parts_are_judged_before_their_bytes_are_taken() {
         let bytes = [part(9), encode(kind, 0, b"body").unwrap()].concat();
         assert_eq!(read_by(trusting(), &bytes), Err(FrameError::Unexpected), "{kind:?}");
     }
-    let (mut decoder, full) = (trusting(), part(BODY_BYTES_MAX));
+    let mut decoder = trusting();
+    let full = part(BODY_BYTES_MAX);
     let fit = PEER_MESSAGE_BYTES_MAX / BODY_BYTES_MAX;
     for _ in 0..fit {
         assert_eq!(decoder.next(&mut full.as_slice()), Ok(None));
@@ -199,7 +201,9 @@ proptest! {
         let mut bytes: Vec<u8> = bodies.iter().flat_map(|(kind, id, body)| encode(Kind::ALL[*kind], *id, body).unwrap()).collect();
         bytes.extend(&noise);
         let whole = read_by(trusting(), &bytes);
-        let (mut decoder, mut rest, mut cuts) = (trusting(), bytes.as_slice(), cuts.iter().cycle());
+        let mut decoder = trusting();
+let mut rest = bytes.as_slice();
+let mut cuts = cuts.iter().cycle();
         let mut frames = Vec::new();
         let mut pieces = || -> Result<Vec<Frame>, FrameError> {
             while !rest.is_empty() {

@@ -92,7 +92,8 @@ pub(crate) fn open_store(
     memory: &MemoryFile,
     on_poison: &impl Fn() -> OnPoison,
 ) -> Result<(DiskStore, Report), NodeOpenError> {
-    let (journal, index) = (dir.sub("journal"), dir.sub("index"));
+    let journal = dir.sub("journal");
+    let index = dir.sub("index");
     let opened = look(&journal, &index, owner, on_poison);
     if !can_be_refilled(state, identity) {
         return Ok(opened?);

@@ -58,7 +58,8 @@ pub(super) async fn join_instead(
 
 /// Ends a change of cluster that was decided, and removes what is left of any other. To be called before the identity is read.
 pub(super) fn finish(dir: &DataDir) -> Result<(), NodeOpenError> {
-    let (staged, identity) = (dir.path().join(STAGED), dir.sub("identity"));
+    let staged = dir.path().join(STAGED);
+    let identity = dir.sub("identity");
     if !staged.exists() {
         return Ok(());
     }

@@ -68,7 +68,8 @@ pub fn read(der: &[u8]) -> Option<Facts> {
     fields.expect(SEQUENCE)?;
     let issuer = common_name(fields.expect(SEQUENCE)?).unwrap_or_default();
     let mut validity = Elements(fields.expect(SEQUENCE)?);
-    let (not_before_ms, not_after_ms) = (instant(validity.next()?)?, instant(validity.next()?)?);
+    let not_before_ms = instant(validity.next()?)?;
+    let not_after_ms = instant(validity.next()?)?;
     let extensions = fields.find(|(tag, _)| *tag == EXTENSIONS);
     let names = extensions.and_then(|(_, body)| alternative_names(body)).unwrap_or_default();
     Some(Facts { issuer, names, not_before_ms, not_after_ms })

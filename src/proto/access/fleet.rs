@@ -224,8 +224,8 @@ impl Device {
     /// Whether `now` still has its key, and all that it could read and write.
     #[must_use]
     pub fn is_kept_by(&self, now: &Arc<Definition>) -> bool {
-        let (before, has_all) =
-            (&self.definition, |old: &[Pattern], new: &[Pattern]| old.iter().all(|it| new.contains(it)));
+        let before = &self.definition;
+        let has_all = |old: &[Pattern], new: &[Pattern]| old.iter().all(|it| new.contains(it));
         Arc::ptr_eq(before, now)
             || (before.keys.get(self.key).is_some_and(|key| now.keys.contains(key))
                 && has_all(&before.read, &now.read)

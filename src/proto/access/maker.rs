@@ -29,7 +29,8 @@ impl Maker {
     /// The maker of an invite; `None` if the audit no longer has its entry.
     #[must_use]
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
-        let (words, reference) = (describe(invite), reference(invite));
+        let words = describe(invite);
+        let reference = reference(invite);
         let entries = || state.access_audit.entries().rev();
         let stamped = entries().find_map(|entry| {
             let stamp = entry.what.strip_prefix(&words)?.strip_prefix(&reference)?.strip_suffix(')')?;

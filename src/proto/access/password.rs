@@ -96,7 +96,8 @@ fn is_pattern(plain: &str) -> bool {
 
 /// Characters that no walk of at least [`WALK_PIECE`] covers; each walk counts as one.
 fn outside_walks(chars: &[char]) -> usize {
-    let (mut outside, mut rest) = (0, chars);
+    let mut outside = 0;
+    let mut rest = chars;
     while let [_, tail @ ..] = rest {
         let walk = (WALK_PIECE..=rest.len()).take_while(|len| rest.get(..*len).is_some_and(is_walk)).last();
         rest = walk.and_then(|len| rest.get(len..)).unwrap_or(tail);

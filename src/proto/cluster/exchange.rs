@@ -214,7 +214,9 @@ impl<P: Clone + Ord> Compare<P> {
     /// Begins.
     #[must_use]
     pub fn begin(now_ms: u64) -> Self {
-        let (step, until_ms, todo) = (Step::Leaves, now_ms + ANSWER_MS, Some(Effect::AskLeaves { question: 1 }));
+        let step = Step::Leaves;
+        let until_ms = now_ms + ANSWER_MS;
+        let todo = Some(Effect::AskLeaves { question: 1 });
         Self {
             step,
             question: 1,

@@ -108,7 +108,8 @@ impl<P: Clone> Pull<P> {
     #[must_use]
     pub fn new(me: NodeId, sources: Vec<NodeId>, here: Here) -> Self {
         let merged = if here == Here::All { BTreeSet::from([me]) } else { BTreeSet::new() };
-        let (some, sources) = (here != Here::Nothing, sources.into_iter().filter(|source| *source != me).collect());
+        let some = here != Here::Nothing;
+        let sources = sources.into_iter().filter(|source| *source != me).collect();
         let cursors = BTreeMap::new();
         Self { sources, merged, some, cursors, turn: 0, copying: None, rest_until_ms: 0, question: 0, todo: None }
     }
@@ -148,7 +149,9 @@ impl<P: Clone> Pull<P> {
     fn ask(&mut self, now_ms: u64) {
         let Some(copying) = &mut self.copying else { return };
         self.question += 1;
-        let (from, after, question) = (copying.from, copying.after.clone(), self.question);
+        let from = copying.from;
+        let after = copying.after.clone();
+        let question = self.question;
         copying.until_ms = Some(now_ms + PAGE_MS);
         self.todo = Some(match copying.step {
             Step::Objects => Effect::AskObjects { from, question, after },
@@ -194,7 +197,8 @@ impl<P: Clone> Pull<P> {
             copying.step = Step::These;
             copying.until_ms = Some(now_ms + PAGE_MS);
             self.question += 1;
-            let (from, question) = (copying.from, self.question);
+            let from = copying.from;
+            let question = self.question;
             self.todo = Some(Effect::AskThese { from, question, keys: differing });
         }
     }

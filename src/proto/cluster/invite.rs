@@ -78,7 +78,10 @@ impl JoinToken {
     #[must_use]
     pub fn reveal(&self) -> String {
         let Self { seeds, authority, secret, expires_ms } = self;
-        let (authority, secret, expires_ms, seeds) = (*authority, *secret.reveal(), *expires_ms, seeds.clone());
+        let authority = *authority;
+        let secret = *secret.reveal();
+        let expires_ms = *expires_ms;
+        let seeds = seeds.clone();
         let body = Body { authority, secret, expires_ms, seeds };
         let body = postcard::to_stdvec(&body).unwrap_or_else(|error| {
             // Only a type that postcard cannot represent fails here: a bug of ours, found by its first test.

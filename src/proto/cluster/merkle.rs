@@ -135,48 +135,50 @@ mod tests {
     }
 
     proptest! {
-        /// What a run of writes and removals leaves has the tree of what is there, however it came to be there.
-        #[test]
-        fn a_tree_is_a_function_of_what_is_there(
-            steps in proptest::collection::vec((0..40_u8, proptest::option::of(any::<u64>())), 0..200),
-            order in any::<u64>(),
-        ) {
-            let mut there = BTreeMap::new();
-            for (key, fingerprint) in steps {
-                let key = vec![key; 1 + usize::from(key % 3)];
-                match fingerprint {
-                    Some(fingerprint) => drop(there.insert(key, fingerprint)),
-                    None => drop(there.remove(&key)),
+            /// What a run of writes and removals leaves has the tree of what is there, however it came to be there.
+            #[test]
+            fn a_tree_is_a_function_of_what_is_there(
+                steps in proptest::collection::vec((0..40_u8, proptest::option::of(any::<u64>())), 0..200),
+                order in any::<u64>(),
+            ) {
+                let mut there = BTreeMap::new();
+                for (key, fingerprint) in steps {
+                    let key = vec![key; 1 + usize::from(key % 3)];
+                    match fingerprint {
+                        Some(fingerprint) => drop(there.insert(key, fingerprint)),
+                        None => drop(there.remove(&key)),
+                    }
                 }
+                let mut shuffled: Vec<_> = there.iter().collect();
+                shuffled.sort_by_key(|(_, fingerprint)| **fingerprint ^ order);
+                let mut other = Tree::default();
+    let mut halves = [Tree::default(), Tree::default()];
+                for (number, (key, fingerprint)) in shuffled.into_iter().enumerate() {
+                    other.add(key, *fingerprint);
+                    halves[number % 2].add(key, *fingerprint);
+                }
+                let whole = tree(&there);
+                prop_assert_eq!(&other, &whole);
+                prop_assert_eq!(halves[0].root().wrapping_add(halves[1].root()), whole.root(), "parts add up");
             }
-            let mut shuffled: Vec<_> = there.iter().collect();
-            shuffled.sort_by_key(|(_, fingerprint)| **fingerprint ^ order);
-            let (mut other, mut halves) = (Tree::default(), [Tree::default(), Tree::default()]);
-            for (number, (key, fingerprint)) in shuffled.into_iter().enumerate() {
-                other.add(key, *fingerprint);
-                halves[number % 2].add(key, *fingerprint);
-            }
-            let whole = tree(&there);
-            prop_assert_eq!(&other, &whole);
-            prop_assert_eq!(halves[0].root().wrapping_add(halves[1].root()), whole.root(), "parts add up");
-        }
 
-        #[test]
-        fn what_differs_is_in_the_leaves_that_differ(
-            mine in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
-            theirs in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
-        ) {
-            let of = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(key, what)| (key.to_vec(), *what)).collect();
-            let (mine, theirs): (BTreeMap<Vec<u8>, u64>, BTreeMap<Vec<u8>, u64>) = (of(&mine), of(&theirs));
-            let leaves = tree(&mine).differing(&tree(&theirs));
-            let mut wanted = Leaves::default();
-            for key in mine.keys().chain(theirs.keys()).filter(|key| mine.get(*key) != theirs.get(*key)) {
-                prop_assert!(leaves.has(key));
-                wanted.add(leaf_of(key));
+            #[test]
+            fn what_differs_is_in_the_leaves_that_differ(
+                mine in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
+                theirs in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
+            ) {
+                let of = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(key, what)| (key.to_vec(), *what)).collect();
+                let mine: BTreeMap<Vec<u8>, u64> = of(&mine);
+    let theirs: BTreeMap<Vec<u8>, u64> = of(&theirs);
+                let leaves = tree(&mine).differing(&tree(&theirs));
+                let mut wanted = Leaves::default();
+                for key in mine.keys().chain(theirs.keys()).filter(|key| mine.get(*key) != theirs.get(*key)) {
+                    prop_assert!(leaves.has(key));
+                    wanted.add(leaf_of(key));
+                }
+                prop_assert_eq!(leaves, wanted);
+                prop_assert_eq!(leaves.is_empty(), mine == theirs);
+                prop_assert_eq!(tree(&mine).root() == tree(&theirs).root(), mine == theirs);
             }
-            prop_assert_eq!(leaves, wanted);
-            prop_assert_eq!(leaves.is_empty(), mine == theirs);
-            prop_assert_eq!(tree(&mine).root() == tree(&theirs).root(), mine == theirs);
         }
-    }
 }

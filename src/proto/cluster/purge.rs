@@ -161,8 +161,10 @@ impl<P: Clone> Purge<P> {
     #[must_use]
     pub fn begin(others: BTreeSet<NodeId>, floor: u64, tombstones: Vec<(P, u64)>, now_ms: u64) -> Self {
         let todo = others.iter().map(|to| Effect::Ask { to: *to, floor, tombstones: tombstones.clone() }).collect();
-        let (waits, agreed) = (others.clone(), vec![true; tombstones.len()]);
-        let (step, until_ms) = (Step::Asking, now_ms + ANSWER_MS);
+        let waits = others.clone();
+        let agreed = vec![true; tombstones.len()];
+        let step = Step::Asking;
+        let until_ms = now_ms + ANSWER_MS;
         let mut purge = Self { step, floor, tombstones, agreed, others, waits, until_ms, tells: 0, todo };
         purge.decide(now_ms);
         purge

@@ -91,7 +91,8 @@ impl State {
         let Some(known) = self.buckets.get(&bucket) else {
             return Err(Refused::NotFound { what: "bucket", name: bucket });
         };
-        let (rows, max) = (presence::rows_bucket(known.id), presence::BUCKETS_MAX);
+        let rows = presence::rows_bucket(known.id);
+        let max = presence::BUCKETS_MAX;
         if self.buckets.contains_key(&rows) {
             return Ok(Applied::Unchanged);
         }

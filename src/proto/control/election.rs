@@ -228,7 +228,8 @@ mod tests {
             draws >> 33
         };
         for _ in 0..100 {
-            let (mut one, mut two) = (of(1), of(2));
+            let mut one = of(1);
+            let mut two = of(2);
             let mut apart = None;
             for now in LEASE..20 * LEASE {
                 let stand = (one.tick(now, &three(), draw()).is_some(), two.tick(now, &three(), draw()).is_some());

@@ -123,7 +123,8 @@ impl State {
         // A founder raises the level before it has announced its release.
         let has_told = |name: &str| !name.is_empty() || members.len() > 1;
         if let Some(old) = members.iter().find(|member| has_told(&member.release) && is_older(&member.release)) {
-            let (name, runs) = (&old.name, &old.release);
+            let name = &old.name;
+            let runs = &old.release;
             return refuse(format!("{name} still runs {runs}; update all machines, then run `ringfort update finish`"));
         }
         match self.update.open_releases().find(|name| is_older(name)) {

@@ -357,8 +357,10 @@ impl State {
             invite.used_by = Some(Used { node, key });
             replaces = invite.replaces;
         }
-        let (state, reason) = (MemberState::Joining, format!("admitted with invite {id}"));
-        let (admitted_ms, key) = (at_ms, Some(key));
+        let state = MemberState::Joining;
+        let reason = format!("admitted with invite {id}");
+        let admitted_ms = at_ms;
+        let key = Some(key);
         let member = Member {
             name,
             zone,

@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_restore_takes_over_only_the_buckets_that_its_earlier_attempt_closed() {
-        let (mut state, whole) = (State::default(), marker_of(None));
+        let mut state = State::default();
+        let whole = marker_of(None);
         assert_eq!(state.plan_restore(&whole, &names(&["a", "b"])), Ok(Start::New));
         let attempt = Some(Attempt { node: NodeId(2), number: 7 });
         let first = Unfinished { marker: whole.clone(), attempt, closed: names(&["a", "b"]) };

@@ -58,7 +58,8 @@ impl SchemaCommand {
                 format!("{}, strong fields {}", bucket.in_words(), listed(strong))
             }
             Self::PutIndex { bucket, name, index } => {
-                let (of_type, field) = (index.of_type.name(), index.field.escape_debug());
+                let of_type = index.of_type.name();
+                let field = index.field.escape_debug();
                 format!("sets index `{name}` of bucket `{bucket}`: {of_type} at `{field}`")
             }
             Self::RemoveIndex { bucket, name } => format!("removes index `{name}` of bucket `{bucket}`"),
@@ -159,7 +160,8 @@ impl State {
             let why = format!("bucket `{name}` keeps its strong fields ({}); export it into a new bucket", listed(has));
             return Err(Reason::Conflict.because(why));
         }
-        let (id, companion) = (BucketId(self.next_bucket), strong_like(&definition));
+        let id = BucketId(self.next_bucket);
+        let companion = strong_like(&definition);
         let applied = self.put_bucket(name, definition)?;
         if applied == Applied::Made && !strong.is_empty() {
             self.add_bucket(strong_bucket(id), companion);
@@ -189,7 +191,9 @@ impl State {
 
     fn put_index(&mut self, bucket: &str, name: String, index: &index::Definition) -> Result<Applied, Refused> {
         let Bucket { id, definition, .. } = self.user_bucket(bucket)?;
-        let (id, schema, invalid) = (*id, self.schema(*id), |why: String| Reason::Invalid.because(why));
+        let schema = self.schema(*id);
+        let id = *id;
+        let invalid = |why: String| Reason::Invalid.because(why);
         if !is_name(&name) {
             return Err(Refused::BadName(format!(
                 "an index's name has 1 to {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"

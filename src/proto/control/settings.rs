@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn a_refused_change_keeps_all_values() {
-        let (mut state, long) = (at_level_one(), "x".repeat(VALUE_BYTES_MAX + 1));
+        let mut state = at_level_one();
+        let long = "x".repeat(VALUE_BYTES_MAX + 1);
         assert!(set(&mut state, &[("a", Some("1")), ("b", Some(&long))]).is_err());
         assert_eq!(state, at_level_one());
         assert!(matches!(set(&mut State::default(), &[("a", Some("1"))]), Err(Refused::Level(_))));

@@ -238,7 +238,8 @@ mod tests {
             (state.layout.assignment(PartitionId(7)).epoch > before, state.log_id("b"))
         };
         let remove = |name: &str| SinkCommand::Remove { name: name.to_owned() };
-        let (first, second) = (Some(BucketId(2 | LOG_BIT)), Some(BucketId(3 | LOG_BIT)));
+        let first = Some(BucketId(2 | LOG_BIT));
+        let second = Some(BucketId(3 | LOG_BIT));
         let seen = [put("x"), put("x"), put("y"), remove("x"), remove("y"), put("x")].map(&mut raises_epochs);
         assert_eq!(seen, [(true, first), (false, first), (true, first), (true, first), (true, None), (true, second)]);
 
@@ -261,7 +262,8 @@ mod tests {
 
     #[test]
     fn stored_forms_keep_their_bytes() {
-        let (mut state, name) = (state(), || "x".to_owned());
+        let mut state = state();
+        let name = || "x".to_owned();
         state.apply(Command::Sink(put("x"))).unwrap();
         let stored = postcard::to_stdvec(&state).unwrap();
         assert!(codec::hex(&stored).ends_with("041c0101780108687474703a2f2f61010203010162010001000101730001"));

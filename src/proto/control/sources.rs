@@ -83,7 +83,8 @@ impl State {
     }
 
     fn check_target(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
-        let (bucket, is_mirror) = (&definition.bucket, definition.mode == Mode::Mirror);
+        let bucket = &definition.bucket;
+        let is_mirror = definition.mode == Mode::Mirror;
         if is_mirror {
             self.check_not_received(bucket)?;
         }

@@ -197,7 +197,9 @@ impl<'de> Visitor<'de> for StateVisitor {
 }
 
 fn with_tail(state: State, mut tail: &[u8]) -> Option<State> {
-    let (update, mut tasks, sections) = (next(&mut tail)?, next(&mut tail)?, next::<Vec<_>>(&mut tail)?);
+    let update = next(&mut tail)?;
+    let mut tasks = next(&mut tail)?;
+    let sections = next::<Vec<_>>(&mut tail)?;
     let sections = Sections::decode(&sections, &mut tasks)?;
     tail.is_empty().then_some(State { update, tasks: tasks.into(), sections, ..state })
 }

@@ -255,7 +255,8 @@ fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
             assert_ne!(state.apply(ordered(Via::Session, command)), Ok(Applied::Unchanged));
         }
     }
-    let (all, access) = (&state.audit, &state.access_audit);
+    let all = &state.audit;
+    let access = &state.access_audit;
     assert!(all.anchor().seq > given.len() as u64, "the first ones are pushed out of the chain of all");
     assert_eq!((all.verify(), access.verify(), access.anchor().seq), (Ok(()), Ok(()), 0));
     let kept: Vec<_> = access.entries().map(|entry| (entry.seq, entry.what.clone())).collect();

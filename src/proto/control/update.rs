@@ -278,7 +278,8 @@ impl State {
             return self.offer(release, file, at_ms, waits);
         }
         let Some(rollout) = &mut self.update.rollout else { return refuse("there is no update") };
-        let (is_complete, is_finished) = (rollout.is_complete(&self.members), rollout.stage == Stage::Finished);
+        let is_complete = rollout.is_complete(&self.members);
+        let is_finished = rollout.stage == Stage::Finished;
         match command {
             UpdateCommand::Pause | UpdateCommand::Resume if is_complete => return refuse("the update is complete"),
             UpdateCommand::Pause if is_finished => return refuse("the update is finished"),
@@ -322,7 +323,8 @@ impl State {
         let Some(before) = self.check_offer(&release, file, self.level())? else { return Ok(Applied::Unchanged) };
         let stage = if waits { Stage::Paused } else { Stage::Going };
         let file_before = self.update.rollout.as_ref().filter(|last| last.release == before).and_then(|last| last.file);
-        let (file, machines) = (Some(file), BTreeMap::new());
+        let file = Some(file);
+        let machines = BTreeMap::new();
         let rollout = Rollout { release, before, file, file_before, is_back: false, begun_ms: at_ms, stage, machines };
         self.update.rollout = Some(rollout);
         Ok(Applied::Made)
@@ -335,7 +337,8 @@ impl State {
     pub fn check_offer(&self, release: &str, file: ReleaseFile, level: Level) -> Result<Option<String>, Refused> {
         let members = || self.members.values().filter(|member| member.state != MemberState::Removed);
         if let Some(old) = members().find(|member| release::is_newer(FIRST, &member.release)) {
-            let (name, runs) = (&old.name, &old.release);
+            let name = &old.name;
+            let runs = &old.release;
             return Err(Refused::Update(format!(
                 "machine {name} runs release {runs}, which cannot be updated from here; install a newer one there with \
                  `ringfort install`"

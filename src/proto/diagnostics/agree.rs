@@ -112,7 +112,8 @@ fn is_odd(one: &NodeClaim<'_>, all: &[Option<NodeClaim<'_>>], digest: impl Fn(&D
     let comparable =
         |other: &&NodeClaim<'_>| other.release == one.release && other.digests.applied == one.digests.applied;
     let others = all.iter().flatten().filter(comparable);
-    let (mut like_it, mut count) = (0, 0);
+    let mut like_it = 0;
+    let mut count = 0;
     for other in others {
         count += 1;
         like_it += usize::from(digest(&other.digests) == digest(&one.digests));
@@ -177,7 +178,8 @@ mod tests {
 
     #[test]
     fn members_and_data_differ_each_for_itself() {
-        let (mut one, mut two) = (said(7, 1), said(7, 1));
+        let mut one = said(7, 1);
+        let mut two = said(7, 1);
         (one.digests.members, two.digests.differing) = (9, 1);
         let judged = judge(&[Some(said(7, 1)), Some(one), Some(two)]);
         assert_eq!([&judged[1].differs_in[..], &judged[2].differs_in], [&[Part::Members][..], &[Part::Data]]);

@@ -72,7 +72,8 @@ impl Summary {
         let last_looks = records.iter().filter_map(|record| Some(record.spans.last()?.to_ms));
         let to_ms = last_looks.filter(|at_ms| at_ms + NEXT_LOOK_MS > latest_ms).fold(latest_ms, u64::min);
         let from_ms = up().next().map_or(to_ms, |first| first.from_ms.min(to_ms)).max(to_ms.saturating_sub(WINDOW_MS));
-        let (mut outages, mut seen_ms) = (Vec::new(), from_ms);
+        let mut outages = Vec::new();
+        let mut seen_ms = from_ms;
         for (begin_ms, end_ms) in up().map(|span| (span.from_ms.min(to_ms), span.to_ms)).chain([(to_ms, to_ms)]) {
             if begin_ms > seen_ms {
                 outages.push(Span { from_ms: seen_ms, to_ms: begin_ms, cause: Some(cause(&spans, seen_ms, begin_ms)) });
@@ -99,7 +100,8 @@ impl Summary {
 /// The cause that a machine saw for longest, unless most of the time went unseen.
 fn cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
     let overlap = |span: &Span| span.to_ms.min(to_ms).saturating_sub(span.from_ms.max(from_ms));
-    let (mut seen_ms, mut unseen_ms) = (from_ms, 0);
+    let mut seen_ms = from_ms;
+    let mut unseen_ms = 0;
     for span in spans.iter().filter(|span| overlap(span) > 0) {
         unseen_ms += span.from_ms.saturating_sub(seen_ms);
         seen_ms = seen_ms.max(span.to_ms);
@@ -115,7 +117,8 @@ mod tests {
 
     /// One letter for each second: `u` up, `d` down, a blank for a machine that is off.
     fn record(seconds: &str) -> Record {
-        let (mut record, mut since) = (Record::default(), Since::Away);
+        let mut record = Record::default();
+        let mut since = Since::Away;
         for (second, letter) in (0..).zip(seconds.chars()) {
             if letter != ' ' {
                 record.look(second * 1000, since, (letter == 'd').then(|| "too few".to_owned()));

@@ -90,7 +90,9 @@ impl CrashId {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
-        let (time, node, draw) = (parts.next()?, parts.next()?, parts.next()?);
+        let time = parts.next()?;
+        let node = parts.next()?;
+        let draw = parts.next()?;
         let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let is_hex = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         let node_fits = digits(node) && node.parse::<u64>().is_ok_and(|number| number.to_string() == node);
@@ -381,7 +383,8 @@ impl Report {
         rows("the members", &mut self.members, CRASH_ROWS, false);
         rows("the threads", &mut self.threads, CRASH_ROWS, false);
         rows("the kernel's log", &mut self.kernel, CRASH_ROWS, true);
-        let (mut room, deep) = (CRASH_BACKTRACE_BYTES, self.backtrace.len());
+        let mut room = CRASH_BACKTRACE_BYTES;
+        let deep = self.backtrace.len();
         self.backtrace = std::mem::take(&mut self.backtrace)
             .into_iter()
             .map(|frame| line(frame, CRASH_LINE_BYTES))

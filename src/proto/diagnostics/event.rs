@@ -420,7 +420,8 @@ fn layout(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
 
 fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     let of = |kind, key: &Key, text: String| {
-        let (node, code) = (key.subject.node(), Some(key.code.name()));
+        let node = key.subject.node();
+        let code = Some(key.code.name());
         Event { node, code, ..Event::of_all(kind, text) }
     };
     let new = after.alarms.iter().filter(|(key, _)| !before.alarms.contains_key(key));
@@ -439,7 +440,9 @@ fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Ev
 /// A time that passed, for people.
 #[must_use]
 pub fn lasting(ms: u64) -> String {
-    let (seconds, minutes, hours) = (ms / 1000, ms / 60_000, ms / 3_600_000);
+    let seconds = ms / 1000;
+    let minutes = ms / 60_000;
+    let hours = ms / 3_600_000;
     match (hours, minutes) {
         (0, 0) => format!("{seconds} s"),
         (0, _) => format!("{minutes} min {} s", seconds % 60),

@@ -112,7 +112,8 @@ mod tests {
     fn a_storm_that_goes_on_is_counted_once_a_second() {
         let mut flood = Flood::default();
         let lines = (0..5000).flat_map(|now_ms| std::iter::repeat_n(now_ms, 100));
-        let (mut taken, mut told) = (0, Vec::new());
+        let mut taken = 0;
+        let mut told = Vec::new();
         for now_ms in lines {
             if let Verdict::Taken { dropped } = flood.handle_line(1, now_ms) {
                 taken += 1;

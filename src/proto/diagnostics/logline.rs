@@ -134,7 +134,8 @@ impl Key {
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
         let stamp = Stamp::parse(parts.next()?)?;
-        let (node, n) = (NodeId(parts.next()?.parse().ok()?), parts.next()?.parse().ok()?);
+        let node = NodeId(parts.next()?.parse().ok()?);
+        let n = parts.next()?.parse().ok()?;
         parts.next().is_none().then_some(Self { stamp, node, n })
     }
 }

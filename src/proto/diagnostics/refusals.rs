@@ -143,7 +143,8 @@ mod tests {
     use crate::diagnostics::alarm::Moment;
 
     fn group(token: Option<&str>, bucket: &str) -> Group {
-        let (token, bucket) = (token.map(Into::into), Some(bucket.to_owned()));
+        let token = token.map(Into::into);
+        let bucket = Some(bucket.to_owned());
         Group { code: "no_such_bucket", token_state: TokenState::Valid, token, bucket }
     }
 
@@ -159,7 +160,8 @@ mod tests {
 
     #[test]
     fn a_group_fails_when_it_is_refused_again_and_again() {
-        let (named, stranger) = (group(Some("meters"), "b"), group(None, "b"));
+        let named = group(Some("meters"), "b");
+        let stranger = group(None, "b");
         assert!(fails(&stranger, 0..=30, 31));
         assert!(fails(&named, (0..=120).step_by(30), 140), "one slow device");
         assert!(!fails(&stranger, (0..=120).step_by(30), 140), "a scanner");
@@ -172,7 +174,8 @@ mod tests {
 
     #[test]
     fn invented_names_do_not_push_out_a_group_that_keeps_failing() {
-        let (mut table, real) = (Table::default(), group(Some("meters"), "reedings"));
+        let mut table = Table::default();
+        let real = group(Some("meters"), "reedings");
         for second in 0..100 {
             table.count(&real, None, at(second));
             (0..100).for_each(|number| {

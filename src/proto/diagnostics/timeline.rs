@@ -103,7 +103,8 @@ impl Entry {
     pub fn of_record(record: Record) -> Option<Self> {
         let Record { stamp, node, n, target, message, mut fields, .. } = text::plain_record(record);
         let number = |text: String| text.parse::<u64>().ok();
-        let (kind, life) = (fields.remove("kind")?, number(fields.remove("life")?)?);
+        let kind = fields.remove("kind")?;
+        let life = number(fields.remove("life")?)?;
         (target == TARGET).then(|| Self {
             id: format!("{node}.{life}.{n}"),
             stamp,

@@ -42,7 +42,8 @@ mod tests {
 
     /// Looks every 250 ms with so many beats in between; the look that ended it.
     fn first_bite(looks: impl Iterator<Item = (u64, u64)>) -> Option<usize> {
-        let (mut dog, mut beats) = (Watchdog::default(), Beats { process: 1, runtime: 1 });
+        let mut dog = Watchdog::default();
+        let mut beats = Beats { process: 1, runtime: 1 };
         let bites = looks.enumerate().map(|(number, (process, runtime))| {
             beats = Beats { process: beats.process + process, runtime: beats.runtime + runtime };
             (number, dog.look(number as u64 * 250, beats))

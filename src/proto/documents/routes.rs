@@ -205,22 +205,23 @@ mod tests {
     }
 
     proptest! {
-            #![proptest_config(ProptestConfig { cases: 3, max_shrink_iters: 0, rng_seed: RngSeed::Fixed(34), ..ProptestConfig::default() })]
-            #[test]
-            fn a_table_of_3000_rules_matches_as_a_naive_matcher_does(
-                rules in proptest::collection::vec(any::<u32>(), 5000), paths in proptest::collection::vec(any::<u32>(), 500)) {
-    let rules: std::collections::BTreeSet<String> = rules.iter().map(|bits| path(*bits, 4) + if bits >> 31 == 0 { "*" } else { "" }).collect();
-    let (rules, paths): (Vec<_>, Vec<_>) = (rules.into_iter().take(3000).collect(), paths.iter().map(|bits| path(*bits, 2)).collect());
-    prop_assert_eq!(rules.len(), 3000);
-                let table = table(&rules.iter().map(|path| (path.as_str(), "http://h")).collect::<Vec<_>>()).unwrap();
-                prop_assert_eq!(&Table::parse(table.text().as_bytes()).unwrap(), &table);
-                for path in &paths {
-                    prop_assert_eq!(table.find(path.as_bytes()).map(|(_, rule)| rule), naive(&table.rules, path));
+                #![proptest_config(ProptestConfig { cases: 3, max_shrink_iters: 0, rng_seed: RngSeed::Fixed(34), ..ProptestConfig::default() })]
+                #[test]
+                fn a_table_of_3000_rules_matches_as_a_naive_matcher_does(
+                    rules in proptest::collection::vec(any::<u32>(), 5000), paths in proptest::collection::vec(any::<u32>(), 500)) {
+        let rules: std::collections::BTreeSet<String> = rules.iter().map(|bits| path(*bits, 4) + if bits >> 31 == 0 { "*" } else { "" }).collect();
+        let rules: Vec<_> = rules.into_iter().take(3000).collect();
+    let paths: Vec<_> = paths.iter().map(|bits| path(*bits, 2)).collect();
+        prop_assert_eq!(rules.len(), 3000);
+                    let table = table(&rules.iter().map(|path| (path.as_str(), "http://h")).collect::<Vec<_>>()).unwrap();
+                    prop_assert_eq!(&Table::parse(table.text().as_bytes()).unwrap(), &table);
+                    for path in &paths {
+                        prop_assert_eq!(table.find(path.as_bytes()).map(|(_, rule)| rule), naive(&table.rules, path));
+                    }
+                    let found = paths.iter().filter(|path| naive(&table.rules, path).is_some()).count();
+                    prop_assert!((50..500).contains(&found), "{}", found);
                 }
-                let found = paths.iter().filter(|path| naive(&table.rules, path).is_some()).count();
-                prop_assert!((50..500).contains(&found), "{}", found);
             }
-        }
 
     #[test]
     fn one_bad_rule_refuses_the_table_and_is_named() {

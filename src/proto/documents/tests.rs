@@ -30,9 +30,12 @@ proptest! {
     /// Commands come from nodes whose clocks differ, and may commit long after they were made.
     #[test]
     fn no_command_changes_the_sealed_past(steps in proptest::collection::vec((0..5_u8, 0..40_u64, 0..40_u64), 1..40)) {
-        let (mut documents, mut history) = (Documents::default(), Vec::new());
+        let mut documents = Documents::default();
+let mut history = Vec::new();
         for (step, (kind, skew, ahead)) in (1_u64..).zip(steps) {
-            let (at_ms, name, before) = (step * 5 + skew, "t".to_owned(), documents.clone());
+            let at_ms = step * 5 + skew;
+let name = "t".to_owned();
+let before = documents.clone();
             let staged = documents.named("t").ok().and_then(|it| it.staged(at_ms.max(documents.sealed_ms)).last().map(|it| it.number));
             let command = match kind {
                 0 => put(&step.to_string(), None, staged, at_ms),
@@ -102,7 +105,8 @@ fn a_time_needs_its_zone() {
 
 #[test]
 fn documents_have_these_bytes() {
-    let (mut state, command) = (State::default(), put("one", Some(7), Some(0), 5));
+    let mut state = State::default();
+    let command = put("one", Some(7), Some(0), 5);
     let head = postcard::to_stdvec(&state).unwrap();
     assert!(matches!(state.apply(Command::Document(command.clone())), Err(Refused::Level(_))));
     state.sections.documents.apply(command.clone(), 0).unwrap();

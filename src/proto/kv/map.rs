@@ -90,7 +90,8 @@ pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
 
 /// Applies an update to what is stored.
 pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome {
-    let (mut record, digest) = (Record::of(old).unwrap_or_default(), apply::digest(update));
+    let mut record = Record::of(old).unwrap_or_default();
+    let digest = apply::digest(update);
     match old.ops.iter().find(|seen| seen.id == update.op && mint.memory.holds(seen)) {
         Some(seen) if seen.digest != digest => return Outcome::Refused(Refusal::OpReused),
         Some(seen) => {
@@ -131,7 +132,8 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
 
 /// Returns the new JSON. A merge may have left a record above its limits, so only a write that grows it is refused.
 fn change(root: &mut Field, action: &Action, write: &Write<'_>, old_bytes: usize) -> Result<Option<String>, Refusal> {
-    let (old_items, whole) = (root.count(), |fault| Refusal::Field { edit: None, fault });
+    let old_items = root.count();
+    let whole = |fault| Refusal::Field { edit: None, fault };
     match action {
         Action::Delete => root.clear(write),
         Action::Put { body, .. } => root.set(&patch::object(&body.0).map_err(whole)?, 0, write).map_err(whole)?,
@@ -268,7 +270,8 @@ pub(super) fn restored(body: &[u8], (stamp, dot): (Stamp, Dot), ends_ms: Option<
 /// # Errors
 /// The patch does not fit; nothing of it counts.
 pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
-    let (mut root, whole) = (Field::default(), |fault| Refusal::Field { edit: None, fault });
+    let mut root = Field::default();
+    let whole = |fault| Refusal::Field { edit: None, fault };
     if let Some(old) = old {
         root.set(&patch::object(old).map_err(whole)?, 0, &first_write(1)).map_err(whole)?;
     }

@@ -455,7 +455,8 @@ impl Merging {
         let heads = self.streams.values().filter_map(|stream| stream.ready.front().map(Entry::key));
         let first = heads.reduce(|one, other| if self.way.is_before(other, one) { other } else { one });
         let Some(first) = first.map(<[u8]>::to_vec) else { return Step::End };
-        let (mut merged, mut copies) = (None::<Entry>, 0);
+        let mut merged = None::<Entry>;
+        let mut copies = 0;
         for stream in self.streams.values_mut() {
             if let Some(entry) = stream.ready.pop_front_if(|entry| entry.key() == first) {
                 copies += 1;

@@ -376,7 +376,8 @@ impl Backlog {
 
     #[must_use]
     pub fn count(&self, feed: SinkId, log: BucketId) -> Count {
-        let (mut count, nothing) = (Count::default(), Progress::default());
+        let mut count = Count::default();
+        let nothing = Progress::default();
         for (segment, held) in self.led(log) {
             let progress = self.ledger.known(segment).unwrap_or(&nothing);
             let waiting = progress.waiting(feed, held);

@@ -158,8 +158,10 @@ mod tests {
             );
             assert!(delivery.next(now_ms, || vec![1]).is_none() && delivery.not_before_ms() <= now_ms + PAUSE_MS_MAX);
         }
-        let (now_ms, mut waiting, mut outcomes, mut posts) =
-            (delivery.not_before_ms(), Vec::from_iter(0..512), Vec::new(), 0);
+        let now_ms = delivery.not_before_ms();
+        let mut waiting = Vec::from_iter(0..512);
+        let mut outcomes = Vec::new();
+        let mut posts = 0;
         while let Some(batch) = delivery.next(now_ms, || std::mem::take(&mut waiting)) {
             let answer = Answer::of_status(if batch.contains(&300) { 422 } else { 204 });
             outcomes.extend(delivery.answered(answer, now_ms));

@@ -75,8 +75,8 @@ impl EntryId {
         let (hour, rest) = text.split_once('.')?;
         let numbers: Option<Vec<u64>> = rest.split('.').map(|part| u64::from_str_radix(part, 16).ok()).collect();
         let [bucket, partition, node, incarnation, series, count] = numbers?.try_into().ok()?;
-        let (bucket, partition) =
-            (BucketId(u32::try_from(bucket).ok()? | LOG_BIT), PartitionId(partition.try_into().ok()?));
+        let bucket = BucketId(u32::try_from(bucket).ok()? | LOG_BIT);
+        let partition = PartitionId(partition.try_into().ok()?);
         let actor = Actor { node: NodeId(node), incarnation: Incarnation(incarnation) };
         let number = Dot { actor, counter: series << COUNT_BITS | count };
         Some(Self { segment: Segment { hour: parse_hour(hour)?, bucket, partition }, number })
@@ -87,8 +87,10 @@ impl EntryId {
 /// The `id` of its event.
 impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Segment { hour, bucket, partition }, Dot { actor, counter }) = (self.segment, self.number);
-        let (series, count) = (counter >> COUNT_BITS, counter % (1 << COUNT_BITS));
+        let Segment { hour, bucket, partition } = self.segment;
+        let Dot { actor, counter } = self.number;
+        let series = counter >> COUNT_BITS;
+        let count = counter % (1 << COUNT_BITS);
         write!(f, "{}.{:x}.{:x}.", hour_text(hour), bucket.0 & !LOG_BIT, partition.0)?;
         write!(f, "{:x}.{:x}.{series:x}.{count:x}", actor.node.0, actor.incarnation.0)
     }
@@ -104,7 +106,8 @@ pub enum Slot {
 impl Slot {
     #[must_use]
     pub fn of(bucket: BucketId, key: &[u8]) -> Option<Self> {
-        let ((&[sort, h0, h1, h2, h3], rest), partition) = (key.split_first_chunk()?, PartitionId(*key.last()?));
+        let (&[sort, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
+        let partition = PartitionId(*key.last()?);
         let segment = Segment { hour: u32::from_be_bytes([h0, h1, h2, h3]).into(), bucket, partition };
         match (sort, rest.as_chunks()) {
             (PROGRESS, ([], [_])) => Some(Self::Progress(segment)),

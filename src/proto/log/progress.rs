@@ -301,9 +301,13 @@ mod tests {
 
     #[test]
     fn an_entry_stays_until_saved_outcomes_show_that_no_sink_needs_it() {
-        let (mut ledger, mut sinks, [old, new, later]) = (Ledger::default(), Sinks::default(), [1, 2, 3].map(SinkId));
-        let (segment, number) = (Segment::at(BucketId(1), PartitionId(0), 0), Addressees::UpTo(new).number(ACTOR, 1));
-        let (id, held) = (EntryId { segment, number }, Tally::from_iter([number]));
+        let mut ledger = Ledger::default();
+        let mut sinks = Sinks::default();
+        let [old, new, later] = [1, 2, 3].map(SinkId);
+        let segment = Segment::at(BucketId(1), PartitionId(0), 0);
+        let number = Addressees::UpTo(new).number(ACTOR, 1);
+        let id = EntryId { segment, number };
+        let held = Tally::from_iter([number]);
         let is_done_after_a_save = |ledger: &mut Ledger, sinks: &Sinks| {
             let progress = ledger.known(segment).unwrap().clone();
             ledger.retire(segment, &held, sinks);
@@ -351,7 +355,9 @@ mod tests {
 
     #[test]
     fn stored_forms_keep_their_bytes() {
-        let (sink, dot, mut progress) = (SinkId(1), Dot { actor: ACTOR, counter: 5 }, Progress::default());
+        let sink = SinkId(1);
+        let dot = Dot { actor: ACTOR, counter: 5 };
+        let mut progress = Progress::default();
         progress.record(sink, dot, Outcome::Parked);
         progress.explain(sink, dot, "no");
         progress.ask_again(sink, 9, Tally::from_iter([dot]));
@@ -360,7 +366,8 @@ mod tests {
 
         let content = Content::Value { content_type: "t".to_owned(), body: Blob(b"v"[..].into()) };
         let version = Sibling { dot, stamp: Stamp(6), expires_ms: Some(7), content };
-        let (key, replaces) = (Blob(b"k"[..].into()), vec![(Stamp(2), dot)]);
+        let key = Blob(b"k"[..].into());
+        let replaces = vec![(Stamp(2), dot)];
         let change = Change { key, version, replaces, cause: Cause::Write(OpId(8)), logged_ms: 3 };
         assert_eq!(codec::hex(&change.encode().0), "01016b01010506010700017401760102010105000803");
         assert_eq!(Change::decode(&change.encode().0), Some(change));

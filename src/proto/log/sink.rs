@@ -161,7 +161,8 @@ impl Document {
     /// # Errors
     /// A field is wrong.
     pub fn parse(&self) -> Result<Definition, Refused> {
-        let (to, default) = (self.to.trim(), Definition::default());
+        let to = self.to.trim();
+        let default = Definition::default();
         let url = (to != PULL).then(|| to.to_owned());
         if url.is_some() && (to.len() > URL_BYTES_MAX || !["http://", "https://"].iter().any(|it| to.starts_with(it))) {
             return Err(invalid("to", "write `pull`, or a URL such as https://erp.example/in"));

@@ -117,7 +117,8 @@ mod tests {
             counter: number / 2,
         };
         for seed in 0..100_u8 {
-            let (mut halves, mut set) = ([Tally::default(), Tally::default()], BTreeSet::new());
+            let mut halves = [Tally::default(), Tally::default()];
+            let mut set = BTreeSet::new();
             for step in 0..seed {
                 let number = dot(checksum::sha256_u64(&[&[seed, step]]) % 60);
                 halves[usize::from(step % 2)].add(number);
@@ -128,7 +129,8 @@ mod tests {
             let both: Tally = one.iter().filter(|number| other.contains(*number)).collect();
             assert_eq!((one.clone().without(other), one.common(other)), (only, both), "seed {seed}");
             assert_eq!(one.count(), one.iter().count() as u64);
-            let ([mut merged, other], mut in_order) = (halves, Tally::default());
+            let [mut merged, other] = halves;
+            let mut in_order = Tally::default();
             merged.merge(&other);
             set.iter().for_each(|number| in_order.add(*number));
             assert_eq!((&merged, merged.iter().collect::<BTreeSet<_>>()), (&in_order, set.clone()), "seed {seed}");

@@ -36,8 +36,8 @@ fn written(old: &Object, write: Option<Write>) -> Object {
         keyed: false,
         op_until_ms: None,
     };
-    let (actor, memory) =
-        (Actor { node: NodeId(9), incarnation: Incarnation(1) }, Memory { now_ms: 0, just_begun: false });
+    let actor = Actor { node: NodeId(9), incarnation: Incarnation(1) };
+    let memory = Memory { now_ms: 0, just_begun: false };
     let Outcome::Applied { object, .. } =
         apply(Some(old), &update, NewVersion { actor, counter, now_ms: 1, behind_ms: 0, above: None, memory })
     else {
@@ -88,7 +88,8 @@ fn the_row_of_a_lost_node_goes_after_its_ttl_and_takes_no_other_with_it() {
 
 #[test]
 fn a_renewal_needs_no_write_unless_the_row_differs_or_is_in_doubt() {
-    let (mut table, mine) = (Table::default(), row(1, "v"));
+    let mut table = Table::default();
+    let mine = row(1, "v");
     let store = |table: &mut Table, meanwhile: fn(&mut Table)| {
         table.begin_check("a");
         meanwhile(table);

@@ -167,7 +167,8 @@ fn beat(random: u64) -> TaskRequest {
 
 #[test]
 fn a_life_ends_only_when_a_rival_asks_after_a_whole_patience_under_one_leader() {
-    let (mut site, challenge) = (Site::new(1, Tasks::default()), || TaskRequest::Challenge(life(1)));
+    let mut site = Site::new(1, Tasks::default());
+    let challenge = || TaskRequest::Challenge(life(1));
     assert_eq!(site.ask(enrol(1)), TaskResponse::Recorded);
     site.wait(10);
     assert!(matches!(site.ask(beat(1)), TaskResponse::Program { .. }), "nobody has asked for its ids");

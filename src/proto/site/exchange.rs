@@ -215,14 +215,16 @@ impl Compared {
     /// Counts two pages that begin at the same key. `theirs` may end earlier, and then both count only so far.
     pub fn add(&mut self, mine: &Page, theirs: &Page) {
         let in_range = |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
-        let (mut here, mut there) = (mine.rows.iter().take_while(in_range).peekable(), theirs.rows.iter().peekable());
+        let mut here = mine.rows.iter().take_while(in_range).peekable();
+        let mut there = theirs.rows.iter().peekable();
         loop {
             let order = match (here.peek(), there.peek()) {
                 (Some(one), Some(other)) => one.0.cmp(&other.0),
                 (Some(_), None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
             };
-            let (one, other) = (here.next_if(|_| order.is_le()), there.next_if(|_| order.is_ge()));
+            let one = here.next_if(|_| order.is_le());
+            let other = there.next_if(|_| order.is_ge());
             let Some((key, _)) = one.or(other) else { return };
             self.keys_here += u64::from(one.is_some());
             self.keys_there += u64::from(other.is_some());

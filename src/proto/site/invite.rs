@@ -27,7 +27,8 @@ impl Code {
     #[must_use]
     pub fn line(&self, terms: &Terms) -> String {
         let buckets: Vec<&str> = terms.buckets.iter().map(String::as_str).collect();
-        let (direction, code) = (terms.direction.reversed().name(), codec::seal(VERSION, CONTEXT, self));
+        let direction = terms.direction.reversed().name();
+        let code = codec::seal(VERSION, CONTEXT, self);
         let code = codec::base64url(&code);
         format!("ringfort site link --bucket {} --direction {direction} {PREFIX}{code}", buckets.join(","))
     }

@@ -19,7 +19,8 @@ fn terms(buckets: &[&str], direction: Direction) -> Terms {
 }
 
 fn dial() -> Dial {
-    let (addresses, secret) = (vec!["https://a:1".to_owned()], Secret::new("s".to_owned()));
+    let addresses = vec!["https://a:1".to_owned()];
+    let secret = Secret::new("s".to_owned());
     Dial { addresses, authority: Some(blob("ca")), secret }
 }
 
@@ -35,8 +36,8 @@ fn link(other: u128, terms: Terms, kind: Kind) -> Command {
 }
 
 fn begun() -> State {
-    let (mut state, birth) =
-        (State::default(), Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] });
+    let mut state = State::default();
+    let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
     state.apply(Command::Begin(birth)).unwrap();
     assert!(state.apply(link(2, terms(&["a"], Direction::Both), Kind::Lww)).is_err(), "it needs the level");
     state.apply(Command::RaiseLevel(Level::ONE.format().unwrap())).unwrap();
@@ -70,7 +71,8 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
 
 #[test]
 fn stored_and_sent_forms_keep_their_bytes() {
-    let (mut state, terms) = (begun(), terms(&["a"], Direction::Send));
+    let mut state = begun();
+    let terms = terms(&["a"], Direction::Send);
     let invite = Command::Site(SiteCommand::Invite(Invite { hash: [7; 32], expires_ms: 9, terms: terms.clone() }));
     let commands = [link(2, terms.clone(), Kind::Lww), invite, Command::Site(SiteCommand::Remove)];
     commands.iter().take(2).for_each(|command| assert!(state.apply(command.clone()).is_ok()));
@@ -115,7 +117,8 @@ fn object(seen: &[u64], held: &[u64]) -> Object {
 #[test]
 fn only_new_versions_are_logged_and_none_goes_back() {
     let changes = |held: &Object, received: &Object, kind| exchange::changes(&blob("k"), held, received, kind, 0);
-    let (held, received) = (object(&[1, 2], &[1, 2]), object(&[1, 3], &[3]));
+    let held = object(&[1, 2], &[1, 2]);
+    let received = object(&[1, 3], &[3]);
     let new = changes(&held, &received, Kind::Siblings);
     assert_eq!((new.len(), new[0].version.dot, &new[0].replaces), (1, dot(3), &vec![(Stamp(1), dot(1))]));
     assert_eq!(changes(&received, &received, Kind::Siblings), []);

@@ -239,7 +239,9 @@ impl SourceCommand {
                     Some("") => ", without a secret",
                     Some(_) => ", with a new secret",
                 };
-                let (from, mode, bucket) = (definition.public_from(), definition.mode.name(), &definition.bucket);
+                let from = definition.public_from();
+                let mode = definition.mode.name();
+                let bucket = &definition.bucket;
                 format!("sets source `{name}`: {mode} {from} to bucket `{bucket}`, {}{secret}", task.schedule)
             }
             Self::Remove { name } => format!("removes source `{name}`"),

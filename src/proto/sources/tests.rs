@@ -23,7 +23,8 @@ fn put(name: &str, fields: Value) -> SourceCommand {
         json!({ "from": "https://a.example/x.csv?k=1", "bucket": "b", "every": "10m", "mode": "mirror" });
     document.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
     let document: Document = serde_json::from_value(document).unwrap();
-    let (definition, task) = (document.parse().unwrap(), document.task(name).unwrap());
+    let definition = document.parse().unwrap();
+    let task = document.task(name).unwrap();
     let put = Put { definition, task, secret: document.secret, paused: false, at_ms: 5 };
     SourceCommand::Put { name: name.to_owned(), put: Box::new(put) }
 }
@@ -49,7 +50,8 @@ fn source(state: &State) -> &Source {
 
 /// Begins the next try, and returns its fence.
 fn begin(state: &mut State, tick_ms: u64) -> u64 {
-    let (task, holder) = (state.source("s").unwrap().1, Holder { node: "n1".to_owned(), life: None, ticket: 1 });
+    let task = state.source("s").unwrap().1;
+    let holder = Holder { node: "n1".to_owned(), life: None, ticket: 1 };
     let decision = if task.run.is_some() {
         Decision::Again { holder }
     } else {
@@ -64,7 +66,8 @@ fn report(fence: u64, tick_ms: u64, trouble: Option<Trouble>, memory: Memory) ->
     let counts = Counts { added: 1, changed: 2, removed: 3, unchanged: 4, rejected: 5 };
     let run =
         Run { tick_ms, took_ms: 6, by: "n1".to_owned(), counts, same_file: false, trouble, detail: "d".to_owned() };
-    let (end, is_last) = (End::new(run.outcome(), "note", tick_ms), !trouble.is_some_and(Trouble::may_pass));
+    let end = End::new(run.outcome(), "note", tick_ms);
+    let is_last = !trouble.is_some_and(Trouble::may_pass);
     SourceCommand::Report {
         name: "s".to_owned(),
         report: Box::new(Report { fence, revision: 0, run, end, is_last, memory }),

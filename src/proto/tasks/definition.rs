@@ -155,6 +155,7 @@ pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Resul
     if range.contains(&ms) {
         return Ok(ms);
     }
-    let (least, most) = (time::short_duration(*range.start()), time::short_duration(*range.end()));
+    let least = time::short_duration(*range.start());
+    let most = time::short_duration(*range.end());
     Err(TaskError::invalid(field, format!("`{text}` is not between {least} and {most}")))
 }

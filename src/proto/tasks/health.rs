@@ -70,7 +70,8 @@ mod tests {
                 .parse()
                 .unwrap()
         };
-        let (called, of_worker) = (task(Some("http://127.0.0.1/")), task(None));
+        let called = task(Some("http://127.0.0.1/"));
+        let of_worker = task(None);
         assert_eq!(reason(&called, Outcome::Failed, "500 patient 4711").unwrap(), "its program answered 500");
         assert_eq!(reason(&of_worker, Outcome::Failed, "471 patients").unwrap(), "its program reported a failure");
         assert_eq!(reason(&called, Outcome::Skipped, "500"), None);

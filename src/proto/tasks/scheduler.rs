@@ -155,7 +155,10 @@ impl Scheduler {
     #[must_use]
     pub fn new(leader: Leader, on: On, tasks: &Tasks) -> Self {
         let is_successor = tasks.leader.is_some();
-        let (timers, programs, retiring, starts) = Default::default();
+        let timers = Default::default();
+        let programs = Default::default();
+        let retiring = Default::default();
+        let starts = Default::default();
         Self { leader, on, is_successor, listened_ms: None, timers, programs, retiring, starts }
     }
 
@@ -173,7 +176,8 @@ impl Scheduler {
             return vec![TaskCommand::Lead(self.leader)];
         }
         self.timers.retain(|name, _| tasks.all.contains_key(name));
-        let (on, leader) = (self.on, self.leader);
+        let on = self.on;
+        let leader = self.leader;
         let mine = tasks.all.iter().filter(|(_, task)| task.definition.on == on);
         mine.filter_map(|(name, task)| {
             let decision = self.timers(name, task, now).overdue(task, now)?;
@@ -231,7 +235,8 @@ impl Scheduler {
     }
 
     fn enrol(&mut self, tasks: &Tasks, program: Program, register: BucketId, now: Now) -> Result<Step, TaskError> {
-        let (life, then) = (program.life.clone(), TaskRequest::Enrol { program: program.clone(), register });
+        let life = program.life.clone();
+        let then = TaskRequest::Enrol { program: program.clone(), register };
         self.programs.beat(program, now.steady_ms)?;
         if tasks.lives.is_enrolled(&life.to_string(), register) {
             return Ok(Step::Answer(TaskResponse::Recorded));

@@ -285,7 +285,8 @@ fn fences_rise_over_a_removal_and_a_recovery() {
 
 #[test]
 fn tasks_wait_for_the_last_old_release_and_are_stored_with_or_without_an_update() {
-    let (mut state, command) = (grown(), Command::Task(put("t", json!({ "always": true }))));
+    let mut state = grown();
+    let command = Command::Task(put("t", json!({ "always": true })));
     state.members.get_mut(&NodeId(2)).unwrap().release = "0.1.0".to_owned();
     assert!(matches!(state.apply(command.clone()), Err(Refused::Task(TaskError::OldRelease(_)))));
     state.members.values_mut().for_each(|member| member.release = "0.2.0".to_owned());
@@ -299,7 +300,8 @@ fn tasks_wait_for_the_last_old_release_and_are_stored_with_or_without_an_update(
 
 #[test]
 fn commands_state_and_rows_are_stored_in_these_bytes() {
-    let (leader, end) = (Leader { term: 3, node: 2 }, |outcome| End::new(outcome, "note", 9));
+    let leader = Leader { term: 3, node: 2 };
+    let end = |outcome| End::new(outcome, "note", 9);
     let decide = |revision, decision| Change::Decide { leader, revision, at_ms: 8, decision }.of("t");
     let commands = vec![
         put("t", json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm", "overlap": "wait" })),

@@ -113,7 +113,9 @@ mod tests {
 
     #[test]
     fn a_poller_gets_each_key_or_is_told_of_the_gap() {
-        let (mut feed, key, me) = (Feed::new(7), |len| Blob(vec![b'k'; len].into()), NodeId(1));
+        let mut feed = Feed::new(7);
+        let key = |len| Blob(vec![b'k'; len].into());
+        let me = NodeId(1);
         let (_, start, has_gap) = feed.poll(me, None, 0);
         assert!(has_gap && feed.poll(NodeId(2), Some(Cursor { feed: 8, ..start }), 0).2);
         feed.push(key(1));

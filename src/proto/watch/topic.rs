@@ -31,7 +31,8 @@ impl Sequence {
             self.last = 0;
         }
         self.last = (self.last + 1).max(now_ms << COUNTER_BITS);
-        let (ms, counter) = (self.last >> COUNTER_BITS, self.last % (1 << COUNTER_BITS));
+        let ms = self.last >> COUNTER_BITS;
+        let counter = self.last % (1 << COUNTER_BITS);
         (text(u128::from(ms) << 80 | u128::from(counter) << 64 | u128::from(random), 7), ms)
     }
 }
@@ -70,7 +71,8 @@ mod tests {
 
     #[test]
     fn keys_rise_also_when_the_clock_stands_or_shows_a_year_before_2026() {
-        let (mut sequence, now_ms) = (Sequence::from(0), 0x017f_22e2_79b0);
+        let mut sequence = Sequence::from(0);
+        let now_ms = 0x017f_22e2_79b0;
         let times = [now_ms; 0xcc4].into_iter().chain([now_ms - 86_400_000; 5000]).chain([now_ms + 9]);
         let keys: Vec<String> = times.map(|now_ms| sequence.next(now_ms, 0x18c4_dc0c_0c07_398f).0).collect();
         assert!(keys.is_sorted_by(|one, next| one < next));

@@ -287,7 +287,8 @@ impl Tracker {
     /// Returns whether it differs from the last read.
     fn remember(&mut self, key: &Blob, found: &Context, reported: &Context) -> bool {
         let same = self.last_settled(key).filter(|last| last.found == *found);
-        let (mut is_news, mut gone) = (same.is_none(), same.map(|last| last.gone.clone()).unwrap_or_default());
+        let mut is_news = same.is_none();
+        let mut gone = same.map(|last| last.gone.clone()).unwrap_or_default();
         if *found == Context::new() && !gone.includes(reported) {
             (is_news, gone) = (true, reported.clone());
         }
@@ -309,7 +310,8 @@ mod tests {
 
     #[test]
     fn each_deletion_is_news_once_although_the_read_finds_no_tombstone() {
-        let (me, key) = (NodeId(1), Blob(b"k".to_vec().into()));
+        let me = NodeId(1);
+        let key = Blob(b"k".to_vec().into());
         let layout = Layout::first(me, Candidate { zone: String::new(), weight: 1 });
         let mut tracker = Tracker::new(me, &layout, BucketNumbers::default(), 0);
         let mut is_news = |counter| {

@@ -85,7 +85,8 @@ impl Cluster {
         let others: Vec<_> = others.filter_map(|node| Some((*node, state.member(*node)?.name.clone()))).collect();
         let asked = future::join_all(others.iter().map(|(node, _)| self.ask_json(*node, question.clone(), within)));
         let (own, asked) = future::join(own, asked).await;
-        let (mut answers, mut unanswered) = (vec![own], Vec::new());
+        let mut answers = vec![own];
+        let mut unanswered = Vec::new();
         for ((_, machine), json) in others.into_iter().zip(asked) {
             match json.and_then(|json| serde_json::from_slice(&json.0).map_err(|_other| NOT_UNDERSTOOD.to_owned())) {
                 Ok(answer) => answers.push(answer),
@@ -126,7 +127,8 @@ impl Cluster {
         request: &DiagnosisRequest,
         within: Duration,
     ) -> Result<DiagnosisResponse, &'static str> {
-        let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(within));
+        let steady_ms = time::steady_ms().0;
+        let left_ms = time::millis(within);
         let request = Request::Diagnosis(Box::new(request.clone()));
         let body =
             RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }.encode();

@@ -77,7 +77,8 @@ impl Cluster {
     #[must_use]
     pub fn misses(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
-        let (state, live) = (self.control.state(), self.live());
+        let state = self.control.state();
+        let live = self.live();
         let can_serve = |there: &BTreeSet<NodeId>| margin(&state, there).is_none_or(|margin| margin.left.is_some());
         let lacks = broken.iter().any(|node| live.contains(node)) && can_serve(&live) && !can_serve(&self.reached());
         if lacks { broken } else { BTreeSet::new() }
@@ -90,7 +91,8 @@ impl Cluster {
         if self.met.load(Ordering::Acquire) {
             return true;
         }
-        let (state, live) = (self.control.state(), self.live());
+        let state = self.control.state();
+        let live = self.live();
         let owners = state.layout.nodes.keys().filter(|node| live.contains(node)).count();
         let met = 2 * owners > state.layout.nodes.len();
         if met {

@@ -41,7 +41,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_that_came_while_one_asked_share_the_next_question() {
-        let (shared, asked) = (CatchUps::default(), AtomicU64::new(0));
+        let shared = CatchUps::default();
+        let asked = AtomicU64::new(0);
         let answers = Semaphore::new(0);
         let ask = async || {
             asked.fetch_add(1, Ordering::Relaxed);
@@ -62,7 +63,8 @@ mod tests {
 
     #[tokio::test]
     async fn whoever_goes_away_while_it_asks_leaves_the_question_to_the_next() {
-        let (shared, asked) = (Arc::new(CatchUps::default()), AtomicU64::new(0));
+        let shared = Arc::new(CatchUps::default());
+        let asked = AtomicU64::new(0);
         let mut gone = Box::pin(shared.after_now(std::future::pending()));
         assert!(futures_util::poll!(&mut gone).is_pending());
         let ask = async || {

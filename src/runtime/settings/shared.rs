@@ -77,7 +77,8 @@ impl Configuration {
         let (answers, unanswered) = self.cluster.ask_all(Question::Locks, ASK_WITHIN, async { self.locks() }).await;
         let state = self.control.state();
         let view = |(key, group): (&'static str, shared::Group)| {
-            let (value, (default, help)) = (state.sections.settings.get(key), shared::about(key));
+            let value = state.sections.settings.get(key);
+            let (default, help) = shared::about(key);
             SettingView {
                 key,
                 group: group.name,
@@ -104,8 +105,9 @@ impl Configuration {
         let own = machine.in_force.rows().filter(|row| *row.source != Source::Default);
         let locks = own.filter_map(|row| {
             let key = if row.key == "mail_password_file" { MAIL_PASSWORD } else { row.key };
-            let (machine, value, source) =
-                (self.cluster.who.name.clone(), shared::short(row.value), row.source.to_string());
+            let machine = self.cluster.who.name.clone();
+            let value = shared::short(row.value);
+            let source = row.source.to_string();
             shared::group(key).map(|_| (key.to_owned(), Lock { machine, value, source }))
         });
         locks.collect()
@@ -180,7 +182,9 @@ impl Configuration {
 
     /// Brings back what is not set here. Returns the keys that it leaves as they are.
     pub async fn restore(&self, caller: &Caller, saved: &BTreeMap<String, String>) -> Result<Vec<String>, NodeError> {
-        let (state, mut values, mut kept) = (self.control.state(), Vec::new(), Vec::new());
+        let state = self.control.state();
+        let mut values = Vec::new();
+        let mut kept = Vec::new();
         let reveals = |key: &String, value: &String| {
             let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
             !caller.may(Need::Owner) && secrets::revealed(&state.sections.settings, &change).is_some()

@@ -17,9 +17,11 @@ fn looked(name: &str) -> TaskStats {
 #[tokio::test]
 async fn a_kept_task_that_panics_is_begun_again_and_the_failure_is_known() {
     let (tell, mut told) = watch::channel(0);
-    let (tell, lives) = (Arc::new(tell), Arc::new(AtomicU32::new(0)));
+    let tell = Arc::new(tell);
+    let lives = Arc::new(AtomicU32::new(0));
     let kept = keep("test-kept", move || {
-        let (tell, life) = (Arc::clone(&tell), lives.fetch_add(1, Ordering::SeqCst) + 1);
+        let tell = Arc::clone(&tell);
+        let life = lives.fetch_add(1, Ordering::SeqCst) + 1;
         async move {
             assert!(life != 1, "the first life ends badly");
             tell.send_replace(life);

@@ -143,7 +143,8 @@ impl Worker {
     }
 
     fn flush(&mut self) -> lsm_tree::Result<()> {
-        let (flushed, now) = (self.levels.flush()?, time::mono());
+        let flushed = self.levels.flush()?;
+        let now = time::mono();
         if flushed.is_empty() {
             return Ok(());
         }

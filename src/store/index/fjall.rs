@@ -193,7 +193,8 @@ impl Index for FjallIndex {
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
-        let (tree, supervisor) = (&self.objects.tree, &self.database.supervisor);
+        let tree = &self.objects.tree;
+        let supervisor = &self.database.supervisor;
         self.await_tables()?;
         for change in changes {
             let number = supervisor.seqno.next();

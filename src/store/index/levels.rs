@@ -89,7 +89,8 @@ impl Levels {
                 bytes_of(self.tables().iter().filter(|table| input.table_ids.contains(&table.id())))
             }
         };
-        let (outcome, flushed) = (self.if_room(bytes, || self.run(strategy))?, self.level(0));
+        let outcome = self.if_room(bytes, || self.run(strategy))?;
+        let flushed = self.level(0);
         if outcome == Outcome::Done || flushed.len() < FLUSHED_TABLES_MAX {
             return Ok(outcome);
         }
@@ -176,7 +177,8 @@ impl Levels {
 
     /// Adds a table with one entry to level 0.
     fn add_table(&self, entry: InternalValue) -> Result<TableId> {
-        let (id, config) = (self.tree.get_next_table_id(), self.tree.tree_config());
+        let id = self.tree.get_next_table_id();
+        let config = self.tree.tree_config();
         let path = config.path.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string());
         let mut writer = Writer::new(path.clone(), id, 0)?;
         writer.write(entry)?;
@@ -208,7 +210,8 @@ impl Levels {
             }
             other => return other.map(|()| Outcome::Done),
         };
-        let (version, dir) = (self.tree.current_version(), &self.tree.tree_config().path);
+        let version = self.tree.current_version();
+        let dir = &self.tree.tree_config().path;
         // The list on disk may name the new tables already. Then only the next open can tell what is needed.
         if !fs::read(dir.join(CURRENT))?.starts_with(&version.id().to_le_bytes()) {
             return Err(error.into());

@@ -113,7 +113,9 @@ fn measure(table: &Table, newer: &[Table]) -> Result<Garbage> {
     if newer.is_empty() && table.tombstone_count() == 0 {
         return Ok(Garbage::default());
     }
-    let (mut all, mut garbage, mut previous) = (0, Garbage::default(), None);
+    let mut all = 0;
+    let mut garbage = Garbage::default();
+    let mut previous = None;
     for entry in table.scan()? {
         let entry = entry?;
         let key = &entry.key.user_key;

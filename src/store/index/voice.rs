@@ -24,7 +24,8 @@ impl Log for Voice {
         if !self.enabled(record.metadata()) {
             return;
         }
-        let (from, said) = (record.target(), record.args());
+        let from = record.target();
+        let said = record.args();
         if record.level() == Level::Error {
             tracing::error!(from, "the storage engine: {said}");
             let mut first = FIRST.lock();

@@ -85,7 +85,8 @@ impl XorShift {
 
 #[test]
 fn after_a_storm_a_lone_writer_soon_waits_for_nobody() {
-    let (mut writers, mut groups) = (64, 0);
+    let mut writers = 64;
+    let mut groups = 0;
     while writers > 1 {
         writers = writer::still_writing(writers, 1);
         groups += 1;

@@ -205,7 +205,8 @@ impl<D: Disk> Journal<D> {
         if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {
             return Err(NotSubmitted::TooLarge { len });
         }
-        let (mut queue, bytes) = (self.shared.lock(), lengths.iter().sum::<usize>());
+        let mut queue = self.shared.lock();
+        let bytes = lengths.iter().sum::<usize>();
         if queue.closed {
             return Err(NotSubmitted::Closed);
         }

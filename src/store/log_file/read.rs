@@ -177,7 +177,8 @@ impl Reader {
     /// Of the operating system.
     pub fn newest(&self, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.page(ReadFrom::Before(u64::MAX), want, sieve)?;
-        let (mut before, mut ended) = (page.next, page.ended);
+        let mut before = page.next;
+        let mut ended = page.ended;
         // A page that only ran out of time keeps the place that it reached.
         while !ended && page.is_full(&Want { deadline: None, ..*want }) {
             let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else { break };

@@ -15,7 +15,9 @@ const BOUNDS: Bounds = Bounds { segment_bytes: 256 * 1024, total_bytes: 1024 * 1
 /// `STAMP LEVEL MARKS TEXT`.
 fn read_mark(line: &[u8]) -> Option<Mark> {
     let mut words = std::str::from_utf8(line).ok()?.splitn(4, ' ');
-    let (stamp, level, marks) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    let stamp = words.next()?.parse().ok()?;
+    let level = words.next()?.parse().ok()?;
+    let marks = words.next()?.parse().ok()?;
     words.next().is_some().then_some(Mark { stamp, level, marks })
 }
 
@@ -38,7 +40,8 @@ fn stamps(page: &Page) -> Vec<u64> {
 }
 
 fn all(reader: &Reader, want: &Want, forward: bool) -> Vec<u64> {
-    let (mut found, mut at) = (Vec::new(), if forward { ReadFrom::From(0) } else { ReadFrom::Before(u64::MAX) });
+    let mut found = Vec::new();
+    let mut at = if forward { ReadFrom::From(0) } else { ReadFrom::Before(u64::MAX) };
     loop {
         let page = reader.page(at, want, &Everything).unwrap();
         found.extend(stamps(&page));
@@ -171,7 +174,8 @@ fn a_line_that_is_no_line_is_refused() {
 fn who_follows_gets_each_line_once_while_another_appends() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = filled(dir.path(), 0);
-    let (mut next, mut seen) = (0, Vec::new());
+    let mut next = 0;
+    let mut seen = Vec::new();
     for stamp in 1..=3000 {
         append(&mut writer, stamp, 2, 0);
         if stamp % 7 == 0 {

@@ -76,8 +76,12 @@ impl Fields {
 }
 
 fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
-    let (id, mut found, mut looked_at, mut bytes) = (search.index.id(), Candidates::default(), 0, 0);
-    let (from, to) = (row(id, &search.span.from.0), row(id, &search.span.to.0));
+    let id = search.index.id();
+    let mut found = Candidates::default();
+    let mut looked_at = 0;
+    let mut bytes = 0;
+    let from = row(id, &search.span.from.0);
+    let to = row(id, &search.span.to.0);
     let mut visit = |row: &[u8], partition: &[u8]| {
         let position = row.get(size_of::<u64>()..).unwrap_or_default();
         let is_asked = partition.first().is_some_and(|partition| search.partitions.contains(PartitionId(*partition)));
@@ -115,7 +119,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// The next positions of the objects that the main index had when this began. Blocks.
     #[must_use]
     pub fn search(&self, search: &Search) -> IndexResponse {
-        let (fields, bucket) = (&self.shared.fields, search.index.bucket);
+        let fields = &self.shared.fields;
+        let bucket = search.index.bucket;
         let is_lost = |partition: &PartitionId| {
             let from = IndexKey::in_partition(*partition, bucket, &[]);
             self.shared.unreadable.overlaps(from.as_bytes(), &end_of_bucket(*partition, bucket))
@@ -124,7 +129,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         if !lost.is_empty() {
             return IndexResponse::Without(lost);
         }
-        let (tree, built) = (fields.tree.read(), fields.built(&search.index));
+        let tree = fields.tree.read();
+        let built = fields.built(&search.index);
         let unbuilt: Partitions = search.partitions.iter().filter(|partition| !built.contains(*partition)).collect();
         let Some(found) = tree.as_ref().filter(|_| unbuilt.is_empty()).map(|tree| scan(tree, search)) else {
             return IndexResponse::Building(unbuilt);

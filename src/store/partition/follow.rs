@@ -371,7 +371,8 @@ impl<I: Index> IndexWriter<I> {
 
     fn apply(&mut self, batch: &Batch) -> Result<(), IndexError> {
         let decoded: Vec<_> = batch.records.iter().map(|record| record::decode(record)).collect();
-        let (mut changes, mut overlay_bytes) = (Vec::with_capacity(decoded.len()), 0);
+        let mut changes = Vec::with_capacity(decoded.len());
+        let mut overlay_bytes = 0;
         for (bytes, record) in batch.records.iter().zip(&decoded).rev() {
             if let Some((key, object)) = record.as_ref().and_then(Record::change) {
                 changes.push(Change { key, object });

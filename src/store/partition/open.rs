@@ -193,7 +193,8 @@ fn follow<D: Disk, I: Index>(
 /// Puts a group of the journal into the index again. The order is the journal's, so the last version wins; doing it
 /// twice changes nothing.
 fn replay<I: Index>(index: &I, fields: &mut Indexer, records: &[&[u8]]) -> Result<(), ReplayError> {
-    let (mut decoded, mut changes) = (Vec::with_capacity(records.len()), Vec::with_capacity(records.len()));
+    let mut decoded = Vec::with_capacity(records.len());
+    let mut changes = Vec::with_capacity(records.len());
     for bytes in records {
         decoded.push(record::decode(bytes).ok_or(ReplayError::UnknownRecord)?);
     }

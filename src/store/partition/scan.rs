@@ -48,7 +48,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         let index_key = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
-        let (from, to) = (index_key(keys.start), index_key(keys.end));
+        let from = index_key(keys.start);
+        let to = index_key(keys.end);
         if from >= to {
             return Ok(());
         }

@@ -266,9 +266,12 @@ fn large(owner: u64, bytes: usize) -> Object {
 
 #[test]
 fn what_each_owner_took_for_itself_is_merged_where_a_write_would_be_too_large() {
-    let (rig, largest) = (Rig::new(), RECORD_BYTES_MAX - 1024);
+    let rig = Rig::new();
+    let largest = RECORD_BYTES_MAX - 1024;
     let open = |newborn| rig.open_sized(MemoryIndex::default(), newborn, SIZES);
-    let (store, key, owners) = (open(true), place("a"), u64::from(REPLICAS_MAX));
+    let store = open(true);
+    let key = place("a");
+    let owners = u64::from(REPLICAS_MAX);
     let put = |object: Object| store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
     put(large(1, largest)).unwrap().0.unwrap().durable_blocking().unwrap();
     let theirs = (2..=owners).map(|owner| large(owner, largest));
@@ -371,7 +374,8 @@ fn the_data_of_buckets_that_are_not_there_goes_and_that_of_others_stays() {
 fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
     let rig = Rig::new();
     let mut store = rig.open(MemoryIndex::default(), true);
-    let (key, late) = (place("a"), large(2, 9));
+    let key = place("a");
+    let late = large(2, 9);
     let tombstone = Object { siblings: vec![], ..late.clone() };
     store.merge(&key, &tombstone, Kind::Siblings, 0).unwrap().unwrap().durable_blocking().unwrap();
     assert!(store.agree_to_floor(key.partition(), 1));

@@ -101,7 +101,8 @@ async fn a_running_restore_stops_when_its_token_is_removed() {
     let (file, _) = backup().await;
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("new")).await;
-    let (owner, admin) = (node.owner(), node.client("leaked", &["admin"]).await);
+    let owner = node.owner();
+    let admin = node.client("leaked", &["admin"]).await;
     let remove = async {
         eventually("the restore", async || (ask(&owner, "GET", LAST, "").await.status == 503).then_some(())).await;
         assert_eq!(ask(&owner, "DELETE", "/v1/tokens/leaked", "").await.status, 204);

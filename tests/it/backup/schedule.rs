@@ -11,7 +11,8 @@ const DAY_MS: u64 = 86_400_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scheduled_backup_prunes_only_older_files_of_its_own_and_no_good_one_for_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, kept) = (dir.path().join("data"), dir.path().join("backups"));
+    let data = dir.path().join("data");
+    let kept = dir.path().join("backups");
     std::fs::create_dir(&kept).unwrap();
     let mut node = Node::start(&data).await;
     fill(&node.owner()).await;

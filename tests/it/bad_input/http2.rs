@@ -268,7 +268,8 @@ pub async fn c8(bench: &Bench) {
     bench
         .unharmed("C8", async |bench| {
             for flood in FLOODS {
-                let (before, logged) = (bench.resident().await, lines_that_anybody_causes(bench));
+                let before = bench.resident().await;
+                let logged = lines_that_anybody_causes(bench);
                 let cut = Arc::new(AtomicUsize::new(0));
                 let pour = || tokio::spawn(flood.pour(bench.address.clone(), authorization.clone(), Arc::clone(&cut)));
                 let sources: Vec<_> = (0..SOURCES).map(|_| pour()).collect();

@@ -180,7 +180,8 @@ async fn grow_to_nine(dir: &Path, nodes: &mut Vec<Node>, inspector: &mut Inspect
 async fn a_cluster_in_trouble_is_legible_with_three_and_with_nine_machines_and_every_button_does_what_it_says() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = three(dir.path()).await;
-    let (browser, mut inspector) = (Browser::start().await, Inspector::new());
+    let browser = Browser::start().await;
+    let mut inspector = Inspector::new();
     let url = nodes[0].url().await;
     sign_in(&browser, &nodes[0]).await;
     look_at_all(&mut inspector, &browser, &url, 3, 3).await;
@@ -207,7 +208,8 @@ async fn a_cluster_in_trouble_is_legible_with_three_and_with_nine_machines_and_e
 /// other nodes are what they are where nobody says anything.
 async fn type_on(machines: &Machines, number: usize, dir: &Path, words: &[&str]) -> Node {
     const CALLED: &str = "hostname \"$0\" && exec \"$@\"";
-    let (space, name) = (machines.space(number), format!("n{number}"));
+    let space = machines.space(number);
+    let name = format!("n{number}");
     let there = ["ip", "netns", "exec", &space, "unshare", "--uts", "sh", "-c", CALLED, &name];
     // Tests turn it off, because on one machine nodes would take it from each other.
     let environment = [("RINGFORT_PEER_LISTEN", "0.0.0.0:7400")];

@@ -6,7 +6,8 @@ use crate::support::call;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table() {
     let house = House::empty().await;
-    let (browser, owner) = (&house.browser, house.node.owner());
+    let browser = &house.browser;
+    let owner = house.node.owner();
     house.sign_in().await;
     house.go("/documents").await;
     browser.fill("#name", "tariff").await;

@@ -10,8 +10,10 @@ use crate::tasks::get;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_column_is_searched_and_indexed_and_a_record_is_edited_by_field() {
-    let (house, mut inspector) = (House::empty().await, Inspector::new());
-    let (browser, owner) = (&house.browser, house.node.owner());
+    let house = House::empty().await;
+    let mut inspector = Inspector::new();
+    let browser = &house.browser;
+    let owner = house.node.owner();
     import_airports(&owner, |line| line.starts_with("\"ED")).await;
     furnish(&owner).await;
     house.sign_in().await;

@@ -31,7 +31,8 @@ impl House {
         let port = free_port();
         let mut node = Node::spawn_at(&dir.path().join("data"), &[], &[], port);
         node.get_ready().await;
-        let (url, token) = (node.url().await, node.token("tests", &["admin", "data"]).await);
+        let url = node.url().await;
+        let token = node.token("tests", &["admin", "data"]).await;
         Self { browser: Browser::start().await, node, url, token, dir }
     }
 

@@ -107,10 +107,12 @@ impl Inspector {
     /// What the browser shows now, in both themes and at both widths, without loading it anew.
     pub async fn state(&mut self, browser: &Browser, name: &str) {
         self.crossed = !self.crossed;
-        let (crossed, all) = (self.crossed, std::env::var_os("RINGFORT_VIEWS").is_some());
+        let crossed = self.crossed;
+        let all = std::env::var_os("RINGFORT_VIEWS").is_some();
         for (theme, size) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             if all || (theme != size) == crossed {
-                let (theme, (width, height)) = (THEMES[theme], SIZES[size]);
+                let theme = THEMES[theme];
+                let (width, height) = SIZES[size];
                 browser.prefers(theme).await;
                 browser.size(width, height).await;
                 self.view(browser, &format!("{name}-{theme}-{width}")).await;

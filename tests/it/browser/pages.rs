@@ -131,7 +131,8 @@ const REFUSALS: &[(&str, &str, u16)] =
 /// Whether a path is one that a row serves, `{name}` being one segment and `{*name}` the rest.
 fn serves(row: &str, path: &str) -> bool {
     let path = path.split('?').next().unwrap();
-    let (row, path): (Vec<&str>, Vec<&str>) = (row.split('/').collect(), path.split('/').collect());
+    let row: Vec<&str> = row.split('/').collect();
+    let path: Vec<&str> = path.split('/').collect();
     let takes_rest = row.last().is_some_and(|last| last.starts_with("{*")) && row.len() < path.len();
     (takes_rest || row.len() == path.len())
         && row.iter().zip(&path).all(|(row, path)| row.starts_with('{') || row == path)

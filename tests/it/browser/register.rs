@@ -7,8 +7,10 @@ use crate::support::call;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_state_is_compared_restored_and_discarded() {
-    let (house, mut inspector) = (House::empty().await, Inspector::new());
-    let (browser, owner) = (&house.browser, house.node.owner());
+    let house = House::empty().await;
+    let mut inspector = Inspector::new();
+    let browser = &house.browser;
+    let owner = house.node.owner();
     house.sign_in().await;
     let (mut held, _) = furnish(&owner, "site-7%2Fmeter-1").await;
     let gate = Gate::begin(&owner, "gate-3", 3600).await;
@@ -26,7 +28,8 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
 
     browser.size(1440, 900).await;
     held.save(&owner, r#"{"note":"newer-state"}"#).await;
-    let (page, restore) = ("/data/devices/key?k=site-7%2Fmeter-1", "button[form=restore]");
+    let page = "/data/devices/key?k=site-7%2Fmeter-1";
+    let restore = "button[form=restore]";
     browser.click(restore).await;
     browser.shows("nothing was restored").await;
     house.go(page).await;

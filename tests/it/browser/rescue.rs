@@ -14,7 +14,8 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
     let mut patient = Patient::start().await;
     patient.user("ann", "admin").await;
     patient.loops().await;
-    let (browser, mut inspector) = (Browser::start().await, Inspector::new());
+    let browser = Browser::start().await;
+    let mut inspector = Inspector::new();
     let at = |path: &str| format!("{}{path}", patient.url);
     inspector.page(&browser, "rescue-sign-in", &at("/sign-in")).await;
     browser.size(1440, 900).await;

@@ -69,13 +69,16 @@ async fn create_a_task_and_change_a_bucket(browser: &Browser, inspector: &mut In
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_site_is_set_up_without_a_shell_or_a_restart() {
-    let (dir, site) = (tempfile::tempdir().unwrap(), Site::start(&["relay", "starttls", "10000000"]).await);
+    let dir = tempfile::tempdir().unwrap();
+    let site = Site::start(&["relay", "starttls", "10000000"]).await;
     let mut nodes = cluster(dir.path(), 3).await;
     settled(&nodes).await;
     let workers = async || {
         futures_util::future::join_all(nodes.iter().map(async |node| node.status().await["worker_pid"].take())).await
     };
-    let (before, browser, mut inspector) = (workers().await, Browser::start().await, Inspector::new());
+    let before = workers().await;
+    let browser = Browser::start().await;
+    let mut inspector = Inspector::new();
     browser.size(1440, 900).await;
     sign_in(&browser, &nodes[1]).await;
     set_up_backups_and_mail(&browser, &mut inspector, &site).await;

@@ -10,8 +10,11 @@ use crate::tasks::get;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sink_is_made_mended_changed_and_removed() {
-    let (house, receiver, mut inspector) = (House::empty().await, Receiver::start().await, Inspector::new());
-    let (browser, owner) = (&house.browser, house.node.owner());
+    let house = House::empty().await;
+    let receiver = Receiver::start().await;
+    let mut inspector = Inspector::new();
+    let browser = &house.browser;
+    let owner = house.node.owner();
     house.sign_in().await;
     house.bucket("orders", "lww").await;
     for key in ["4711", "4712", "%3Cscript%3E"] {

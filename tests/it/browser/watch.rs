@@ -13,7 +13,9 @@ use crate::wire::prepare;
 async fn the_chat_room_of_the_manual_works_directly_and_through_nginx() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("node")).await;
-    let (url, token, owner) = (node.url().await, prepare(&node, "chat").await, node.owner());
+    let url = node.url().await;
+    let token = prepare(&node, "chat").await;
+    let owner = node.owner();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let origin = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(axum::serve(listener, Router::new().fallback(async || Html(example("html")))).into_future());
@@ -23,7 +25,8 @@ async fn the_chat_room_of_the_manual_works_directly_and_through_nginx() {
         call(&owner, "POST", "/v1/kv/chat?prefix=room-7/", &[("content-type", "text/plain")], text).await
     };
     say("said <b>before</b>".to_owned()).await;
-    let (proxy, browser) = (Proxy::start(dir.path(), &url).await, Browser::start().await);
+    let proxy = Proxy::start(dir.path(), &url).await;
+    let browser = Browser::start().await;
     for url in [&url, &proxy.url] {
         browser.go(&format!("{origin}/chat.html?url={url}#{token}")).await;
         browser.shows("said <b>before</b>").await;

@@ -89,7 +89,8 @@ async fn hidden_names_include_key_prefixes_and_what_was_removed() {
 async fn only_the_maker_and_admins_learn_what_pseudonyms_stand_for() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
-    let (maker, vendor) = (node.client("maker", &["support"]).await, node.client("vendor", &["support"]).await);
+    let maker = node.client("maker", &["support"]).await;
+    let vendor = node.client("vendor", &["support"]).await;
     call(&maker, "POST", "/v1/debug/bundle", &[], r#"{"hide_names":true}"#).await;
     for (client, may) in [(maker, true), (node.client("chief", &["admin"]).await, true), (vendor, false)] {
         let listed = call(&client, "GET", "/v1/debug/bundles", &[], "").await.json();

@@ -115,7 +115,9 @@ fn request(random: &mut Random, token: &str, etag: &str) -> String {
 async fn the_fast_path_and_hyper_give_equal_responses() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start_with(&dir.path().join("node"), &[], &[("RINGFORT_CORS_ORIGINS", ORIGIN)]).await;
-    let (token, url, owner) = (prepare(&node, "b").await, node.url().await, node.owner());
+    let token = prepare(&node, "b").await;
+    let url = node.url().await;
+    let owner = node.owner();
     call(&owner, "PUT", "/v1/buckets/s", &[("content-type", "application/json")], r#"{"kind":"siblings"}"#).await;
     for (key, bytes) in [("b/small", 5), ("b/large", 300_000), ("b/empty", 0), ("s/two", 1), ("s/two", 2)] {
         let beside: &[_] = if key == "s/two" { &[("ringfort-context", "none")] } else { &[] };
@@ -123,7 +125,8 @@ async fn the_fast_path_and_hyper_give_equal_responses() {
     }
     let small = call(&owner, "GET", "/v1/kv/b/small", &[], "").await;
     let seed = setting("RINGFORT_SEED", 0x5eed);
-    let (mut random, mut statuses) = (Random(seed), BTreeSet::new());
+    let mut random = Random(seed);
+    let mut statuses = BTreeSet::new();
     for case in 0..setting("RINGFORT_CASES", 1000) {
         let request = request(&mut random, &token, small.header("etag").unwrap());
         let half_closes = random.below(4) == 0;
@@ -138,7 +141,8 @@ async fn the_fast_path_and_hyper_give_equal_responses() {
 async fn a_client_that_half_closes_gets_its_receipt() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("node")).await;
-    let (token, url) = (prepare(&node, "b").await, node.url().await);
+    let token = prepare(&node, "b").await;
+    let url = node.url().await;
     let head = format!("PUT /v1/kv/b/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n");
     for through_hyper in [false, true].repeat(20) {
         let response = exchange(&url, &format!("{head}Content-Length: 1\r\n\r\nv"), through_hyper, true);

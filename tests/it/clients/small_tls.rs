@@ -10,7 +10,8 @@ const VALUE_BYTES: usize = 20_000;
 #[tokio::test]
 async fn mbed_tls_connects_by_address_and_gets_records_of_the_configured_size() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, device) = (dir.path().join("node"), dir.path().join("device"));
+    let data = dir.path().join("node");
+    let device = dir.path().join("device");
     let mut compile = Command::new("cc");
     compile.args(["-Wall", "-Wextra", "-Wpedantic", "-Werror", "-o"]).arg(&device).arg(super::source("mbedtls.c"));
     compile.args(["-lmbedtls", "-lmbedx509", "-lmbedcrypto"]);
@@ -20,7 +21,8 @@ async fn mbed_tls_connects_by_address_and_gets_records_of_the_configured_size() 
     let limit = [("RINGFORT_TLS_RECORD_BYTES", "2048")];
     let mut node = Node::spawn_saying(&data, &[], &limit, &["--listen", "https://127.0.0.1:0"]);
     node.get_ready().await;
-    let (token, url) = (prepare(&node, "b").await, node.url().await);
+    let token = prepare(&node, "b").await;
+    let url = node.url().await;
     assert_eq!(call(&node.owner(), "PUT", "/v1/kv/b/k", &[], vec![b'x'; VALUE_BYTES]).await.status, 200);
     let read = || {
         let mut command = Command::new(&device);

@@ -175,7 +175,8 @@ async fn a_device_in_a_loop_over_all_its_routes_stops_nobody() {
     assert!(statuses.contains_key(&200) && statuses.contains_key(&429), "{statuses:?}");
     // A short run ends before the device has used up its volume.
     if seconds >= 60 {
-        let ((memory_before, disk_before), (memory, disk)) = (samples[&3], samples[&5]);
+        let (memory_before, disk_before) = samples[&3];
+        let (memory, disk) = samples[&5];
         assert!(memory <= memory_before + 32 && disk <= disk_before + 8, "{samples:?}");
     }
 }

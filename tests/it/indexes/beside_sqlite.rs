@@ -67,8 +67,8 @@ impl Dice {
 async fn apply(client: &Client, dice: &mut Dice, rows: &[Row], changes: &mut Vec<(String, Value)>) {
     let some: BTreeMap<_, _> = (0..rows.len() / 25).map(|_| dice.change(rows)).collect();
     let write = async |(key, row): (&String, &Value)| {
-        let (method, path) =
-            (if row.is_null() { "DELETE" } else { "PUT" }, format!("kv/airports/{}", escape(key.as_bytes())));
+        let method = if row.is_null() { "DELETE" } else { "PUT" };
+        let path = format!("kv/airports/{}", escape(key.as_bytes()));
         eventually("a change", async || (ask(client, method, &path, row.clone()).await.status == 200).then_some(()))
             .await;
     };
@@ -86,7 +86,10 @@ async fn random_queries_give_what_sqlite_gives() {
         Node::start_saying(&dir.path().join(name), &[], &words).await
     };
     let mut nodes = vec![start("n1", &[]).await];
-    let (first, mut dice, mut changes, mut line) = (nodes[0].owner(), Dice(38), Vec::new(), 0);
+    let first = nodes[0].owner();
+    let mut dice = Dice(38);
+    let mut changes = Vec::new();
+    let mut line = 0;
     let csv = import_airports(&first, |_| {
         line += 1;
         line % every == 0

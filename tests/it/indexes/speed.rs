@@ -39,15 +39,16 @@ async fn fill(client: &Client, bucket: &str, keys: u64) {
 /// Two clusters, so that the small one does not pay for the large one's tables. Each page has other keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timed_a_page_among_a_million_keys_takes_as_long_as_among_a_tenth() {
-    let (clusters, sizes) = ([cluster().await, cluster().await], [100_000, 1_000_000]);
+    let clusters = [cluster().await, cluster().await];
+    let sizes = [100_000, 1_000_000];
     let mut times = [Vec::new(), Vec::new()];
     for (cluster, keys) in clusters.iter().zip(sizes) {
         fill(&cluster.client(0), "readings", keys).await;
     }
     tokio::time::sleep(Duration::from_secs(20)).await;
     for (page, at) in (0..500).flat_map(|page| [(page, 0), (page, 1)]) {
-        let (path, began) =
-            (format!("/v1/kv/readings?index=group&equals=g{}&values=true&limit=100", page * 7 % 1000), Instant::now());
+        let path = format!("/v1/kv/readings?index=group&equals=g{}&values=true&limit=100", page * 7 % 1000);
+        let began = Instant::now();
         let reply = call(&clusters[at].client(page % 3), "GET", &path, &[], "").await;
         times[at].push(began.elapsed().as_secs_f64() * 1000.0);
         assert_eq!(reply.json()["keys"].as_array().unwrap().len(), 100);
@@ -62,9 +63,11 @@ async fn timed_a_page_among_a_million_keys_takes_as_long_as_among_a_tenth() {
 
 /// 64 connections overwrite 100,000 keys, and each write changes both indexed fields.
 async fn rate(cluster: &Cluster, bucket: &str, round: u64) -> f64 {
-    let (began, time) = (Instant::now(), Duration::from_secs(8));
+    let began = Instant::now();
+    let time = Duration::from_secs(8);
     let write = async |lane: u64| {
-        let (client, mut count) = (cluster.client(lane as usize % 3), 0);
+        let client = cluster.client(lane as usize % 3);
+        let mut count = 0;
         let mut connection = client.open().await.unwrap();
         while began.elapsed() < time {
             let number = (round << 40) + count * 64 + lane;
@@ -93,7 +96,8 @@ async fn timed_two_indexes_leave_most_of_the_write_rate() {
     create(&cluster.client(0), "indexed", "level", "number").await;
     let mut ratios = Vec::new();
     for round in 0..7 {
-        let (plain, indexed) = (rate(&cluster, "plain", round).await, rate(&cluster, "indexed", round).await);
+        let plain = rate(&cluster, "plain", round).await;
+        let indexed = rate(&cluster, "indexed", round).await;
         eprintln!("round {round}: {plain:.0} writes/s without an index, {indexed:.0} with two");
         // The first two rounds create the keys.
         ratios.extend((round > 1).then_some(indexed / plain));

@@ -37,10 +37,12 @@ async fn one_rival_wins_a_race_and_a_holder_that_is_cut_off_loses_its_ids() {
     create(&first).await;
     races_have_one_winner(&cluster).await;
 
-    let (idle, rival) = (Gate::begin(&second, "idle", 3).await, Gate::begin(&first, "rival", 3600).await);
+    let idle = Gate::begin(&second, "idle", 3).await;
+    let rival = Gate::begin(&first, "rival", 3600).await;
     let mut unchallenged = idle.hold("c").await;
     let holder = Gate::begin(&third, "holder", 3).await;
-    let (mut held, other) = (holder.hold("a").await, holder.hold("b").await);
+    let mut held = holder.hold("a").await;
+    let other = holder.hold("b").await;
     held.save(&third, "1").await;
     cluster.cut("control@3 gossip@3 requests@3 bulk@3");
     let taken = eventually("the takeover", async || Some(rival.take("a").await).filter(|it| it.status == 200)).await;

@@ -67,7 +67,8 @@ async fn a_register_that_is_created_again_has_no_states_and_higher_fences() {
 #[tokio::test]
 async fn a_holder_outlasts_a_restart_but_not_an_accepted_loss() {
     let (dir, mut node, _) = lone_node().await;
-    let (data, owner) = (dir.path().join("d"), node.owner());
+    let data = dir.path().join("d");
+    let owner = node.owner();
     let gate = Gate::begin(&owner, "one", 3600).await;
     let mut held = gate.hold("a").await;
     node.kill();

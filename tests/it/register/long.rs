@@ -30,7 +30,8 @@ struct Holder {
 
 impl Holder {
     fn start(cluster: &Cluster, node: usize, ids: usize) -> Self {
-        let (name, mut command) = (format!("gate-{node}"), Command::new("python3"));
+        let name = format!("gate-{node}");
+        let mut command = Command::new("python3");
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/register/holder.py"));
         command.args([&cluster.urls()[node], cluster.token(), &name, &ids.to_string()]);
         let log = cluster.dir.path().join(name);
@@ -70,13 +71,17 @@ async fn until_all(holders: &[Holder], ids: usize, status: u16) {
 
 /// Each save counts the state up by one. So a save was accepted too late if a take with a higher fence did not see it.
 async fn judge(cluster: &Cluster, lines: &[Value]) -> String {
-    let (client, number) = (cluster.client(0), |line: &Value, field: &str| line[field].as_u64().unwrap());
+    let client = cluster.client(0);
+    let number = |line: &Value, field: &str| line[field].as_u64().unwrap();
     let mut takes = BTreeMap::new();
     for take in lines.iter().filter(|line| line["op"] == "take") {
         let again = takes.insert((number(take, "id"), number(take, "fence")), number(take, "count"));
         assert_eq!(again, None, "a fence was given twice: {take}");
     }
-    let (mut accepted, mut too_late, mut refused, mut latest) = (0, 0, 0, BTreeMap::new());
+    let mut accepted = 0;
+    let mut too_late = 0;
+    let mut refused = 0;
+    let mut latest = BTreeMap::new();
     for save in lines.iter().filter(|line| line["op"] == "save") {
         let [id, fence, count] = ["id", "fence", "count"].map(|field| number(save, field));
         if save["status"] == 200 {
@@ -103,7 +108,8 @@ async fn judge(cluster: &Cluster, lines: &[Value]) -> String {
 
 /// The holder at the third node has all ids, and two rivals keep asking for them. `fault` begins and ends its absence.
 async fn holder_is_away(what: &str, fault: fn(&Cluster, &Holder, bool)) {
-    let (ids, away) = (size("RINGFORT_HELD_IDS", 32), Duration::from_secs(size("RINGFORT_AWAY_SECONDS", 30) as u64));
+    let ids = size("RINGFORT_HELD_IDS", 32);
+    let away = Duration::from_secs(size("RINGFORT_AWAY_SECONDS", 30) as u64);
     let cluster = Cluster::start(3).await;
     create(&cluster.client(0)).await;
     let holder = [Holder::start(&cluster, 2, ids)];
@@ -140,7 +146,8 @@ async fn a_holder_that_is_cut_off_saves_nothing_under_an_old_fence() {
 
 /// Reads one response of a keep-alive connection, and returns its status.
 fn status_of(from: &mut BufReader<TcpStream>, line: &mut String) -> u16 {
-    let (mut status, mut length) = (0, 0);
+    let mut status = 0;
+    let mut length = 0;
     loop {
         line.clear();
         assert!(from.read_line(line).unwrap() > 0, "the connection ended");
@@ -163,14 +170,17 @@ fn status_of(from: &mut BufReader<TcpStream>, line: &mut String) -> u16 {
 
 /// Sends `request(0)`, `request(1)` and so on, spread over all nodes, until one is `None`. Returns the rate and the median time.
 fn drive(cluster: &Cluster, request: &(dyn Fn(usize) -> Option<String> + Sync)) -> (f64, Duration) {
-    let (urls, token, began) = (cluster.urls(), cluster.token(), Instant::now());
+    let urls = cluster.urls();
+    let token = cluster.token();
+    let began = Instant::now();
     let connection = |first: usize| {
         let host = urls[first % 3].strip_prefix("http://").unwrap();
-        let (mut stream, mut line, mut times) =
-            (BufReader::new(TcpStream::connect(host).unwrap()), String::new(), Vec::new());
+        let mut stream = BufReader::new(TcpStream::connect(host).unwrap());
+        let mut line = String::new();
+        let mut times = Vec::new();
         for start in (first..).step_by(CONNECTIONS).map_while(request) {
-            let (head, sent) =
-                (format!("{start} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n\r\n"), Instant::now());
+            let head = format!("{start} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n\r\n");
+            let sent = Instant::now();
             loop {
                 stream.get_mut().write_all(head.as_bytes()).unwrap();
                 match status_of(&mut stream, &mut line) {
@@ -220,7 +230,8 @@ async fn fill_plain(cluster: &Cluster, ids: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
-    let (ids, round) = (size("RINGFORT_IDS", 1_000_000), Duration::from_secs(size("RINGFORT_ROUND_SECONDS", 4) as u64));
+    let ids = size("RINGFORT_IDS", 1_000_000);
+    let round = Duration::from_secs(size("RINGFORT_ROUND_SECONDS", 4) as u64);
     let cluster = Cluster::start(3).await;
     create(&cluster.client(0)).await;
     let mut lives = Vec::new();
@@ -231,7 +242,8 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
     assert_eq!(get(&cluster.client(0), &format!("/dev-{}", ids - 1)).await["holder"]["life"], lives[(ids - 1) % 3]);
     // Each round reads other keys, scattered over all of them.
     let read = |base: &str, number: usize| {
-        let (began, key) = (Instant::now(), |at: usize| (at + number * 123_457) * 618_041 % ids);
+        let began = Instant::now();
+        let key = |at: usize| (at + number * 123_457) * 618_041 % ids;
         drive(&cluster, &|at| (began.elapsed() < round).then(|| format!("GET {base}/dev-{}", key(at))))
     };
     sleep(4 * round).await;
@@ -244,9 +256,11 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
     fill_plain(&cluster, ids).await;
     sleep(4 * round).await;
     read("/v1/kv/plain", 0);
-    let (mut by_rate, mut by_time) = (Vec::new(), Vec::new());
+    let mut by_rate = Vec::new();
+    let mut by_time = Vec::new();
     for number in 1..=7 {
-        let ((gets, get_time), (look_ups, look_up_time)) = (read("/v1/kv/plain", number), read(DEVICES, number));
+        let (gets, get_time) = read("/v1/kv/plain", number);
+        let (look_ups, look_up_time) = read(DEVICES, number);
         eprintln!(
             "{look_ups:.0} look-ups a second, median {look_up_time:.2?}; {gets:.0} GETs a second, median {get_time:.2?}"
         );

@@ -121,7 +121,8 @@ async fn acknowledge(clients: &[Client], mut node: usize, mut ops: Vec<Value>) {
 
 /// Writes these keys four times each, at most `rate` changes a second. `name` maps a number to its key.
 async fn write(clients: &[Client], groups: u64, rate: u64, name: impl Fn(u64) -> u64, acked: &AtomicU64) {
-    let (next, began) = (AtomicU64::new(0), Instant::now());
+    let next = AtomicU64::new(0);
+    let began = Instant::now();
     let writer = async |node: usize| {
         while let group = next.fetch_add(1, Ordering::SeqCst)
             && group < groups
@@ -190,7 +191,8 @@ async fn balance_closes(client: &Client, database: &Postgres) -> bool {
 }
 
 async fn check_receiver(cluster: &Cluster, database: &Postgres) {
-    let (client, dir) = (cluster.client(0), cluster.dir.path());
+    let client = cluster.client(0);
+    let dir = cluster.dir.path();
     let export = call(&client, "GET", "/v1/buckets/orders/export", &[], "").await;
     let rows = export.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let bucket: BTreeMap<_, _> =
@@ -218,14 +220,18 @@ async fn check_receiver(cluster: &Cluster, database: &Postgres) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_change_reaches_postgresql_through_kills_a_wiped_disk_and_a_dead_receiver() {
-    let (mut cluster, database, port) = (Cluster::start(3).await, Postgres::start(), free_ports(1));
+    let mut cluster = Cluster::start(3).await;
+    let database = Postgres::start();
+    let port = free_ports(1);
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python-tools");
     let python = output(Command::new(tools).arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")));
     cluster.bucket("orders", json!({ "kind": "lww" })).await;
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     let made = create(&clients[0], "erp", &format!("http://127.0.0.1:{port}/in"), Value::Null).await;
     let start = || Program::start(&python, &database, made["secret"].as_str().unwrap(), port);
-    let (acked, has_ended, began) = (AtomicU64::new(0), AtomicBool::new(false), Instant::now());
+    let acked = AtomicU64::new(0);
+    let has_ended = AtomicBool::new(false);
+    let began = Instant::now();
     let share_is = async |eighths: u64| {
         while acked.load(Ordering::SeqCst) < changes() * eighths / 8 {
             sleep(Duration::from_millis(100)).await;
@@ -253,7 +259,8 @@ async fn every_change_reaches_postgresql_through_kills_a_wiped_disk_and_a_dead_r
 
     let number = |query| database.ask(query).parse::<u64>().unwrap();
     let arrived = number("SELECT count(*) FROM (SELECT DISTINCT key, value FROM events) AS changes");
-    let (ids, received) = (number("SELECT count(*) FROM events"), number("SELECT sum(times) FROM events"));
+    let ids = number("SELECT count(*) FROM events");
+    let received = number("SELECT sum(times) FROM events");
     eprintln!(
         "{} changes in {took:.0?}, {kills} kills, receiver down for {down:.0?}: {arrived} arrived, as {ids} ids in {received} events",
         changes()
@@ -302,11 +309,14 @@ async fn resident_mib(clients: &[Client]) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backlog_takes_no_memory_and_drains_faster_than_writes_come() {
-    let (cluster, is_up) = (Cluster::start(3).await, Arc::new(AtomicBool::new(false)));
+    let cluster = Cluster::start(3).await;
+    let is_up = Arc::new(AtomicBool::new(false));
     cluster.bucket("orders", json!({ "kind": "lww" })).await;
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     create(&clients[0], "erp", &bin(Arc::clone(&is_up)).await, Value::Null).await;
-    let (mut memory, mut writing, acked) = (vec![resident_mib(&clients).await], Duration::ZERO, AtomicU64::new(0));
+    let mut memory = vec![resident_mib(&clients).await];
+    let mut writing = Duration::ZERO;
+    let acked = AtomicU64::new(0);
     for count in [changes() / 10, changes() / 10 * 9] {
         let began = Instant::now();
         write(&clients, count / 4 / BATCH, u64::MAX, |key| key % 10_000, &acked).await;
@@ -343,7 +353,8 @@ async fn writes_with_a_sink_keep_half_of_their_speed() {
     create(&cluster.client(0), "erp", &bin(Arc::new(AtomicBool::new(true))).await, Value::Null).await;
     let mut rounds = Vec::new();
     for _ in 0..7 {
-        let (without, with) = (write_rate(&cluster, "plain").await, write_rate(&cluster, "orders").await);
+        let without = write_rate(&cluster, "plain").await;
+        let with = write_rate(&cluster, "orders").await;
         eventually("an empty backlog", async || is_drained(&cluster.client(0)).await.then_some(())).await;
         sleep(Duration::from_secs(3)).await;
         rounds.push((with / without, with, without));

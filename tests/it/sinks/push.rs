@@ -75,7 +75,8 @@ async fn a_lone_node_delivers_every_kind_of_write() {
 
 #[tokio::test]
 async fn three_nodes_deliver_every_write_and_give_the_space_back_while_one_is_down() {
-    let (cluster, receiver) = (Cluster::start(3).await, Receiver::start().await);
+    let cluster = Cluster::start(3).await;
+    let receiver = Receiver::start().await;
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     three_vote(&clients[0]).await;
     cluster.bucket("orders", json!({ "kind": "lww" })).await;
@@ -102,7 +103,8 @@ async fn three_nodes_deliver_every_write_and_give_the_space_back_while_one_is_do
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn single_events_carry_any_key_and_value_under_a_given_secret() {
-    let (shop, secret) = (Shop::start().await, format!("whsec_{}", codec::base64(&[7; 24])));
+    let shop = Shop::start().await;
+    let secret = format!("whsec_{}", codec::base64(&[7; 24]));
     std::fs::write(shop.dir.path().join("erp.key"), format!("{secret}\r\n")).unwrap();
     let made = shop
         .run(&format!("sink create erp --bucket orders --to {} --single --secret-file erp.key", shop.receiver.url), 0);
@@ -181,8 +183,10 @@ async fn the_balance_names_a_missing_id_and_resend_and_copy_mend_the_receiver() 
     put_many(&shop.client, 0..30).await;
     let events = shop.receiver.has(30).await;
     settled(&shop.client, "erp").await;
-    let (lost, hour) = (id(&events[11]), &id(&events[11])[..13]);
-    let (mut listed, mut after) = (Vec::new(), Some(String::new()));
+    let lost = id(&events[11]);
+    let hour = &id(&events[11])[..13];
+    let mut listed = Vec::new();
+    let mut after = Some(String::new());
     while let Some(query) = after {
         let page = get(&shop.client, &format!("sinks/erp/ids?hour={hour}&limit=7{query}")).await;
         listed.extend(page["ids"].as_array().unwrap().iter().map(|id| id.as_str().unwrap().to_owned()));

@@ -33,7 +33,8 @@ pub struct Receiver {
 impl Receiver {
     pub async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (url, state) = (format!("http://{}/in", listener.local_addr().unwrap()), Arc::default());
+        let url = format!("http://{}/in", listener.local_addr().unwrap());
+        let state = Arc::default();
         let shared = Arc::clone(&state);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {

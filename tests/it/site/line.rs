@@ -28,12 +28,14 @@ pub struct Line {
 
 impl Line {
     pub async fn to(targets: &[String]) -> Self {
-        let (state, mut urls) = (watch::Sender::new(State::Up), Vec::new());
+        let state = watch::Sender::new(State::Up);
+        let mut urls = Vec::new();
         for target in targets {
             let (scheme, address) = target.split_once("://").unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             urls.push(format!("{scheme}://{}", listener.local_addr().unwrap()));
-            let (address, state) = (address.to_owned(), state.subscribe());
+            let address = address.to_owned();
+            let state = state.subscribe();
             tokio::spawn(async move {
                 while let Ok((near, _)) = listener.accept().await {
                     tokio::spawn(carry(near, address.clone(), state.clone()));
@@ -51,7 +53,8 @@ impl Line {
 async fn carry(near: TcpStream, address: String, mut state: watch::Receiver<State>) {
     let Ok(far) = TcpStream::connect(address).await else { return };
     let _both = (near.set_nodelay(true), far.set_nodelay(true));
-    let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+    let (near_in, near_out) = near.into_split();
+    let (far_in, far_out) = far.into_split();
     let bytes_max = if *state.borrow() == State::Narrow { NARROW_BYTES } else { u64::MAX };
     tokio::select! {
         biased;

@@ -129,7 +129,8 @@ async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() 
 pub async fn a_late_parcel_is_read_again() {
     let dir = tempfile::tempdir().unwrap();
     let [node] = start(&dir, ["office"]).await;
-    let (office, url) = (node.owner(), node.url().await);
+    let office = node.owner();
+    let url = node.url().await;
     for bucket in ["orders", "private"] {
         create(&office, bucket, "lww").await;
         write(&office, bucket, "k", json!(1)).await;
@@ -197,9 +198,11 @@ async fn the_console_links_compares_and_unlinks() {
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
-    let (nodes, mut script) = (start(&dir, ["office", "plant"]).await, String::new());
+    let nodes = start(&dir, ["office", "plant"]).await;
+    let mut script = String::new();
     for (name, node) in ["office", "plant"].iter().zip(&nodes) {
-        let (url, token) = (node.url().await, node.token("manual", &["operate", "data"]).await);
+        let url = node.url().await;
+        let token = node.token("manual", &["operate", "data"]).await;
         script += &format!("{name}() {{ RINGFORT_URL={url} RINGFORT_TOKEN={token} {} \"$@\"; }}\n", support::BINARY);
     }
     script.extend(

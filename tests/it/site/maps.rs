@@ -11,8 +11,8 @@ use crate::tasks::{ask, get};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_of_both_sites_add_up() {
-    let (dir, words) =
-        (tempfile::tempdir().unwrap(), ["--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0"]);
+    let dir = tempfile::tempdir().unwrap();
+    let words = ["--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
     let nodes = [
         Node::start_saying(&dir.path().join("a"), &[], &words).await,
         Node::start_saying(&dir.path().join("b"), &[], &words).await,
@@ -31,7 +31,8 @@ async fn counters_of_both_sites_add_up() {
     }
     assert_eq!(ask(&office, "DELETE", "kv/visitors/office", Value::Null).await.status, 200);
 
-    let (ann, mut table) = (json!({ "n": 40, "seen": ["office", "plant"] }), BTreeMap::new());
+    let ann = json!({ "n": 40, "seen": ["office", "plant"] });
+    let mut table = BTreeMap::new();
     let all = json!({ "ann": ann, "plant": { "n": 1 } });
     eventually("the sink", async || (drain(&plant, "erp", &mut table).await == all).then_some(())).await;
     reaches(&plant, "idle").await;

@@ -16,7 +16,8 @@ pub struct Nginx {
 
 impl Nginx {
     pub async fn start() -> Self {
-        let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(1));
+        let dir = tempfile::tempdir().unwrap();
+        let port = free_ports(1);
         let temp =
             ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path temp;")).concat();
         let config = format!(

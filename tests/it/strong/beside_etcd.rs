@@ -63,7 +63,8 @@ impl Swapper {
 /// Successful swaps a second, after a second of warm-up. No two clients share a key.
 async fn rate(name: String, open: impl AsyncFn(usize) -> Swapper) -> f64 {
     let swappers = join_all((0..CLIENTS).map(|number| open(number % 3))).await;
-    let (from, span) = (Instant::now() + Duration::from_secs(1), Duration::from_secs(setting("SECONDS_EACH", 4)));
+    let from = Instant::now() + Duration::from_secs(1);
+    let span = Duration::from_secs(setting("SECONDS_EACH", 4));
     let clients = swappers.into_iter().enumerate().map(|(number, mut swapper)| {
         let prefix = format!("{name}-{number}");
         tokio::spawn(async move {
@@ -139,7 +140,9 @@ async fn longest_gap(writers: Vec<Writer>, kill: impl FnOnce()) -> f64 {
     let end = kill_at + Duration::from_secs(setting("SECONDS_EACH", 8));
     let clients = writers.into_iter().enumerate().map(|(number, mut writer)| {
         tokio::spawn(async move {
-            let (key, mut last, mut gap) = (format!("k{number}"), Instant::now(), Duration::ZERO);
+            let key = format!("k{number}");
+            let mut last = Instant::now();
+            let mut gap = Duration::ZERO;
             while last < end {
                 assert!(last.elapsed() < Duration::from_secs(30), "writes do not go on");
                 if timeout(TRIES_AGAIN_AFTER, writer.write(&key)).await.is_ok_and(|done| done.is_some()) {
@@ -160,9 +163,11 @@ async fn longest_gap(writers: Vec<Writer>, kill: impl FnOnce()) -> f64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gap_after_a_kill() {
     let survivors = |victim: usize| (0..16).map(move |number| (victim + 1 + number % 2) % 3);
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for round in 0..setting("ROUNDS", 5) as usize {
-        let (cluster, victim) = (ringfort().await, round % 3);
+        let cluster = ringfort().await;
+        let victim = round % 3;
         let writers = survivors(victim).map(|node| Writer::Ringfort(cluster.client(node), None)).collect();
         ours.push(longest_gap(writers, || cluster.signal(victim, Signal::KILL)).await);
         drop(cluster);
@@ -173,7 +178,8 @@ async fn gap_after_a_kill() {
         theirs.push(longest_gap(writers, || etcd.kill(leader)).await);
     }
     eprintln!("longest gap in ms, by round: Ringfort {ours:.0?}, etcd {theirs:.0?}");
-    let (ours, theirs) = (median(ours), median(theirs));
+    let ours = median(ours);
+    let theirs = median(theirs);
     eprintln!("after kill -9: median {ours:.0} ms, etcd {theirs:.0} ms");
     assert_speed(ours < theirs, format!("{ours:.0} ms beside {theirs:.0} ms"));
 }

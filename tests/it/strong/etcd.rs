@@ -15,11 +15,13 @@ pub struct Etcd {
 
 impl Etcd {
     pub async fn start() -> Self {
-        let (dir, first) = (tempfile::tempdir().unwrap(), free_ports(6));
+        let dir = tempfile::tempdir().unwrap();
+        let first = free_ports(6);
         let url = |offset: u16| format!("http://127.0.0.1:{}", first + offset);
         let all = [0, 1, 2].map(|at| format!("e{at}={}", url(3 + at))).join(",");
         let members = [0, 1, 2].map(|at| {
-            let (mut command, name) = (Command::new("etcd"), format!("e{at}"));
+            let mut command = Command::new("etcd");
+            let name = format!("e{at}");
             command.args(["--name", &name, "--data-dir", &name, "--initial-cluster", &all]).current_dir(dir.path());
             command.args(["--listen-client-urls", &url(at), "--advertise-client-urls", &url(at)]);
             command.args(["--listen-peer-urls", &url(3 + at), "--initial-advertise-peer-urls", &url(3 + at)]);

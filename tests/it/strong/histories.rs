@@ -48,8 +48,10 @@ struct Trial {
 }
 
 fn spawn(dir: &tempfile::TempDir, first_port: u16, at: usize, more: &[&str]) -> Node {
-    let (name, port) = (format!("n{}", at + 1), first_port + 2 * at as u16);
-    let (url, peers) = (format!("http://127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let name = format!("n{}", at + 1);
+    let port = first_port + 2 * at as u16;
+    let url = format!("http://127.0.0.1:{port}");
+    let peers = format!("127.0.0.1:{}", port + 1);
     let words = [&["--name", &name, "--listen", &url, "--peer-listen", &peers], more].concat();
     let cuts = dir.path().join("cuts");
     Node::spawn_saying(&dir.path().join(&name), &[], &[("RINGFORT_TEST_CUT_FILE", cuts.to_str().unwrap())], &words)
@@ -57,7 +59,8 @@ fn spawn(dir: &tempfile::TempDir, first_port: u16, at: usize, more: &[&str]) -> 
 
 impl Trial {
     async fn begin() -> Self {
-        let (dir, first_port) = (tempfile::tempdir().unwrap(), free_ports(10));
+        let dir = tempfile::tempdir().unwrap();
+        let first_port = free_ports(10);
         let mut first = spawn(&dir, first_port, 0, &[]);
         first.get_ready().await;
         super::create(&first.owner(), "h").await;
@@ -90,7 +93,8 @@ impl Trial {
         for node in &self.nodes {
             eventually("all nodes own data and have it", async || {
                 let status = node.owner().ask(Method::GET, "/v1/status").await.ok()?;
-                let (ring, serves) = (&status["ring"], status["serving"] == "yes");
+                let ring = &status["ring"];
+                let serves = status["serving"] == "yes";
                 let is_whole = ring["moving"] == 0 && ring["behind"] == 0;
                 (serves && is_whole && ring["nodes"].as_array()?.len() == self.nodes.len()).then_some(())
             })
@@ -183,7 +187,8 @@ impl Trial {
         let recording = self.recorder.end().await;
         read_all(&recording).await;
         drop(self.nodes);
-        let (began, logs) = (Instant::now(), recording.logs());
+        let began = Instant::now();
+        let logs = recording.logs();
         let unknown: usize =
             logs.iter().map(|log| log.lock().entries.iter().filter(|it| it.is_unknown()).count()).sum();
         eprintln!("requests by result: {:#?}\nfaults: {:?}", recording.counts.lock(), self.faults);
@@ -192,7 +197,8 @@ impl Trial {
             let lines: String = entries.iter().map(|entry| format!("{entry:?}\n")).collect();
             panic!("{path} is not linearizable; the nodes' data is in {}:\n{lines}", self.dir.keep().display());
         }
-        let (completed, keys) = (recording.completed(), logs.len());
+        let completed = recording.completed();
+        let keys = logs.len();
         eprintln!(
             "linearizable: {completed} completed and {unknown} unknown operations on {keys} keys, checked in {:.1?}",
             began.elapsed()
@@ -213,7 +219,8 @@ fn violation(recording: &Recording) -> Option<(String, Vec<Entry>)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_history_from_one_node_to_five_under_faults_is_linearizable() {
-    let (mut trial, span) = (Trial::begin().await, Duration::from_millis(700));
+    let mut trial = Trial::begin().await;
+    let span = Duration::from_millis(700);
     trial.grow().await;
     trial.grow().await;
     trial.rest().await;
@@ -229,7 +236,8 @@ async fn a_history_from_one_node_to_five_under_faults_is_linearizable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_history_under_faults_is_linearizable() {
     use Fault::{Freeze, Kill, KillAll, Loss, OtherCopies, Split, Wipe, WrongClock};
-    let (mut trial, wanted) = (Trial::begin().await, setting("RINGFORT_OPERATIONS", 100_000));
+    let mut trial = Trial::begin().await;
+    let wanted = setting("RINGFORT_OPERATIONS", 100_000);
     trial.grow().await;
     trial.grow().await;
     trial.rest().await;

@@ -87,7 +87,8 @@ fn an_unknown_write_takes_effect_at_most_once_and_a_failed_one_never() {
         is_linearizable(&(0..).zip(operations).map(entry).collect::<Vec<_>>())
     };
     let put = |value, condition, answer| Operation::Write(Some(value), condition, answer);
-    let (one, read) = (put(1, Condition::Absent, Answer::Done), |value| Operation::Read(Some(value)));
+    let one = put(1, Condition::Absent, Answer::Done);
+    let read = |value| Operation::Read(Some(value));
     let unknown = put(2, Condition::None, Answer::Unknown);
     assert!(in_turn(&[one, unknown, read(1)]));
     assert!(in_turn(&[one, unknown, read(1), read(2)]));

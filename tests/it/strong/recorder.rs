@@ -101,7 +101,8 @@ struct Device {
 impl Device {
     fn new(recording: &Arc<Recording>, number: usize) -> Self {
         let random = Random(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(number as u64 + 1));
-        let (crew, place) = (number % CREWS, number / CREWS);
+        let crew = number % CREWS;
+        let place = number / CREWS;
         let home = (place > 0).then_some(place + crew);
         Self { recording: Arc::clone(recording), crew, home, random, connections: BTreeMap::new() }
     }
@@ -163,7 +164,8 @@ impl Device {
     }
 
     async fn read(&mut self, log: &SharedLog) -> Option<()> {
-        let (path, began) = (log.lock().path.clone(), self.recording.tick());
+        let path = log.lock().path.clone();
+        let began = self.recording.tick();
         let Sent::Answered(reply) = self.send(Method::GET, &path, &[], String::new()).await else { return None };
         let held: Held = (reply.status == 200).then(|| reply.text().parse().unwrap());
         self.note(log, began, Operation::Read(held), held.zip(reply.header("etag")));
@@ -183,7 +185,8 @@ impl Device {
             _ => (Condition::None, Vec::new()),
         };
         // Only one crew repeats its writes, because a key that remembers an `Idempotency-Key` is not purged.
-        let (name, repeats) = (began.to_string(), self.crew == 0);
+        let name = began.to_string();
+        let repeats = self.crew == 0;
         headers.extend(repeats.then_some(("idempotency-key", name.as_str())));
         let (method, body) = new.map_or((Method::DELETE, String::new()), |value| (Method::PUT, value.to_string()));
         let mut answer = None;

@@ -72,7 +72,9 @@ impl Site {
     }
 
     async fn node(&self, number: usize, more: &[&str]) -> Node {
-        let (name, keys, drill) = (format!("n{number}"), trusted(self.dir()), self.dir().join("drill"));
+        let name = format!("n{number}");
+        let keys = trusted(self.dir());
+        let drill = self.dir().join("drill");
         let environment = [
             ("RINGFORT_PEER_LISTEN", "0.0.0.0:7400"),
             ("RINGFORT_IMPORT_DIR", &format!("{EXAMPLES}/metering")),
@@ -80,7 +82,8 @@ impl Site {
             ("RINGFORT_TEST_CUT_FILE", drill.to_str().unwrap()),
             ("RINGFORT_TEST_SMALL_CACHES", "1"),
         ];
-        let (space, url) = (self.net.space(number), self.url(number));
+        let space = self.net.space(number);
+        let url = self.url(number);
         let words = [&["--name", &name, "--listen", &url], more].concat();
         let mut node =
             Node::spawn_saying(&self.dir().join(&name), &["ip", "netns", "exec", &space], &environment, &words);
@@ -125,7 +128,8 @@ impl Site {
     /// The new tariff takes effect in the middle of the next fault.
     async fn stage_tariff(&self, cents: usize) {
         let from = time::rfc3339(time::wall_ms() + time::millis(FAULT) / 2);
-        let (path, body) = (format!("/v1/documents/tariff?from={from}"), json!({ "cents_per_kwh": cents }).to_string());
+        let path = format!("/v1/documents/tariff?from={from}");
+        let body = json!({ "cents_per_kwh": cents }).to_string();
         let put = async || call(&self.nodes[0].owner(), "PUT", &path, &[], body.clone()).await;
         eventually("a staged tariff", async || Some(put().await).filter(|reply| reply.status < 300)).await;
     }

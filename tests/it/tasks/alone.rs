@@ -22,7 +22,8 @@ struct Alone(Child);
 
 impl Alone {
     fn spawn(data: &Path, machine: usize, script: &str) -> Self {
-        let (dir, patience) = (data.parent().unwrap(), format!("{}s", PATIENCE.as_secs()));
+        let dir = data.parent().unwrap();
+        let patience = format!("{}s", PATIENCE.as_secs());
         let words = ["alone", "importer", "--patience", &patience, "--", "bash", "-c", script, &machine.to_string()];
         let mut command = support::command(dir, &words);
         command.env("RINGFORT_DATA", data).env("LC_ALL", "C");
@@ -104,7 +105,8 @@ async fn it_waits_for_its_node_and_passes_on_output_signals_and_the_exit_status(
     wrapped.signal(Signal::TERM);
     printed(dir.path(), "has shut down").await;
 
-    let (url, token) = (node.url().await, node.token("app", &["data"]).await);
+    let url = node.url().await;
+    let token = node.token("app", &["data"]).await;
     for (words, code, out) in
         [(&["echo", "--json"][..], 0, "--json\n"), (&["sh", "-c", "kill -9 $$"], 137, ""), (&["/none"], 127, "")]
     {
@@ -190,7 +192,8 @@ async fn input_reaches_the_command_and_an_inherited_child_survives_it() {
 
 #[tokio::test]
 async fn one_command_runs_when_the_active_machine_is_killed_cut_off_or_frozen() {
-    let (temporary, net) = (tempfile::tempdir().unwrap(), Machines::apart(3));
+    let temporary = tempfile::tempdir().unwrap();
+    let net = Machines::apart(3);
     let dir = temporary.path();
     let mut nodes = vec![start(&net, dir, 1, None).await];
     for number in 2..=3 {
@@ -219,7 +222,8 @@ async fn one_command_runs_when_the_active_machine_is_killed_cut_off_or_frozen() 
                 net.deafen(old.machine + 1);
             }
         }
-        let (thaw, new) = (tokio::time::sleep(Duration::from_secs(30)), successor(dir, old.fence).await);
+        let thaw = tokio::time::sleep(Duration::from_secs(30));
+        let new = successor(dir, old.fence).await;
         let seen = acts(dir);
         if fault == "frozen" {
             if rounds() > 1 {

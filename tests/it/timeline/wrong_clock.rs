@@ -75,7 +75,8 @@ async fn lines_from_the_future_are_shown_only_on_request_and_stop_no_follower() 
 async fn pages_of_the_log_skip_nothing_before_lines_from_the_past() {
     let dir = tempfile::tempdir().unwrap();
     let node = after_a_wrong_start(&dir.path().join("data"), -5 * YEAR_MS).await;
-    let (mut shown, mut before) = (String::new(), Some(String::new()));
+    let mut shown = String::new();
+    let mut before = Some(String::new());
     while let Some(cursor) = before {
         let page = get(&node, &format!("/v1/logs?limit=7&before={cursor}")).await;
         shown += &page.to_string();
@@ -88,7 +89,9 @@ async fn pages_of_the_log_skip_nothing_before_lines_from_the_past() {
 async fn crash_reports_from_the_future_push_out_no_real_ones() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
-    let (crashes, now_ms, ahead_ms) = (Crashes::of(&node.data), clock_ms(0), clock_ms(YEAR_MS));
+    let crashes = Crashes::of(&node.data);
+    let now_ms = clock_ms(0);
+    let ahead_ms = clock_ms(YEAR_MS);
     for at_ms in (ahead_ms..).take(CRASHES_PER_NODE_MAX).chain([now_ms - 1, now_ms]) {
         crashes.keep(&crash(at_ms)).unwrap();
     }

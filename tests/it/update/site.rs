@@ -50,7 +50,8 @@ impl Writers {
 impl Site {
     pub async fn start(in_front: &[&str]) -> Self {
         let in_front = in_front.iter().map(ToString::to_string).collect();
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(8));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(8);
         let mut site = Self { nodes: Vec::new(), dir, in_front, ports, token: String::new() };
         for at in 0..3 {
             let join = if at == 0 { vec![] } else { vec!["--join".to_owned(), site.invite().await] };
@@ -68,8 +69,10 @@ impl Site {
     }
 
     pub fn spawn(&self, at: usize, more: &[String]) -> Node {
-        let (name, keys) = (format!("n{}", at + 1), trusted(self.dir.path()));
-        let (url, peers) = (self.url(at), format!("127.0.0.1:{}", self.ports + 4 + at as u16));
+        let name = format!("n{}", at + 1);
+        let keys = trusted(self.dir.path());
+        let url = self.url(at);
+        let peers = format!("127.0.0.1:{}", self.ports + 4 + at as u16);
         let words = ["--name", &name, "--listen", &url, "--peer-listen", &peers];
         let words: Vec<&str> = words.into_iter().chain(more.iter().map(String::as_str)).collect();
         let environment = [("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()), ("RINGFORT_TEST_PROBATION", "5")];
@@ -157,12 +160,16 @@ impl Site {
 
     /// Devices that each write a new key every 50 ms, and try the other machines where one fails them.
     pub fn write(&self) -> Writers {
-        let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let count = Arc::new(AtomicUsize::new(0));
         let writer = |first: usize| {
             let urls = [0, 1, 2].map(|next| self.url((first + next) % 3));
-            let (stop, count, token) = (Arc::clone(&stop), Arc::clone(&count), self.token.clone());
+            let stop = Arc::clone(&stop);
+            let count = Arc::clone(&count);
+            let token = self.token.clone();
             tokio::spawn(async move {
-                let (mut acked, mut failed) = (Vec::new(), Vec::new());
+                let mut acked = Vec::new();
+                let mut failed = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     let key = format!("{first}-{}", acked.len() + failed.len());
                     match put(&urls, &token, &key).await {
@@ -183,7 +190,8 @@ impl Site {
     /// Stops them, and reads every acknowledged key back. Returns the writes that failed.
     pub async fn none_is_lost(&self, writers: Writers) -> Vec<String> {
         writers.stop.store(true, Ordering::Relaxed);
-        let (mut acked, mut failed) = (Vec::new(), Vec::new());
+        let mut acked = Vec::new();
+        let mut failed = Vec::new();
         for task in writers.tasks {
             let (good, bad) = task.await.unwrap();
             acked.extend(good);

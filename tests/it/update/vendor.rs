@@ -22,7 +22,8 @@ async fn server(files: BTreeMap<String, Vec<u8>>) -> u16 {
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         loop {
-            let (mut stream, mut head) = (BufReader::new(listener.accept().await.unwrap().0), String::new());
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut head = String::new();
             while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
             let path = head.split([' ', '?']).nth(1).unwrap_or_default();
             let (status, body) = match files.get(path) {
@@ -73,8 +74,10 @@ async fn an_error_shows_no_secret_of_the_address() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_vendor_and_a_stalled_relay_hold_up_neither_an_upload_nor_a_stop() {
     let dir = tempfile::tempdir().unwrap();
-    let (silent, calls) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::new(AtomicUsize::new(0)));
-    let (address, counted) = (silent.local_addr().unwrap(), Arc::clone(&calls));
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let calls = Arc::new(AtomicUsize::new(0));
+    let address = silent.local_addr().unwrap();
+    let counted = Arc::clone(&calls);
     tokio::spawn(async move {
         let mut open = Vec::new();
         loop {
@@ -82,7 +85,8 @@ async fn a_silent_vendor_and_a_stalled_relay_hold_up_neither_an_upload_nor_a_sto
             counted.store(open.len(), Ordering::Relaxed);
         }
     });
-    let (url, relay) = (format!("http://{address}/list.json"), format!("smtp://{address}"));
+    let url = format!("http://{address}/list.json");
+    let relay = format!("smtp://{address}");
     let outside = [
         ("RINGFORT_UPDATE_URL", &*url),
         ("RINGFORT_MAIL_SERVER", &relay),

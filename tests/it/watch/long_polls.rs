@@ -52,11 +52,13 @@ async fn thousands_wait_and_other_requests_go_on() {
     .unwrap();
     let cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({ "kind": "lww" })).await;
-    let (here, writer) = (cluster.client(0), cluster.client(1));
+    let here = cluster.client(0);
+    let writer = cluster.client(1);
     for keys in [1, count] {
         let mut waiters = Vec::new();
         for number in 0..count {
-            let (client, path) = (cluster.client(0), format!("/v1/kv/b/{keys}-{}?wait=4m", number % keys));
+            let client = cluster.client(0);
+            let path = format!("/v1/kv/b/{keys}-{}?wait=4m", number % keys);
             waiters.push(tokio::spawn(async move { (call(&client, "GET", &path, &[], "").await, Instant::now()) }));
             if number % 100 == 99 {
                 eventually("they wait", async || {

@@ -90,7 +90,8 @@ async fn the_caching_program_follows_directly_and_through_nginx() {
     let mut tools = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/python-tools"));
     let python = tools.arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")).output().unwrap();
     assert!(python.status.success(), "{python:?}");
-    let (url, token) = (node.url().await, node.token("service", &["device:read", "device:write"]).await);
+    let url = node.url().await;
+    let token = node.token("service", &["device:read", "device:write"]).await;
     let proxy = Proxy::start(dir.path(), &url).await;
     for url in [&url, &proxy.url] {
         let mut command = Command::new(String::from_utf8_lossy(&python.stdout).trim());

@@ -26,10 +26,12 @@ type Heard = Arc<Mutex<BTreeMap<u32, Instant>>>;
 async fn measure(name: &str, client: &Client, request: fn(u32) -> (Method, String, String), heard: &Heard) -> Duration {
     let began = Instant::now();
     let writer = async |first: u32| {
-        let (mut connection, mut times) = (client.open().await.unwrap(), Vec::new());
+        let mut connection = client.open().await.unwrap();
+        let mut times = Vec::new();
         for number in (first..WRITES).step_by(WRITERS as usize) {
             tokio::time::sleep_until((began + Duration::from_millis(number.into())).into()).await;
-            let ((method, path, body), sent) = (request(number), Instant::now());
+            let (method, path, body) = request(number);
+            let sent = Instant::now();
             assert_eq!(Reply::read(connection.send(method, &path, &[], full(body)).await.unwrap()).await.status, 200);
             times.push((number, sent, Instant::now()));
         }
@@ -44,7 +46,8 @@ async fn measure(name: &str, client: &Client, request: fn(u32) -> (Method, Strin
         all.sort();
         [all[all.len() / 2], all[all.len() * 99 / 100]]
     };
-    let (acked, sent) = (delays(|one| one.2), delays(|one| one.1));
+    let acked = delays(|one| one.2);
+    let sent = delays(|one| one.1);
     eprintln!(
         "{name}, {rate:.0} writes/s: median and p99 {acked:.1?} after the acknowledgement, {sent:.1?} after the request"
     );
@@ -61,11 +64,14 @@ impl Drop for Etcd {
 
 /// Three members, used through their JSON gateway.
 async fn measure_etcd(program: &str) {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_ports(6));
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_ports(6);
     let url = |offset: u16| format!("http://127.0.0.1:{}", port + offset);
     let all = [0, 1, 2].map(|member| format!("e{member}={}", url(3 + member))).join(",");
     let start = |member| {
-        let (mut command, clients, peers) = (Command::new(program), url(member), url(3 + member));
+        let mut command = Command::new(program);
+        let clients = url(member);
+        let peers = url(3 + member);
         command
             .args(["--name", &format!("e{member}"), "--initial-cluster", &all, "--log-level", "error"])
             .current_dir(dir.path());
@@ -74,14 +80,17 @@ async fn measure_etcd(program: &str) {
         spawn_logged(command, &dir.path().join("log"))
     };
     let _members = Etcd((0..3).map(start).collect());
-    let (writer, watcher, heard) = (client(&url(0), None), client(&url(1), None), Heard::default());
+    let writer = client(&url(0), None);
+    let watcher = client(&url(1), None);
+    let heard = Heard::default();
     eventually("etcd", async || {
         watcher.tell(Method::POST, "/v3/kv/put", &json!({ "key": base64(b"ready") })).await.ok()
     })
     .await;
     let wish = json!({ "create_request": { "key": base64(b"0"), "range_end": base64(b":") } });
     let mut stream = watcher.send(Method::POST, "/v3/watch", &[], full(wish.to_string())).await.unwrap();
-    let (mut unread, noted) = (stream.piece().await.unwrap().unwrap().to_vec(), heard.clone());
+    let mut unread = stream.piece().await.unwrap().unwrap().to_vec();
+    let noted = heard.clone();
     tokio::spawn(async move {
         while let Ok(Some(piece)) = stream.piece().await {
             unread.extend(piece);
@@ -109,9 +118,11 @@ async fn timed_an_event_follows_its_write_within_100_ms() {
     if let Ok(program) = std::env::var("ETCD") {
         measure_etcd(&program).await;
     }
-    let (cluster, heard) = (Cluster::start(3).await, Heard::default());
+    let cluster = Cluster::start(3).await;
+    let heard = Heard::default();
     cluster.bucket("b", json!({ "kind": "lww" })).await;
-    let (mut stream, noted) = (watch(&cluster.client(1), "b?values=true").await, heard.clone());
+    let mut stream = watch(&cluster.client(1), "b?values=true").await;
+    let noted = heard.clone();
     tokio::spawn(async move {
         while let Ok(Some(event)) = stream.next().await {
             if let Some(key) = event.data["key"].as_str() {

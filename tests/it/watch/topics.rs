@@ -17,7 +17,8 @@ const TOPIC: &str = "/v1/kv/b?prefix=room-7/";
 async fn keys_rise_although_the_clock_steps_back_and_a_retry_appends_once() {
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({ "kind": "lww" })).await;
-    let (writer, mut keys) = (cluster.client(2), Vec::new());
+    let writer = cluster.client(2);
+    let mut keys = Vec::new();
     let mut subscriber = watch(&cluster.client(0), "b?prefix=room-7/&values=true").await;
     let mut append =
         async || keys.push(done(&writer, "POST", TOPIC, keys.len()).await["key"].as_str().unwrap().to_owned());

@@ -153,7 +153,8 @@ impl Node {
         let partition = io.partition_of[usize::from(key)];
         let counter = self.minted.get(&partition).copied().unwrap_or(0) + 1;
         let above = self.highest.get(&partition).copied().flatten();
-        let (now_ms, memory) = (self.wall_ms(io), self.memory(io));
+        let now_ms = self.wall_ms(io);
+        let memory = self.memory(io);
         NewVersion { actor: self.actor, counter, now_ms, behind_ms: 0, above, memory }
     }
 
@@ -171,10 +172,8 @@ impl Node {
                 }
                 let dot = Dot { actor: mint.actor, counter: mint.counter };
                 if update.kind == Kind::Map {
-                    let (edit, seen) = (
-                        if wanted.delete { Edit::Delete } else { Edit::of(wanted.op) },
-                        old.map(|old| old.context.clone()),
-                    );
+                    let edit = if wanted.delete { Edit::Delete } else { Edit::of(wanted.op) };
+                    let seen = old.map(|old| old.context.clone());
                     let checked = io.reference.records.applied(
                         usize::from(key),
                         (wanted.op, dot),
@@ -203,7 +202,8 @@ impl Node {
         if fresh {
             self.count(io, wanted, mint);
         }
-        let (core, entry) = (Box::new(core), self.log_change(io, key, wanted.op, dot));
+        let core = Box::new(core);
+        let entry = self.log_change(io, key, wanted.op, dot);
         let work =
             Work::Write { core, key, wanted: Box::new(wanted.clone()), dot, is_repeat: !fresh, entry, own_syncs: 1 };
         let id = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
@@ -277,7 +277,8 @@ impl Node {
     pub(super) fn told(&mut self, io: &mut Io, from: NodeId, job: u64, floor: u64, tell: Tell) {
         match self.jobs.get(&job).map(|job| &job.work) {
             Some(Work::Question { partition, question }) => {
-                let (partition, question) = (*partition, *question);
+                let partition = *partition;
+                let question = *question;
                 self.jobs.remove(&job);
                 self.told_of_partition(io, question, partition, floor, tell);
             }
@@ -287,7 +288,8 @@ impl Node {
                 self.told_changes(io, from, asked, tell);
             }
             Some(Work::Hint { to, key }) => {
-                let (to, key) = (*to, *key);
+                let to = *to;
+                let key = *key;
                 self.jobs.remove(&job);
                 if matches!(tell, Tell::Held(..)) {
                     self.hints.remove(&(to, key));
@@ -383,15 +385,20 @@ impl Node {
             let Some(job) = self.jobs.get_mut(&id) else { return };
             let more = match &mut job.work {
                 Work::Write { core, key, .. } => {
-                    let (effect, key) = (core.poll_effect(), *key);
+                    let effect = core.poll_effect();
+                    let key = *key;
                     effect.map(|effect| self.do_write(io, id, key, effect))
                 }
                 Work::Read { core, key } => {
-                    let (effect, key) = (core.poll_effect(), *key);
+                    let effect = core.poll_effect();
+                    let key = *key;
                     effect.map(|effect| self.do_read(io, id, key, effect))
                 }
                 Work::Own { core, key, purpose, epoch } => {
-                    let (effect, key, purpose, epoch) = (core.poll_effect(), *key, purpose.clone(), *epoch);
+                    let effect = core.poll_effect();
+                    let key = *key;
+                    let purpose = purpose.clone();
+                    let epoch = *epoch;
                     effect.map(|effect| self.do_own(io, (id, epoch), key, purpose, effect))
                 }
                 Work::Forward { core, .. } => core.poll_effect().map(|effect| self.do_forward(io, id, effect)),
@@ -419,7 +426,9 @@ impl Node {
 
     fn do_write(&mut self, io: &mut Io, id: u64, key: KeyId, effect: write::Effect) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let (epoch, floor, reply) = (job.epoch, job.floor, job.reply.clone());
+        let epoch = job.epoch;
+        let floor = job.floor;
+        let reply = job.reply.clone();
         let Work::Write { entry, wanted, dot, .. } = &job.work else { return };
         match effect {
             write::Effect::Send { to, object, round } => {
@@ -462,12 +471,15 @@ impl Node {
 
     fn remint(&mut self, io: &mut Io, id: u64, key: KeyId, above: Stamp) {
         let Some(Work::Write { wanted, dot, is_repeat, .. }) = self.jobs.get(&id).map(|job| &job.work) else { return };
-        let (wanted, dot, is_repeat) = (wanted.clone(), *dot, *is_repeat);
+        let wanted = wanted.clone();
+        let dot = *dot;
+        let is_repeat = *is_repeat;
         let mint = self.next_mint(io, key);
         let floor = self.floor(io.partition_of[usize::from(key)]);
         let old = self.disk.newest.objects[usize::from(key)].clone().unwrap_or_default();
         let update = self.update_of(io, &wanted, &self.jobs[&id].reply, &self.view(io));
-        let (view, number) = (self.view(io), usize::from(key));
+        let view = self.view(io);
+        let number = usize::from(key);
         let owns = Self::assignment(&view, io.partition_of[number])
             .is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
         io.outlived_ownership += u64::from(!owns);
@@ -481,7 +493,8 @@ impl Node {
         self.count(io, &wanted, mint);
         let dot = Dot { actor: mint.actor, counter: mint.counter };
         let object = Arc::new(object);
-        let (mut round, logged) = (0, self.log_change(io, key, wanted.op, dot));
+        let mut round = 0;
+        let logged = self.log_change(io, key, wanted.op, dot);
         if let Some(job) = self.jobs.get_mut(&id)
             && let Work::Write { core, dot: minted, entry, own_syncs, .. } = &mut job.work
         {
@@ -575,7 +588,8 @@ impl Node {
             return self.feed(io, id, to, &Tell::Refused(Why::NotYet));
         };
         let Work::Write { core, entry, .. } = &job.work else { return };
-        let (ask, floor) = (with_entry(entry.clone(), Ask::Merge(key, object, core.round())), job.floor);
+        let ask = with_entry(entry.clone(), Ask::Merge(key, object, core.round()));
+        let floor = job.floor;
         self.ask_at(io, to, id, (epoch, floor), ask);
     }
 
@@ -604,7 +618,9 @@ impl Node {
 
     fn do_read(&mut self, io: &mut Io, id: u64, key: KeyId, effect: read::Effect) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        let (epoch, floor, reply) = (job.epoch, job.floor, job.reply.clone());
+        let epoch = job.epoch;
+        let floor = job.floor;
+        let reply = job.reply.clone();
         match effect {
             read::Effect::AskObject { to } => self.ask(io, to, id, epoch, Ask::Object(key)),
             read::Effect::AskDigest { to } => self.ask(io, to, id, epoch, Ask::Digest(key)),
@@ -624,7 +640,8 @@ impl Node {
         let left = deadline.saturating_sub(io.queue.now());
         match effect {
             forward::Effect::Ask(to) => {
-                let (epoch, wanted) = (job.epoch, wanted.clone());
+                let epoch = job.epoch;
+                let wanted = wanted.clone();
                 self.ask(io, to, id, epoch, Ask::Forward(wanted, left));
             }
             forward::Effect::GiveUp { perhaps_done } => {
@@ -665,7 +682,8 @@ impl Node {
 
     pub(super) fn answer_client(&mut self, io: &mut Io, client: usize, word: Word) {
         if self.lives_on(io) {
-            let (to, delay) = (io.lives.len() + client, io.rng.within(50, 500));
+            let to = io.lives.len() + client;
+            let delay = io.rng.within(50, 500);
             io.queue.after(delay, Event::Word { to, life: 0, word });
         }
     }

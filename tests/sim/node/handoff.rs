@@ -118,7 +118,8 @@ impl Node {
     ) {
         match tell {
             Tell::Objects(objects, more) => {
-                let (count, last) = (objects.len(), objects.last().map(|(key, _)| *key));
+                let count = objects.len();
+                let last = objects.last().map(|(key, _)| *key);
                 self.pull_on(io, partition, |pull, now_ms| pull.objects(question, count, last, more, now_ms));
                 let view = self.view(io);
                 for (key, object) in objects {
@@ -174,7 +175,8 @@ impl Node {
     pub(super) fn forget(&mut self, io: &mut Io, view: &View) {
         let mut forgot = false;
         for number in 0..io.bucket_of.len() {
-            let (partition, bucket) = (io.partition_of[number], &view.buckets[io.bucket_of[number]]);
+            let partition = io.partition_of[number];
+            let bucket = &view.buckets[io.bucket_of[number]];
             if self.disk.newest.objects[number].is_none() {
                 continue;
             }
@@ -199,7 +201,8 @@ impl Node {
             self.hints.remove(&(to, key));
             return;
         };
-        let (epoch, given_up_at) = (assignment.epoch, io.queue.now() + BUDGET);
+        let epoch = assignment.epoch;
+        let given_up_at = io.queue.now() + BUDGET;
         let mut hint = Job::new(Work::Hint { to, key });
         hint.given_up_at = given_up_at;
         let job = self.new_job(io, hint);

@@ -51,7 +51,8 @@ pub type Logged = (KeyId, Arc<Object>);
 impl Node {
     /// A new version of a place of the log, which replaces all that this node holds there.
     fn version_of(&mut self, io: &Io, key: KeyId, body: Blob) -> Arc<Object> {
-        let (mint, action) = (self.next_mint(io, key), Action::Put { content_type: String::new(), body, ttl_ms: None });
+        let mint = self.next_mint(io, key);
+        let action = Action::Put { content_type: String::new(), body, ttl_ms: None };
         let update = Update {
             kind: Kind::Siblings,
             action,
@@ -69,7 +70,8 @@ impl Node {
     }
 
     fn new_entry(&mut self, io: &mut Io, key: KeyId, addressees: Addressees, about: About) -> Logged {
-        let (bucket, partition) = (io.bucket_of[usize::from(key)], io.partition_of[usize::from(key)]);
+        let bucket = io.bucket_of[usize::from(key)];
+        let partition = io.partition_of[usize::from(key)];
         let counter = self.sender.numbers.entry((self.actor, bucket, partition, addressees)).or_default();
         *counter += 1;
         let number = addressees.number(self.actor, *counter);
@@ -108,7 +110,8 @@ impl Node {
         let is_held =
             |key: &&KeyId| self.disk.durable.objects[usize::from(**key)].is_some() && self.disk.is_durable(**key);
         let held: Vec<KeyId> = io.changes.entries.keys().filter(is_held).copied().collect();
-        let (mut stored, mut mine) = (BTreeMap::new(), Vec::new());
+        let mut stored = BTreeMap::new();
+        let mut mine = Vec::new();
         for key in held {
             let id = io.changes.entries[&key].id;
             let progress: &Progress = stored.entry(id.segment).or_insert_with(|| self.stored_progress(io, id.segment));
@@ -134,7 +137,8 @@ impl Node {
 
     fn deliver(&mut self, io: &mut Io, sink: SinkId, mine: &[KeyId]) {
         let Sender { ledger, deliveries, .. } = &mut self.sender;
-        let ((delivery, on_its_way), now_ms) = (deliveries.entry(sink).or_default(), io.now_ms());
+        let (delivery, on_its_way) = deliveries.entry(sink).or_default();
+        let now_ms = io.now_ms();
         for _ in 0..POSTS_IN_A_TICK {
             if let Some(answer) = on_its_way.take() {
                 for (key, outcome) in delivery.answered(answer, now_ms) {
@@ -187,7 +191,8 @@ impl Node {
     }
 
     fn write_own(&mut self, io: &mut Io, (key, object): Logged, purpose: Purpose) {
-        let (view, now) = (self.view(io), io.queue.now());
+        let view = self.view(io);
+        let now = io.queue.now();
         let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
         let rules = assignment.writes(view.buckets[io.bucket_of[usize::from(key)]].numbers).map(rule).collect();
         let core = Box::new(Write::new(self.id, rules, Arc::clone(&object), None, io.now_ms(), (now + BUDGET) / 1000));

@@ -198,7 +198,8 @@ impl Node {
         partition: PartitionId,
         tell: impl FnOnce(&mut Compare<KeyId>, u64),
     ) {
-        let (pair, now_ms) = ((other, partition), io.now_ms());
+        let pair = (other, partition);
+        let now_ms = io.now_ms();
         let Some(comparing) = self.repairs.comparing.get_mut(&pair) else { return };
         tell(&mut comparing.core, now_ms);
         while let Some(effect) =

@@ -128,7 +128,8 @@ impl Node {
         let held = self.disk.newest.objects[usize::from(key)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
         // An answer may come after this node has given the key up. Nothing would remove that copy.
-        let (view, number) = (self.view(io), usize::from(key));
+        let view = self.view(io);
+        let number = usize::from(key);
         let is_given_up = !matches!(then, Then::Held { .. })
             && view.layout.may_forget(self.id, io.partition_of[number], view.buckets[io.bucket_of[number]].numbers);
         let record = if is_given_up || held.is_some_and(|held| **held == merged) {
@@ -200,7 +201,8 @@ impl Node {
             return self.tell(io, to, job, Tell::Refused(Why::NotYet));
         }
         let view = self.view(io);
-        let (assignment, mut found) = (Self::assignment(&view, partition), Vec::new());
+        let assignment = Self::assignment(&view, partition);
+        let mut found = Vec::new();
         for (number, object) in self.disk.durable.objects.iter().enumerate() {
             let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if let Some(object) = object

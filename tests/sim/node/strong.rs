@@ -33,9 +33,10 @@ pub struct Proposers {
 
 impl Node {
     fn rules(&self, io: &Io, key: KeyId) -> (Rules, u64) {
-        let (view, number) = (self.view(io), usize::from(key));
-        let (assignment, numbers) =
-            (Self::assignment(&view, io.partition_of[number]), view.buckets[io.bucket_of[number]].numbers);
+        let view = self.view(io);
+        let number = usize::from(key);
+        let assignment = Self::assignment(&view, io.partition_of[number]);
+        let numbers = view.buckets[io.bucket_of[number]].numbers;
         (
             Rules { writes: assignment.writes(numbers).map(rule).collect(), reads: rule(assignment.reads(numbers)) },
             assignment.epoch,
@@ -49,7 +50,8 @@ impl Node {
             return self.route(io, reply, key, operation.into(), deadline_ms);
         }
         let (rules, epoch) = self.rules(io, key);
-        let (owners, core) = (rules.owners(), FastRead::new(rules, io.now_ms()));
+        let owners = rules.owners();
+        let core = FastRead::new(rules, io.now_ms());
         let job = self.new_job(io, Job { reply, ..Job::new(Work::FastRead { core, key, deadline_ms }) });
         owners.into_iter().for_each(|owner| self.ask(io, owner, job, epoch, Ask::Object(key)));
     }
@@ -98,8 +100,8 @@ impl Node {
     }
 
     fn start_of(&mut self, io: &Io, id: u64, key: KeyId) -> Start {
-        let ((rules, epoch), (floor, purged)) =
-            (self.rules(io, key), self.floors_of(io.partition_of[usize::from(key)]));
+        let (rules, epoch) = self.rules(io, key);
+        let (floor, purged) = self.floors_of(io.partition_of[usize::from(key)]);
         self.jobs.entry(id).and_modify(|job| (job.epoch, job.floor) = (epoch, floor));
         self.proposers.dots += BATCH_MAX;
         let promised = cell::ballots(self.disk.newest.objects[usize::from(key)].as_deref()).0.stamp;
@@ -115,7 +117,8 @@ impl Node {
 
     fn drive_proposer(&mut self, io: &mut Io, id: u64) {
         while let Some(Job { work: Work::Propose { core, key }, epoch, floor, .. }) = self.jobs.get_mut(&id) {
-            let (key, basis) = (*key, (*epoch, *floor));
+            let key = *key;
+            let basis = (*epoch, *floor);
             match core.poll_effect() {
                 Some(Effect::Start) => {
                     let start = self.start_of(io, id, key);
@@ -173,7 +176,8 @@ impl Node {
                 self.raise_floor(partition, floor);
             }
             (Work::FastRead { core, key, deadline_ms }, answer) => {
-                let (key, deadline_ms) = (*key, *deadline_ms);
+                let key = *key;
+                let deadline_ms = *deadline_ms;
                 let verdict = match answer {
                     Some((from, _, Tell::Object(object))) => core.holds(from, object, now_ms),
                     Some((from, ..)) => core.fails(from, now_ms),
@@ -192,7 +196,8 @@ impl Node {
                 );
             }
             (Work::HandOver { key, request, deadline_ms }, answer) => {
-                let (key, again) = (*key, (request.clone(), *deadline_ms));
+                let key = *key;
+                let again = (request.clone(), *deadline_ms);
                 self.jobs.remove(&id);
                 return match answer {
                     Some((.., Tell::Decided(end))) => self.end_request(io, &reply, *end),

@@ -180,7 +180,8 @@ impl Node {
     }
 
     pub(super) fn tracker_found(&mut self, io: &mut Io, index_key: KeyId, found: Result<Found, String>) {
-        let (bucket, key) = (io.bucket_of[usize::from(index_key)], key_of(index_key));
+        let bucket = io.bucket_of[usize::from(index_key)];
+        let key = key_of(index_key);
         let context = found.ok().map(|found| found.map(|object| object.context.clone()).unwrap_or_default());
         let watched = &mut self.watch.buckets[bucket];
         if watched.tracker.read_ended(&key, context.as_ref(), io.now_ms()) {

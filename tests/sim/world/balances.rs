@@ -43,7 +43,8 @@ impl World {
             self.balance_end(client, End::Unknown);
             return true;
         }
-        let (now, rng) = (self.io.queue.now(), &mut self.io.rng);
+        let now = self.io.queue.now();
+        let rng = &mut self.io.rng;
         let unread = self.last_reads.iter().position(|read| !*read);
         let (key, amount) = match unread {
             _ if self.clients[client].doing.is_some() => return false,
@@ -102,7 +103,8 @@ impl World {
 impl Balances {
     /// A payment that was acknowledged before the read counts exactly once, and any other at most once.
     fn check(&self, read: &Request, shown: Option<i64>) -> Result<(), Violation> {
-        let (mut least, mut most) = (0, 0);
+        let mut least = 0;
+        let mut most = 0;
         for (_, amount, acked) in self.payments.values().filter(|(key, ..)| *key == read.key) {
             let is_certain = acked.is_some_and(|at| at < read.began);
             least += if is_certain { *amount } else { 0.min(*amount) };

@@ -36,7 +36,8 @@ impl World {
                 let truth = held.cloned().reduce(|all, one| merge::merge(&all, &one, bucket.kind));
                 self.io.cached += 1;
                 if values(cached.as_deref()) != values(truth.as_ref()) {
-                    let (cached, truth) = (words::object(cached.as_deref()), words::object(truth.as_ref()));
+                    let cached = words::object(cached.as_deref());
+                    let truth = words::object(truth.as_ref());
                     self.io.check(Err(Violation(
                         Promise::Fresh,
                         format!("n{} caches k{key} as {cached}, and it is {truth}", node.id),

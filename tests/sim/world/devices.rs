@@ -75,7 +75,8 @@ impl World {
 
     /// Where tombstones go, keys are in use by turns, and left alone in between.
     fn keys_in_use(&self) -> Range<usize> {
-        let (all, now) = (self.last_reads.len(), self.io.queue.now());
+        let all = self.last_reads.len();
+        let now = self.io.queue.now();
         if self.is_crowded() && !self.calm {
             // One key of the first bucket, whose writes stay side by side, and one of the second, where the last one wins.
             return all / 3 - 1..all / 3 + 1;
@@ -83,7 +84,8 @@ impl World {
         if !self.io.tombstones {
             return 0..all;
         }
-        let (third, turn) = (all / 3, usize::try_from(now / TURN % 3).unwrap_or(0));
+        let third = all / 3;
+        let turn = usize::try_from(now / TURN % 3).unwrap_or(0);
         turn * third..(turn + 1) * third
     }
 
@@ -146,7 +148,8 @@ impl World {
             delete: matches!(doing.intent, Intent::Delete),
         };
         let word = Word::Write { client, turn: 0, wanted: Box::new(wanted) };
-        let (life, delay) = (self.io.lives[host].0, self.io.rng.within(1_000, 10_000_000));
+        let life = self.io.lives[host].0;
+        let delay = self.io.rng.within(1_000, 10_000_000);
         if self.io.queue.now() + delay < crate::world::ROUGH {
             self.io.queue.after(delay, Event::Word { to: host, life, word });
         }
@@ -157,7 +160,8 @@ impl World {
         let device = &mut self.clients[client];
         device.doing = None;
         device.turn += 1;
-        let (turn, pause) = (device.turn, device.pause);
+        let turn = device.turn;
+        let pause = device.pause;
         let delay: Us = self.io.rng.within(1, 2 * pause);
         self.io.queue.after(delay, Event::Client { client, turn });
     }
@@ -165,7 +169,8 @@ impl World {
     /// A device gets an answer.
     pub(super) fn client_word(&mut self, client: usize, word: Word) {
         let now = self.io.queue.now();
-        let (turn, device) = (word.turn(), &mut self.clients[client]);
+        let turn = word.turn();
+        let device = &mut self.clients[client];
         if let Word::Decided { turn, end } = word {
             return match device.turn == turn {
                 true if self.has_maps => self.balance_end(client, *end),

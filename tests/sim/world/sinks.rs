@@ -21,7 +21,8 @@ impl World {
     }
 
     pub(super) fn receiver_fails(&mut self) {
-        let (sink, until) = (*self.io.rng.pick(&SINKS), self.io.queue.now() + self.io.rng.within(500_000, 6_000_000));
+        let sink = *self.io.rng.pick(&SINKS);
+        let until = self.io.queue.now() + self.io.rng.within(500_000, 6_000_000);
         self.io.changes.receivers.entry(sink).or_default().down_until = until.min(ROUGH);
         self.io.faults.hit(Fault::Receiver);
     }
@@ -53,7 +54,8 @@ impl World {
         let progress: BTreeMap<_, _> =
             log.progress.iter().map(|(segment, index_key)| (*segment, progress_in(copies(*index_key)))).collect();
         let outcome = |sink, entry: &Entry| progress[&entry.id.segment].outcome(sink, entry.id.number);
-        let (nothing, broken) = (BTreeSet::new(), |promise, text| Err(Violation(promise, text)));
+        let nothing = BTreeSet::new();
+        let broken = |promise, text| Err(Violation(promise, text));
         for sink in SINKS {
             let table = log.receivers.get(&sink).map_or(&nothing, |receiver| &receiver.table);
             let is_there = |(index_key, entry): &(&u16, &Entry)| {

@@ -50,7 +50,9 @@ impl World {
     }
 
     fn wish(&mut self) -> Option<Wish> {
-        let (now, keys, op) = (self.io.queue.now(), self.last_reads.len(), OpId(self.next_op));
+        let now = self.io.queue.now();
+        let keys = self.last_reads.len();
+        let op = OpId(self.next_op);
         self.next_op += 1;
         let is_last = self.calm && now > ROUGH + LAST_READS;
         let is_crowded = self.is_crowded();
@@ -106,11 +108,13 @@ impl World {
     pub(super) fn send_strong(&mut self, client: usize, key: usize, operation: Operation) {
         let hosts: Vec<usize> = (0..self.nodes.len()).filter(|host| self.io.lives[*host].1).collect();
         self.clients[client].turn += 1;
-        let (turn, key) = (self.clients[client].turn, key as KeyId);
+        let turn = self.clients[client].turn;
+        let key = key as KeyId;
         if !hosts.is_empty() {
             let host = *self.io.rng.pick(&hosts);
             self.io.trace(|| format!("c{client} asks n{} about k{key}", host + 1));
-            let (word, delay) = (Word::Strong { client, turn, key, operation }, self.io.rng.within(50, 500));
+            let word = Word::Strong { client, turn, key, operation };
+            let delay = self.io.rng.within(50, 500);
             self.io.queue.after(delay, Event::Word { to: host, life: self.io.lives[host].0, word });
         }
         self.io.queue.after(PATIENCE, Event::Client { client, turn });
@@ -118,7 +122,8 @@ impl World {
 
     pub(super) fn strong_end(&mut self, client: usize, end: End) {
         let Some(mut wish) = self.wishes.remove(&client) else { return };
-        let (now, key) = (self.io.queue.now(), wish.key);
+        let now = self.io.queue.now();
+        let key = wish.key;
         self.io.trace(|| format!("c{client} hears of k{key}: {end:?}"));
         let ended = Step { ended: Some(now), ..wish.step };
         let may_repeat = !matches!(wish.operation, Operation::Write { name: None, .. }) || end == End::Failed;

@@ -18,7 +18,8 @@ impl World {
 
     /// Whether a node's copy of a key is one that all other owners have too.
     fn is_spare(&self, host: Host, number: usize) -> bool {
-        let (id, view) = (node_of(host), self.io.log.last());
+        let id = node_of(host);
+        let view = self.io.log.last();
         let numbers = view.buckets[self.io.bucket_of[number]].numbers;
         let assignment = view.layout.assignment(self.io.partition_of[number]);
         let owners: Vec<_> = assignment.write_owners(numbers).collect();

@@ -89,7 +89,8 @@ impl Uploads {
     ) -> Result<(), NodeError> {
         // The audit comes first: without it nothing changes.
         self.control.order_in_words(caller, what, Command::NoteAccess).await?;
-        let (path, doing) = (self.path.clone(), "storing the certificate");
+        let path = self.path.clone();
+        let doing = "storing the certificate";
         worker::block(doing, move || change(&path).map_err(|source| NodeError::Io { doing, source })).await?;
         self.configuration.reload(Reload::Certificate).await.map(drop)
     }

@@ -145,7 +145,8 @@ impl Refusals {
     }
 
     fn rows(&self, wanted: impl Fn(bool) -> bool) -> Vec<RefusalView> {
-        let (table, steady_ms) = (self.table.lock(), time::steady_ms().0);
+        let table = self.table.lock();
+        let steady_ms = time::steady_ms().0;
         let view = |(group, row): (&Group, &Row)| {
             // An admin who blocks a device wants it refused.
             let needs_nobody = is_failure_of_cluster(group.code) || group.code == "device_blocked";

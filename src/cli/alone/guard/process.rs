@@ -40,7 +40,8 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
 
 /// Starts the command when `alone` says so. Returns when the lease is over or `alone` is gone.
 async fn guard(name: &str) -> io::Result<()> {
-    let (_ignored, child_ended) = (Signals::listen()?, unix::signal(unix::SignalKind::child())?);
+    let _ignored = Signals::listen()?;
+    let child_ended = unix::signal(unix::SignalKind::child())?;
     descendants::adopt_orphans()?;
     let input = receive_input()?;
     let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?.into())?;
@@ -82,7 +83,8 @@ async fn watch(mut channel: Channel, mut child_ended: unix::Signal, command: Pid
 
 /// Forgets the command's id when it has ended, because another process may get it.
 fn reap(command: &mut Option<Pid>) -> Vec<Event> {
-    let (mut events, mut has_reaped) = (Vec::new(), false);
+    let mut events = Vec::new();
+    let mut has_reaped = false;
     let has_children = descendants::reap(|pid, status| {
         has_reaped = true;
         if command.take_if(|command| *command == pid).is_some() {

@@ -98,7 +98,8 @@ async fn there_is_one_history_through_splits_kills_frozen_leaders_and_one_way_la
 async fn a_voter_that_was_cut_off_or_hears_nothing_does_not_depose_the_leader() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
-    let (led, quiet) = (cluster.node(leader), if leader == 3 { 2 } else { 3 });
+    let led = cluster.node(leader);
+    let quiet = if leader == 3 { 2 } else { 3 };
     let term = led.status().term;
     let cut_off = cluster.node(quiet);
     let still = || (led.status().term, led.leader()) == (term, Some(led.0.me));

@@ -109,7 +109,8 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
     eventually("a purge", || first.0.metrics().purged).await;
     cluster.start(2, Birth::Join(birth(2))).await;
     cluster.set_members(&[1, 2]).await;
-    let (second, state) = (cluster.node(2), cluster.node(1).state());
+    let second = cluster.node(2);
+    let state = cluster.node(1).state();
     eventually("its copy", || (second.state() == state).then_some(())).await;
     assert!(second.0.metrics().snapshot.is_some());
     drop(second);
@@ -175,7 +176,8 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_speaks_for_itself_only() {
     let cluster = Cluster::of_one().await;
-    let (leader, me) = (cluster.node(1), NodeId(1));
+    let leader = cluster.node(1);
+    let me = NodeId(1);
     let by = By { name: "ann".into(), via: Via::Token, from: None, at_ms: 1 };
     let announcement = Announcement { addresses: vec!["a:1".into()], url: None, release: "9.9.9".into(), name: None };
     let report = Command::Cluster(Change::Report { node: me, adopted: 1, synced: Vec::new() });

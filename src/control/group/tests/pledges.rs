@@ -86,7 +86,8 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_floor_is_known_when_all_other_voters_have_spoken() {
     let cluster = Cluster::of(3).await;
-    let (asking, other) = (cluster.node(1), 3);
+    let asking = cluster.node(1);
+    let other = 3;
     assert!(asking.has_other_voters());
     let all = [2, 3].map(|node| cluster.node(node).status().term);
     assert!(asking.floor(WITHIN).await.is_some_and(|floor| floor > all.into_iter().max().unwrap()));

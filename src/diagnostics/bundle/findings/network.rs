@@ -50,7 +50,8 @@ fn machine(documents: &Documents, node: u64) -> Option<&Value> {
 /// Why a machine stopped answering without a word; none for other alarms, and where the others do not agree.
 pub(super) fn of_silence(documents: &Documents, alarm: &Value) -> Option<Finding> {
     alarm.get("code").filter(|code| *code == "member_vanished")?;
-    let (node, links) = (number(alarm, "/node")?, links(documents));
+    let node = number(alarm, "/node")?;
+    let links = links(documents);
     let to_it: Vec<&Link> = links.iter().filter(|link| link.to.node == node && link.to.connect.is_some()).collect();
     let is_dark = |link: &Link| matches!(link.to.connect, Some(Connect::Timeout | Connect::Unreachable));
     // Any answer says more than none.
@@ -110,7 +111,9 @@ fn meaning(connect: Connect, name: &str) -> Option<Finding> {
         ),
         Connect::Other => return None,
     };
-    let (evidence, unknown, to_do) = (vec![evidence.to_owned()], unknown.to_owned(), to_do.to_owned());
+    let evidence = vec![evidence.to_owned()];
+    let unknown = unknown.to_owned();
+    let to_do = to_do.to_owned();
     Some(Finding { cause, evidence, unknown, to_do, ..Finding::default() })
 }
 
@@ -134,7 +137,8 @@ pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
     // Pings to a machine that is gone are from before.
     links.retain(|link| link.to.pings > 0 && (link.to.connect.is_none() || link.to.breaks > 1));
     let bad: Vec<&Link> = links.iter().filter(|link| link.to.pings_late >= PINGS_LATE_MIN).collect();
-    let (first, pairs) = (bad.first()?, bad.iter().map(|link| link.pair()).collect::<BTreeSet<_>>());
+    let first = bad.first()?;
+    let pairs = bad.iter().map(|link| link.pair()).collect::<BTreeSet<_>>();
     let ends = [(first.from, &first.from_name), (first.to.node, &first.to.name)];
     let common = ends.into_iter().find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
     let mut finding = match common {

@@ -23,7 +23,8 @@ fn workbook(rows: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let link = |kind: &str, to: &str| {
         format!(r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{to}"/></Relationships>"#)
     };
-    let (root, links) = (link("officeDocument", "xl/workbook.xml"), link("worksheet", "sheet.xml"));
+    let root = link("officeDocument", "xl/workbook.xml");
+    let links = link("worksheet", "sheet.xml");
     let sheet = format!("<worksheet><sheetData>{rows}</sheetData></worksheet>");
     let parts = [
         ("_rels/.rels", root.as_str()),
@@ -78,7 +79,8 @@ fn declaring(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
 
 #[test]
 fn errors_name_the_rows_of_the_sheet() {
-    let (header, tall) = (text("id") + &text("n"), text("a\nb"));
+    let header = text("id") + &text("n");
+    let tall = text("a\nb");
     let rows = format!(
         r#"<row r="2">{header}</row><row>{tall}<c><v>1e300</v></c></row><row r="7"><c><v>-0</v></c></row>
            <row><c/><c t="e"><v>#N/A</v></c></row><row><c><v>1.0000000000000002</v></c><c t="e"><v>#N/A</v></c></row>"#

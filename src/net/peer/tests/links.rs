@@ -12,7 +12,8 @@ use crate::wire::hello::Incarnation;
 #[tokio::test]
 async fn a_peer_that_starts_again_on_its_port_is_found_again() {
     let authority = Authority::new();
-    let (one, two) = (Node::start(&authority.node(1)), Node::start(&authority.node(2)));
+    let one = Node::start(&authority.node(1));
+    let two = Node::start(&authority.node(2));
     one.know(&two);
     two.know(&one);
     one.all_up(&two).await;
@@ -36,7 +37,8 @@ async fn a_peer_that_starts_again_on_its_port_is_found_again() {
 #[tokio::test]
 async fn a_node_that_moved_is_found_at_its_new_address() {
     let authority = Authority::new();
-    let (one, two) = (Node::start(&authority.node(1)), Node::start(&authority.node(2)));
+    let one = Node::start(&authority.node(1));
+    let two = Node::start(&authority.node(2));
     let nowhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     two.know(&one);
     assert!(one.peers.know(two.id, vec![nowhere.to_string(), "not an address".to_owned()]));
@@ -122,7 +124,8 @@ async fn a_cut_lane_is_silent_both_ways_and_others_are_not() {
 #[tokio::test]
 async fn a_node_known_while_all_is_cut_is_reached_after() {
     let authority = Authority::new();
-    let (one, two) = (Node::start(&authority.node(1)), Node::start(&authority.node(2)));
+    let one = Node::start(&authority.node(1));
+    let two = Node::start(&authority.node(2));
     one.peers.cut(None, Some(two.id), true);
     one.know(&two);
     two.know(&one);
@@ -185,7 +188,8 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
         told(&one) && told(&earlier)
     })
     .await;
-    let (listens, from) = (Some(Met::At(two.peers.address())), Met::From([127, 0, 0, 1].into()));
+    let listens = Some(Met::At(two.peers.address()));
+    let from = Met::From([127, 0, 0, 1].into());
     let refused = DuplicateNode::Refused { node: two.id, there: from, other: listens };
     assert!(one.inbox.twins.lock().iter().all(|twin| *twin == refused), "{:?}", one.inbox.twins);
     let place = two.place();

@@ -142,7 +142,8 @@ async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
 /// Two nodes that know each other and a third certificate, of a member that only the first one knows.
 async fn visited() -> (Node, Node, Authority, PeerIdentity) {
     let authority = Authority::new();
-    let (one, two) = (Node::start(&authority.node(1)), Node::start(&authority.node(2)));
+    let one = Node::start(&authority.node(1));
+    let two = Node::start(&authority.node(2));
     one.know(&two);
     two.know(&one);
     one.all_up(&two).await;
@@ -385,7 +386,8 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
     assert_eq!(frames(&heard(&mut older).await).len(), 1, "its Hello, and its end");
     for stream in [&mut newer, &mut other_lane] {
         stream.write_all(&frame(Kind::Question, b"ab")).await.unwrap();
-        let (mut answer, whole) = (Vec::new(), hello(Purpose::Join).len() + frame(Kind::Answer, b"ba").len());
+        let mut answer = Vec::new();
+        let whole = hello(Purpose::Join).len() + frame(Kind::Answer, b"ba").len();
         while answer.len() < whole {
             assert!(stream.read_buf(&mut answer).await.unwrap() > 0);
         }
@@ -445,7 +447,8 @@ async fn a_guest_asks_one_question() {
 #[tokio::test]
 async fn only_so_many_guests_are_answered_at_once() {
     let (one, two, authority, _) = visited().await;
-    let (place, sha256) = (one.place(), authority.sha256());
+    let place = one.place();
+    let sha256 = authority.sha256();
     let ask = |body: &'static [u8]| {
         let place = place.clone();
         async move { guest::ask(&place, sha256, body, PATIENCE).await }

@@ -35,7 +35,8 @@ async fn messages_and_questions_go_both_ways_on_every_lane() {
 async fn each_of_ten_thousand_answers_finds_its_question() {
     let (one, two) = pair().await;
     let asking = (0..100_u32).map(|asker| {
-        let (one, two) = (&one, &two);
+        let one = &one;
+        let two = &two;
         async move {
             for number in 0..100_u32 {
                 // Every other one is answered out of turn.

@@ -32,13 +32,15 @@ impl Backlog {
     /// long it is until roots are asked for next.
     #[must_use]
     pub fn heals_in_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
-        let (takes, since) = (self.takes_ms(), now_ms.saturating_sub(self.since_ms));
+        let takes = self.takes_ms();
+        let since = now_ms.saturating_sub(self.since_ms);
         let left = match takes.checked_sub(since) {
             Some(left) => left,
             None => next_round_ms.saturating_add(takes),
         };
         // Only a round of roots finds that it is done.
-        let (behind, every) = (left.saturating_sub(next_round_ms), millis(ROOTS_EVERY));
+        let behind = left.saturating_sub(next_round_ms);
+        let every = millis(ROOTS_EVERY);
         next_round_ms.saturating_add(behind.div_ceil(every).saturating_mul(every))
     }
 

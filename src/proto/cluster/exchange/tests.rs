@@ -19,7 +19,8 @@ fn root(sum: u64, settled: bool) -> Root {
 #[test]
 fn of_two_owners_one_asks_and_each_for_half_of_the_partitions() {
     for (one, two) in [(1, 2), (1, 3), (7, 4)] {
-        let (one, two) = (NodeId(one), NodeId(two));
+        let one = NodeId(one);
+        let two = NodeId(two);
         let by_one = PartitionId::all().filter(|partition| asks(one, two, *partition)).count();
         let both = PartitionId::all().filter(|partition| asks(one, two, *partition) == asks(two, one, *partition));
         assert_eq!((by_one, both.count()), (128, 0));
@@ -34,7 +35,8 @@ fn mine_to_ask() -> PartitionId {
 
 #[test]
 fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
-    let (mut ledger, partition) = (Ledger::default(), mine_to_ask());
+    let mut ledger = Ledger::default();
+    let partition = mine_to_ask();
     let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms);
     assert!(!roots(root(1, true), root(1, false), 5), "the same");
     assert!(!roots(root(1, true), root(2, false), 6), "perhaps under way");
@@ -128,7 +130,8 @@ impl Two {
     }
 
     fn compare(&mut self, page: usize) -> Ended {
-        let (mut compare, mut now_ms) = (Compare::begin(0), 0);
+        let mut compare = Compare::begin(0);
+        let mut now_ms = 0;
         while !compare.has_ended() {
             match compare.poll_effect() {
                 None => {

@@ -42,14 +42,17 @@ impl World {
     }
 
     fn empty(seed: u64) -> Self {
-        let (nodes, wire, cut) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let nodes = BTreeMap::new();
+        let wire = BTreeMap::new();
+        let cut = BTreeSet::new();
         let chance = SeededRng(seed);
         Self { now: 1000, sent: 0, chance, nodes, wire, loss_percent: 0, cut, changes: Vec::new() }
     }
 
     fn start(&mut self, id: NodeId) {
         let everyone: Vec<NodeId> = self.nodes.keys().copied().collect();
-        let (seed, now) = (self.chance.next(), self.now);
+        let seed = self.chance.next();
+        let now = self.now;
         let node = self.nodes.get_mut(&id).unwrap();
         node.starts += 1;
         let setup = Setup { cluster: node.cluster, node: id, start: node.starts, seed };
@@ -398,7 +401,8 @@ fn who_lost_all_members_finds_them_again() {
     }
     world.until(20_000, |world| (2..=4).all(|other| world.status(other, 1) == Some(Status::Down)));
     // A night: it knocks all the time, and not too often.
-    let (before, began) = (world.sent, world.now);
+    let before = world.sent;
+    let began = world.now;
     world.cut.retain(|(from, _)| *from != NodeId(1));
     world.nodes.get_mut(&NodeId(1)).unwrap().cluster = ClusterId(1);
     world.run(600_000);
@@ -494,9 +498,14 @@ fn what_a_node_says_of_itself_reaches_everybody() {
     let disk = DiskNews { free: 5, total: 9, stored: 2 };
     let handoff = HandoffNews { bytes: 70, bytes_per_s: 7, eta_s: Some(3) };
     let release = "0.2.0".into();
-    let (serving, load, requests_per_s) = (Serving::Yes, 3, 11);
+    let serving = Serving::Yes;
+    let load = 3;
+    let requests_per_s = 11;
     let digests = Some(Digests { applied: 9, control: 1 << 60, differing: 2, heals_s: Some(9), ..Digests::default() });
-    let (layout, applied, durable_positions, wall_ms) = (7, 9, None, 1_700_000_000_000);
+    let layout = 7;
+    let applied = 9;
+    let durable_positions = None;
+    let wall_ms = 1_700_000_000_000;
     let digests_and_clock = News { digests, wall_ms, durable_positions, ..News::default() };
     let news = News { serving, release, layout, applied, load, requests_per_s, disk, handoff, ..digests_and_clock };
     world.on(NodeId(4), |member, now| member.tell(news.clone(), now));

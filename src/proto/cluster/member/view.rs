@@ -120,7 +120,9 @@ impl Reason {
 
 impl PeerState {
     pub(super) fn unheard(now_ms: u64) -> Self {
-        let (status, reason, link) = (Status::Down, Reason::NeverHeard, Link::Unknown);
+        let status = Status::Down;
+        let reason = Reason::NeverHeard;
+        let link = Link::Unknown;
         Self { status, since_ms: now_ms, reason, link, news: None, said_ms: None, active: false }
     }
 

@@ -119,7 +119,8 @@ impl Claim {
         shares: &[usize],
         cost: impl Fn(usize, usize) -> Option<u64>,
     ) -> Vec<Vec<usize>> {
-        let (source, sink) = (0, 1);
+        let source = 0;
+        let sink = 1;
         let mut flow = Flow::default();
         let _: [usize; 2] = [flow.vertex(), flow.vertex()];
         let nodes: Vec<usize> = shares.iter().map(|_| flow.vertex()).collect();

@@ -120,7 +120,9 @@ impl List {
             return Rule { owners: &self.owners, read: all, write: all, merge: all, least_read: 1 };
         }
         let numbers = numbers.on(self.since).effective(self.owners.len());
-        let (n, read, write) = (usize::from(numbers.n), usize::from(numbers.r), usize::from(numbers.w));
+        let n = usize::from(numbers.n);
+        let read = usize::from(numbers.r);
+        let write = usize::from(numbers.w);
         let owners = self.owners.get(..n).unwrap_or(&self.owners);
         Rule { owners, read, write, merge: (n + 1).saturating_sub(write), least_read: read }
     }

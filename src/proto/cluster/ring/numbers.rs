@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn old_numbers_hold_on_lists_from_before_the_change() {
-        let (old, now) = (Numbers { n: 3, r: 2, w: 2 }, Numbers { n: 5, r: 3, w: 3 });
+        let old = Numbers { n: 3, r: 2, w: 2 };
+        let now = Numbers { n: 5, r: 3, w: 3 };
         let changing = BucketNumbers { now, old: Some(Old { numbers: old, before: 7 }) };
         assert_eq!([changing.on(6), changing.on(7), changing.on(8)], [old, now, now]);
         assert_eq!(BucketNumbers::from(now).on(0), now);

@@ -96,7 +96,8 @@ impl Plan {
             assignment.now.synced.sort_unstable();
         }
         let nodes = self.nodes.clone();
-        let (leaving, adopted) = (BTreeMap::new(), BTreeMap::new());
+        let leaving = BTreeMap::new();
+        let adopted = BTreeMap::new();
         Layout { version: since, planned: since, nodes, leaving, adopted, assignments }
     }
 }
@@ -122,7 +123,8 @@ fn held(before: &Layout, after: &Layout) -> BTreeMap<NodeId, Held> {
     let mut nodes = BTreeMap::<NodeId, Held>::new();
     let first = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
     for (_, before, after) in pairs(before, after) {
-        let (before, after) = (before.rule(first).owners, after.rule(first).owners);
+        let before = before.rule(first).owners;
+        let after = after.rule(first).owners;
         for node in before {
             let held = nodes.entry(*node).or_default();
             held.before += 1;

@@ -39,7 +39,8 @@ pub fn attempt(
     change: &Change,
 ) -> Option<Outcome> {
     let layout = &layout.when_done();
-    let (mut nodes, mut live) = (layout.nodes.clone(), live.clone());
+    let mut nodes = layout.nodes.clone();
+    let mut live = live.clone();
     match change {
         Change::Join(candidate) => {
             let new = NodeId(layout.nodes.keys().chain(live.iter()).map(|node| node.0).max().unwrap_or(0) + 1);

@@ -29,7 +29,8 @@ fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
 
 /// One machine that was updated from 0.2.0, and can go back.
 fn updated() -> State {
-    let (mut state, file) = (begun(), ReleaseFile { bytes: 9, sha256: [1; 32] });
+    let mut state = begun();
+    let file = ReleaseFile { bytes: 9, sha256: [1; 32] };
     all_run(&mut state, "0.2.0");
     let offer = UpdateCommand::Offer { release: "0.3.0".to_owned(), file, at_ms: 5, waits: false };
     let report =

@@ -180,7 +180,8 @@ fn who_died_in_the_middle_of_a_join_is_removed_and_the_join_ends() {
 #[test]
 fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
     let mut state = begun();
-    let (old, new) = (NodeId(1), join(&mut state));
+    let old = NodeId(1);
+    let new = join(&mut state);
     change(&mut state, gone(Part::Replace { old, new })).unwrap();
     let synced = state.layout.assignments().map(|(p, assignment)| (p, assignment.target().since)).collect();
     let adopted = state.layout.version;
@@ -206,7 +207,8 @@ fn a_replacement_takes_the_same_places() {
         state.layout.assignments().map(|(_, assignment)| assignment.now.owners.clone()).collect();
     // Or the newcomer would own some of it as soon as it is in, and be no replacement.
     let mut joined = state.clone();
-    let (old, new) = (NodeId(2), join(&mut joined));
+    let old = NodeId(2);
+    let new = join(&mut joined);
     assert_eq!(change(&mut joined, gone(Part::Replace { old, new })), Err(Refused::Unfit { old, new }));
     change(&mut state, Change::SetLayoutCommit(LayoutCommit::Manual)).unwrap();
     assert_eq!(join(&mut state), new);
@@ -401,7 +403,8 @@ impl World {
     }
 
     fn step(&mut self, (kind, a, b, c): Step) {
-        let (node, other) = (self.pick(a), self.pick(b));
+        let node = self.pick(a);
+        let other = self.pick(b);
         self.at_ms += u64::from(c);
         let change = match kind % 32 {
             0..4 => return self.join(a, b, c),
@@ -420,7 +423,9 @@ impl World {
             13 => Change::Alter { node, zone: Some(format!("z{}", b % 4)), weight: Some(u32::from(c % 8)) },
             14 => return self.apply(Command::RemoveBucket { name: format!("b{}", a % 3) }),
             15 | 16 => {
-                let (n, r, w) = (b % 9 + 1, c % (b % 9 + 1) + 1, a % (b % 9 + 1) + 1);
+                let n = b % 9 + 1;
+                let r = c % (b % 9 + 1) + 1;
+                let w = a % (b % 9 + 1) + 1;
                 let definition = Definition { n, r, w, ..Definition::default() };
                 return self.apply(Command::PutBucket { name: format!("b{}", a % 3), definition });
             }
@@ -449,7 +454,8 @@ impl World {
         let replaces = (b & 64 == 0).then(|| self.pick(c));
         self.apply(Command::Cluster(Change::Invite { hash: [a; 32], made_ms, expires_ms: made_ms + 50, replaces }));
         let name = format!("n{}", self.state.next_node);
-        let (zone, weight) = (format!("z{}", b % 4), u32::from(c % 5));
+        let zone = format!("z{}", b % 4);
+        let weight = u32::from(c % 5);
         let admission = Admission { name, zone, weight, at_ms: made_ms + u64::from(c % 64), ..admission(a, b) };
         self.apply(Command::Cluster(Change::Admit(Box::new(admission))));
     }

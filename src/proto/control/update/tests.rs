@@ -58,7 +58,9 @@ impl Site {
     fn announce(&mut self) {
         for (node, machine) in &self.machines {
             let known = self.state.members.get(node).unwrap();
-            let (addresses, url, release) = (known.addresses.clone(), known.url.clone(), machine.running.clone());
+            let addresses = known.addresses.clone();
+            let url = known.url.clone();
+            let release = machine.running.clone();
             let announcement = Announcement { addresses, url, release, name: None };
             self.state.apply(Command::Cluster(Change::Announce { node: *node, announcement })).unwrap();
         }
@@ -281,7 +283,8 @@ fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_return
 #[test]
 fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
     let mut state = updated_site().state;
-    let (update, preview) = (state.update.clone(), Preview { release: "0.5.0".to_owned(), file: FILE });
+    let update = state.update.clone();
+    let preview = Preview { release: "0.5.0".to_owned(), file: FILE };
     let order = |state: &mut State, what: String, command: Command| {
         let by = By { name: "admin".into(), via: Via::Local, from: None, at_ms: 7 };
         state.apply(Command::Ordered { by, what, command: Box::new(command) }).unwrap();

@@ -84,7 +84,8 @@ impl Syncs {
     /// Milliseconds within which 99 of 100 syncs of the last minute ended, where that is too long.
     #[must_use]
     pub fn too_slow_ms(&self) -> Option<u64> {
-        let (first, last) = (self.looks.front()?, self.looks.back()?);
+        let first = self.looks.front()?;
+        let last = self.looks.back()?;
         let counts: Vec<u64> = last.iter().zip(first).map(|(now, then)| now.saturating_sub(*then)).collect();
         let all: u64 = counts.iter().sum();
         if all < SLOW_SYNCS_MIN {
@@ -184,7 +185,8 @@ impl HeldBack {
             self.looks.pop_front();
         }
         let Some((since_ms, before_ms)) = self.looks.front().copied() else { return 0 };
-        let (took_ms, held_ms) = (now_ms.saturating_sub(since_ms), held_back_ms.saturating_sub(before_ms));
+        let took_ms = now_ms.saturating_sub(since_ms);
+        let held_ms = held_back_ms.saturating_sub(before_ms);
         if took_ms < millis(STARVED_WINDOW) / 2 { 0 } else { (held_ms.saturating_mul(100) / took_ms).min(100) }
     }
 }
@@ -306,8 +308,9 @@ impl RefusedTokens {
         self.forget(now_ms);
         let last_ms = self.steps.back()?.began_ms;
         let sum = |of: fn(&Step) -> u64| self.steps.iter().map(of).sum::<u64>();
-        let (missing, unknown, not_enough) =
-            (sum(|step| step.missing), sum(|step| step.unknown), sum(|step| step.not_enough));
+        let missing = sum(|step| step.missing);
+        let unknown = sum(|step| step.unknown);
+        let not_enough = sum(|step| step.not_enough);
         let are_over = now_ms.saturating_sub(last_ms) >= millis(ACCESS_REFUSED_OVER);
         if are_over
             || self.steps.len() < ACCESS_REFUSED_STEPS_MIN

@@ -190,7 +190,8 @@ mod tests {
 
     /// So many requests in each of so many seconds, of which the last few are refused.
     fn after(seconds: u64, asked: u64, refused: &[Rejection<'_>]) -> (Rejections, u64) {
-        let (mut away, mut all) = (Rejections::default(), 0);
+        let mut away = Rejections::default();
+        let mut all = 0;
         for second in 0..seconds {
             all += asked;
             away.look(all, second * 1000);

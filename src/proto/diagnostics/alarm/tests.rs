@@ -212,7 +212,8 @@ fn how_long_a_limit_holds_back_is_told_of_the_last_seconds() {
 #[test]
 fn waiting_for_memory_is_told_where_it_goes_on_and_not_of_one_burst() {
     let told = |per_second: &[u64]| {
-        let (mut faults, mut count) = (Faults::default(), 0);
+        let mut faults = Faults::default();
+        let mut count = 0;
         let mut last = 0;
         for (second, more) in per_second.iter().enumerate() {
             count += more;
@@ -238,7 +239,8 @@ fn refused_threads_are_told_of_for_a_minute_and_not_those_of_before() {
 
 /// So many requests a second over so many seconds, each from one of these addresses in turn; then it is looked.
 fn refused(per_second: u64, seconds: u64, addresses: u8) -> (RefusedTokens, u64) {
-    let (mut refused, mut from) = (RefusedTokens::default(), (1..=addresses).cycle());
+    let mut refused = RefusedTokens::default();
+    let mut from = (1..=addresses).cycle();
     let start_ms = 1_000_000;
     for at in 0..per_second * seconds {
         let why = if at % 10 == 0 { TokenRefusal::NotEnough } else { TokenRefusal::Unknown };

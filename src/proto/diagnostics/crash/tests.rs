@@ -28,9 +28,10 @@ fn a_report_of_version_one_is_read_for_ever() {
     let full = full.finish();
     let golden = include_str!("golden_v1.json");
     assert_eq!(Report::parse(golden.as_bytes()).unwrap(), full);
-    let (mut written, mut now): (Value, Value) =
-        (serde_json::from_str(golden).unwrap(), serde_json::from_slice(&full.encode()).unwrap());
-    let (before, after) = (written["recorder"].take(), now["recorder"].take());
+    let mut written: Value = serde_json::from_str(golden).unwrap();
+    let mut now: Value = serde_json::from_slice(&full.encode()).unwrap();
+    let before = written["recorder"].take();
+    let after = now["recorder"].take();
     assert!(written == now && !before.as_array().unwrap().is_empty() && after.as_array().unwrap().is_empty());
 }
 
@@ -80,7 +81,8 @@ fn foreign_bytes_are_refused_before_they_cost_anything() {
 
 #[test]
 fn an_id_sorts_by_time_and_is_never_a_path() {
-    let (one, two) = (CrashId::new(999, NodeId(70), u32::MAX), CrashId::new(1_000_000_000_000, NodeId(7), 0));
+    let one = CrashId::new(999, NodeId(70), u32::MAX);
+    let two = CrashId::new(1_000_000_000_000, NodeId(7), 0);
     assert!(one < two && CrashId::parse(one.as_str()) == Some(one) && two.node() == NodeId(7));
     for bad in [
         "",

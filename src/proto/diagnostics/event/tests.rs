@@ -14,7 +14,8 @@ use crate::diagnostics::event::REPAIRS_TOGETHER_MS;
 use ringfort_base::id::NodeId;
 
 fn member(status: Status) -> MemberSnapshot {
-    let (name, reason) = ("n2".to_owned(), "gave no answer");
+    let name = "n2".to_owned();
+    let reason = "gave no answer";
     let addresses = vec!["10.0.0.9:7400".to_owned()];
     MemberSnapshot { name, part: MemberState::Member, addresses, status, reason, drained: None }
 }
@@ -120,7 +121,8 @@ fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
             .collect(),
         ..ClusterSnapshot::default()
     };
-    let (none, one) = (with(&[]), with(&[(2, "2 is down")]));
+    let none = with(&[]);
+    let one = with(&[(2, "2 is down")]);
     assert_eq!(kinds(&none, &one), [Kind::AlarmRaised]);
     assert!(between(&one, &with(&[(2, "2 is still down")])).is_empty());
     assert_eq!(kinds(&one, &with(&[(3, "3 is down")])), [Kind::AlarmRaised, Kind::AlarmCleared]);
@@ -206,7 +208,9 @@ fn repairs_are_told_of_once_they_rest() {
 
 #[test]
 fn repairs_every_few_seconds_are_one_entry_in_a_while_with_their_sum() {
-    let (mut repairs, mut count, mut told) = (Repairs::default(), 0, Vec::new());
+    let mut repairs = Repairs::default();
+    let mut count = 0;
+    let mut told = Vec::new();
     for second in 0..600 {
         count += u64::from(second % 5 == 0) * 3;
         told.extend(repairs.look(count, second * 1000));

@@ -68,7 +68,8 @@ fn whatever_is_said_fits_a_line() {
 
 #[test]
 fn stamps_follow_what_caused_what_and_no_clock_gone_wrong() {
-    let (mut here, mut there) = (Stamp::default(), Stamp::default());
+    let mut here = Stamp::default();
+    let mut there = Stamp::default();
     here = here.next(5000);
     // The other clock is a second behind; still what it says afterwards is later.
     there = there.hear(here, 4000).next(4000);
@@ -179,7 +180,8 @@ fn pages_of_several_nodes_become_one_in_causal_order_and_none_is_left_out() {
         Part { records, reached }
     };
     for (direction, limit) in [(Direction::Forward, 7), (Direction::Backward, 7), (Direction::Forward, 1000)] {
-        let (mut seen, mut cursor) = (Vec::new(), None);
+        let mut seen = Vec::new();
+        let mut cursor = None;
         loop {
             let (after, before) = match direction {
                 Direction::Forward => (cursor, None),

@@ -56,7 +56,9 @@ fn bucket_in_words(text: &str) -> Option<String> {
     let (head, definition) = text.split_once("`: kind ")?;
     let parts: Vec<&str> = definition.split(", ").collect();
     let [kind, n, r, w, ttl, class] = parts.as_slice() else { return None };
-    let (n, r, w) = (n.strip_prefix("n ")?, r.strip_prefix("r ")?, w.strip_prefix("w ")?);
+    let n = n.strip_prefix("n ")?;
+    let r = r.strip_prefix("r ")?;
+    let w = w.strip_prefix("w ")?;
     let life = match ttl.strip_prefix("ttl ")?.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
         Some(ms) => format!("values are deleted after {}", time::short_duration(ms)),
         None => "values stay".to_owned(),
@@ -76,7 +78,8 @@ pub fn with_names(text: &str) -> String {
     const WORD: &str = "node ";
     let bucket = bucket_in_words(text);
     let text = bucket.as_deref().unwrap_or(text);
-    let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
+    let mut shown = String::with_capacity(text.len());
+    let mut rest = text;
     while let Some(at) = rest.to_ascii_lowercase().find(WORD) {
         let (before, found) = rest.split_at(at);
         let (word, behind) = found.split_at(WORD.len());
@@ -168,7 +171,8 @@ pub fn body(record: &Record) -> String {
 /// A record as a line for a terminal.
 #[must_use]
 pub fn line(record: &Record, name_of_node: &str) -> String {
-    let (at, level) = (time::rfc3339(record.stamp.ms()), record.level.name().to_uppercase());
+    let at = time::rfc3339(record.stamp.ms());
+    let level = record.level.name().to_uppercase();
     format!("{at} {level:<5} {} {}", one_line(name_of_node), body(record))
 }
 

@@ -43,7 +43,8 @@ fn ordered(at_ms: u64, words: &str) -> Entry {
 
 /// Kinds of the entries from the last one back to its root.
 fn chain(linked: &[Linked]) -> Vec<String> {
-    let (mut at, mut kinds) = (linked.last(), Vec::new());
+    let mut at = linked.last();
+    let mut kinds = Vec::new();
     while let Some(link) = at {
         kinds.push(link.entry.code.clone().unwrap_or_else(|| link.entry.kind.clone()));
         at = link.cause.as_ref().and_then(|cause| linked.iter().find(|link| link.entry.id == *cause));
@@ -101,7 +102,8 @@ fn an_end_that_its_node_only_supposes_is_told_as_those_heard_it_who_were_there()
     let told = |entries| -> Vec<(String, usize)> {
         link(entries).into_iter().map(|link| (link.entry.text, link.told_by.len())).collect()
     };
-    let (heard, began) = (|| crash(1, 1_000, "failed: its disk"), |at_ms| entry(1, at_ms, Kind::MemberUp, 2));
+    let heard = || crash(1, 1_000, "failed: its disk");
+    let began = |at_ms| entry(1, at_ms, Kind::MemberUp, 2);
     let later = 1_000 + TIMELINE_TOGETHER_MS * 3;
     // Others see that it is there a moment before it tells.
     let one = told(vec![heard(), began(later - 1_000), supposed(later)]);
@@ -273,7 +275,9 @@ fn a_failure_that_a_node_survives_is_not_why_it_went_down_later() {
 
 #[test]
 fn who_is_up_again_is_so_because_it_began_anew_also_where_that_is_told_a_moment_later() {
-    let (began, down, up) = (Kind::NodeStarted, Kind::MemberDown, Kind::MemberUp);
+    let began = Kind::NodeStarted;
+    let down = Kind::MemberDown;
+    let up = Kind::MemberUp;
     let again = link(vec![entry(3, 5, began, 3), entry(1, 50, down, 3), entry(1, 90, up, 3), entry(3, 95, began, 3)]);
     assert_eq!(again[2].cause.as_deref(), Some("3.1.95-node_started-3"), "not its beginning before it was lost");
     let healed = link(vec![entry(3, 5, began, 3), entry(1, 50, down, 3), entry(1, 90, up, 3)]);
@@ -284,7 +288,9 @@ fn who_is_up_again_is_so_because_it_began_anew_also_where_that_is_told_a_moment_
 
 #[test]
 fn who_fell_silent_because_it_moved_did_so_for_that() {
-    let (down, moved, up) = (Kind::MemberDown, Kind::MemberMoved, Kind::MemberUp);
+    let down = Kind::MemberDown;
+    let moved = Kind::MemberMoved;
+    let up = Kind::MemberUp;
     let told = |later_ms| {
         let began = entry(3, 600, Kind::NodeStarted, 3);
         link(vec![entry(1, 500, down, 3), began, entry(1, 1_000, up, 3), entry(1, later_ms, moved, 3)])

@@ -161,7 +161,8 @@ impl Field {
 
     fn add(&mut self, amount: i64, (least, most): (Option<i64>, Option<i64>), write: &Write<'_>) -> Result<(), Fault> {
         self.demand(Shape::Counter, Fault::NoCounter, write)?;
-        let (old, amount) = (self.sum(), i128::from(amount));
+        let old = self.sum();
+        let amount = i128::from(amount);
         match old.saturating_add(amount) {
             // A merge may have taken it out of range, and the way back is open.
             new if i64::try_from(new).is_err() && new.unsigned_abs() > old.unsigned_abs() => {

@@ -72,7 +72,9 @@ pub fn named(path: &[String]) -> String {
 
 /// Valid JSON without the spaces between its tokens. Numbers keep their digits.
 fn compact(json: &str) -> String {
-    let (mut in_text, mut is_escaped, mut compact) = (false, false, json.to_owned());
+    let mut in_text = false;
+    let mut is_escaped = false;
+    let mut compact = json.to_owned();
     compact.retain(|letter| {
         in_text ^= letter == '"' && !is_escaped;
         is_escaped = in_text && letter == '\\' && !is_escaped;
@@ -144,7 +146,8 @@ impl Patch {
     /// # Errors
     /// A sentence that names the field.
     pub fn of_operations(body: &[u8]) -> Result<Self, String> {
-        let (json, mut patch) = (read_object(body)?, Self::default());
+        let json = read_object(body)?;
+        let mut patch = Self::default();
         for (name, value) in members(&json).ok_or(Fault::NoObject.to_string())? {
             patch.read_operations(pointer::of_field(&name)?, value.get())?;
         }
@@ -188,7 +191,8 @@ impl Patch {
 
     fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), String> {
         for (name, value) in members(json).ok_or(Fault::NoObject.to_string())? {
-            let (path, json) = ([parent, &[name]].concat(), value.get());
+            let path = [parent, &[name]].concat();
+            let json = value.get();
             if json.starts_with('{') {
                 self.push(path.clone(), Change::Enter)?;
                 self.read_merge_patch(&path, json)?;

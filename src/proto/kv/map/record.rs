@@ -151,7 +151,9 @@ impl Field {
 
     /// Those of the base in their order, then the others sorted.
     pub(super) fn elements(&self) -> Vec<&str> {
-        let (base, mut put, mut taken) = (self.base(Shape::Set), BTreeSet::new(), BTreeSet::new());
+        let base = self.base(Shape::Set);
+        let mut put = BTreeSet::new();
+        let mut taken = BTreeSet::new();
         for item in &self.items {
             match &item.part {
                 Part::Element(element) => put.extend([element.as_str()]),

@@ -41,7 +41,8 @@ fn put(json: &str) -> Action {
 }
 
 fn update(action: Action) -> Update {
-    let (basis, condition) = (Basis::Current, Condition::None);
+    let basis = Basis::Current;
+    let condition = Condition::None;
     Update { kind: Kind::Map, action, basis, condition, op: OpId(u128::MAX), keyed: false, op_until_ms: None }
 }
 
@@ -100,7 +101,8 @@ impl Owner {
 
 /// What two owners show after each has changed the same record on its own. The second is the later one.
 fn after_a_split(start: Value, one: Action, other: Action) -> Value {
-    let (mut a, mut b) = (Owner::new(1), Owner::new(2));
+    let mut a = Owner::new(1);
+    let mut b = Owner::new(2);
     b.hear(a.patch(start)).now_ms += 1000;
     a.does(one).hear(b.does(other)).shows()
 }
@@ -128,10 +130,8 @@ fn a_write_wins_over_a_concurrent_removal_and_what_the_removal_saw_stays_gone() 
 #[test]
 fn plain_json_goes_on_as_counters_and_sets() {
     let start = json!({ "n": { "set": 3 }, "tags": { "set": ["z", "y", "x"] } });
-    let (one, other) = (
-        json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } }),
-        json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } }),
-    );
+    let one = json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } });
+    let other = json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } });
     assert_eq!(after_a_split(start, operations(&one), operations(&other)), json!({ "n": 5, "tags": ["x", "a"] }));
     let written =
         "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
@@ -210,7 +210,8 @@ fn what_does_not_fit_is_refused_whole() {
 
 #[test]
 fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
-    let (mut a, mut b) = (Owner::new(1), Owner::new(2));
+    let mut a = Owner::new(1);
+    let mut b = Owner::new(2);
     a.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (0..900).collect::<Vec<_>>() } }));
     a.hear(b.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (900..1800).collect::<Vec<_>>() } })));
     assert!(a.text().starts_with(r#"{"n":18446744073709551614,"#));
@@ -252,7 +253,8 @@ fn removed_counters_leave_nothing_after_a_month() {
             .object
             .bytes_about()
     });
-    let (early, late) = (sizes.nth(40).unwrap(), sizes.last().unwrap());
+    let early = sizes.nth(40).unwrap();
+    let late = sizes.last().unwrap();
     assert!(late < early + 100, "{early} {late}");
 }
 
@@ -269,7 +271,8 @@ fn the_names_of_removed_counters_have_a_bounded_weight() {
 
 #[test]
 fn an_expired_record_begins_again() {
-    let (mut owner, add) = (Owner::new(1), operations(&json!({ "n": { "add": 1 } })).living(Some(1000)));
+    let mut owner = Owner::new(1);
+    let add = operations(&json!({ "n": { "add": 1 } })).living(Some(1000));
     assert_eq!(owner.does(add.clone()).does(add.clone()).shows(), json!({ "n": 2 }));
     owner.now_ms += 1000;
     assert_eq!(owner.shows(), Value::Null);
@@ -358,7 +361,8 @@ proptest! {
     #[test]
     fn merge_is_commutative_associative_and_idempotent(steps in steps()) {
         let [a, b, c] = play(steps).map(|owner| owner.object);
-        let (ab, all) = (merge(&a, &b), merge(&a, &merge(&b, &c)));
+        let ab = merge(&a, &b);
+let all = merge(&a, &merge(&b, &c));
         prop_assert_eq!(&ab, &merge(&b, &a));
         prop_assert_eq!(&merge(&ab, &c), &all);
         prop_assert_eq!(&merge(&a, &a), &a);

@@ -211,7 +211,8 @@ fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> Outcome {
 #[test]
 fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_replica() {
     for (kind, every_ms, retry_after) in [(Kind::Lww, 1000, 30), (Kind::Siblings, 500, 60), (Kind::Lww, 10_000, 59)] {
-        let (mut coordinator, mut replica) = (Object::default(), Object::default());
+        let mut coordinator = Object::default();
+        let mut replica = Object::default();
         for number in 1..700 {
             let now_ms = number * every_ms;
             let Outcome::Applied { object, .. } = keyed_at(&coordinator, kind, number, now_ms) else {

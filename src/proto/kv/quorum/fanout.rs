@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn a_peer_that_stops_answering_is_asked_last() {
-        let (mut sampler, mut owners) = (Sampler::default(), [2, 3, 1].map(NodeId));
+        let mut sampler = Sampler::default();
+        let mut owners = [2, 3, 1].map(NodeId);
         sampled(&mut sampler, std::iter::repeat_n(0, 100));
         sampler.was_fast(NodeId(2));
         sampler.was_fast(NodeId(3));

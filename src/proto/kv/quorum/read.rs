@@ -365,7 +365,8 @@ impl Read {
             self.ask_digests(usize::MAX);
         }
         if !self.answered && now_ms >= self.deadline_ms {
-            let (answered, need) = (self.answered_by().count(), self.read.need);
+            let answered = self.answered_by().count();
+            let need = self.read.need;
             let why = if answered < need { Answer::NoQuorum { answered, need } } else { Answer::NotSettled };
             self.answer(why, now_ms);
         }

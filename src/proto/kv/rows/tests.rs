@@ -79,14 +79,18 @@ fn named(rows: &[(&str, u64)]) -> Vec<(String, u64)> {
 #[test]
 fn what_one_owner_missed_the_other_tells_and_each_key_comes_once() {
     for kind in [Kind::Siblings, Kind::Lww] {
-        let (one, two, new) = (after_write(1, 10), after_write(2, 20), after_write(5, 50));
+        let one = after_write(1, 10);
+        let two = after_write(2, 20);
+        let new = after_write(5, 50);
         // A lacks `b` and `d`, holds an old `c`, and a `e` that was deleted behind its back.
         let stale = [("a", one.clone()), ("c", after_write(3, 3)), ("e", after_write(4, 4))];
         let fresh = [("a", one.clone()), ("b", two.clone()), ("c", new), ("d", two.clone()), ("e", after_write(6, 0))];
         let whole = named(&[("a", 10), ("b", 20), ("c", 50), ("d", 20)]);
         assert_eq!(merged(kind, Way::Forward, "", &stale, &fresh), whole, "{kind:?}");
         assert_eq!(merged(kind, Way::Forward, "", &fresh, &stale), whole, "{kind:?}");
-        let (mut back_stale, mut back_fresh, mut back) = (stale.to_vec(), fresh.to_vec(), whole);
+        let mut back_stale = stale.to_vec();
+        let mut back_fresh = fresh.to_vec();
+        let mut back = whole;
         back_stale.reverse();
         back_fresh.reverse();
         back.reverse();

@@ -63,7 +63,8 @@ pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
 impl Cell {
     #[must_use]
     pub fn of(object: Option<&Object>) -> Self {
-        let ((promised, accepted), siblings) = (ballots(object), object.map_or(&[][..], |object| &object.siblings));
+        let (promised, accepted) = ballots(object);
+        let siblings = object.map_or(&[][..], |object| &object.siblings);
         let forgotten = Stamp(siblings.get(1).and_then(|accepted| accepted.expires_ms).unwrap_or(0));
         let ops = object.map(|object| object.ops.clone()).unwrap_or_default();
         Self { promised, accepted, state: State { value: siblings.get(2).cloned(), ops, forgotten } }
@@ -108,7 +109,8 @@ fn context_of(dot: Dot) -> Context {
 /// Paxos allows every later proposer to take it.
 #[must_use]
 pub fn merge(a: &Object, b: &Object) -> Object {
-    let ((promised_a, accepted_a), (promised_b, accepted_b)) = (ballots(Some(a)), ballots(Some(b)));
+    let (promised_a, accepted_a) = ballots(Some(a));
+    let (promised_b, accepted_b) = ballots(Some(b));
     let mut cell = Cell::of(Some(if accepted_b > accepted_a { b } else { a }));
     if accepted_a == accepted_b {
         cell.state.forgotten = cell.state.forgotten.max(Cell::of(Some(b)).state.forgotten);

@@ -121,7 +121,8 @@ pub struct Proposer<T> {
 
 impl<T> Default for Proposer<T> {
     fn default() -> Self {
-        let (queue, effects) = Default::default();
+        let queue = Default::default();
+        let effects = Default::default();
         Self { queue, proposal: None, until_ms: None, is_starting: false, highest: Stamp(0), failures: 0, effects }
     }
 }
@@ -150,7 +151,8 @@ impl<T> Proposer<T> {
         self.highest = Stamp::after(start.wall_ms, tried.chain(start.above).chain([self.highest]).max());
         let ballot = Ballot { stamp: self.highest, dot: start.dot };
         self.effects.push_back(Effect::Prepare { to: start.rules.owners(), ballot });
-        let (agreed, failed) = Default::default();
+        let agreed = Default::default();
+        let failed = Default::default();
         self.proposal = Some(Proposal { start, ballot, best: Some(Cell::of(None)), agreed, failed, began_ms: now_ms });
         self.is_starting = false;
         self.begin_round(now_ms);
@@ -181,7 +183,8 @@ impl<T> Proposer<T> {
             (Input::Outdated, _) => return self.give_up(1, now_ms),
             (Input::Failed, _) => proposal.failed.push(from),
         }
-        let (rules, is_first) = (&proposal.start.rules, proposal.best.is_some());
+        let rules = &proposal.start.rules;
+        let is_first = proposal.best.is_some();
         let is_enough = |owners: &[NodeId]| if is_first { rules.can_read(owners) } else { rules.can_accept(owners) };
         match (is_enough(&proposal.agreed), is_enough(&rules.without(&proposal.failed))) {
             (true, _) if is_first => self.propose(now_ms),
@@ -195,7 +198,8 @@ impl<T> Proposer<T> {
     fn propose(&mut self, now_ms: u64) {
         let Some(Proposal { start, ballot, best, agreed, .. }) = &mut self.proposal else { return };
         let (Some(Cell { mut state, .. }), ballot) = (best.take(), *ballot) else { return };
-        let (found, mut is_changed) = (state.clone(), false);
+        let found = state.clone();
+        let mut is_changed = false;
         // A request that came with a higher ballot waits: that one could still take effect after this proposal.
         let ready =
             self.queue.iter_mut().filter(|waiting| waiting.request.tried.iter().all(|(tried, _)| *tried < ballot));

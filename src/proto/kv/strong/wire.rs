@@ -72,8 +72,8 @@ mod tests {
     #[test]
     fn a_stored_cell_and_the_messages_keep_their_bytes() {
         let dot = Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(2) }, counter: 3 };
-        let (ballot, key) =
-            (Ballot { stamp: Stamp(4), dot }, IndexKey::new(BucketId(5), &Key::new(vec![b'k']).unwrap()));
+        let ballot = Ballot { stamp: Stamp(4), dot };
+        let key = IndexKey::new(BucketId(5), &Key::new(vec![b'k']).unwrap());
         let action = Action::Put { content_type: "t".to_owned(), body: Blob(b"v"[..].into()), ttl_ms: None };
         let operation = Operation::Write { action, condition: Condition::Absent, name: Some(OpId(6)) };
         let keeping = Keeping { memory: Memory { now_ms: 7, just_begun: false }, proposal_ms: 8, name_ms: 9 };

@@ -20,7 +20,8 @@ fn arrange(backlog: &mut Backlog, from_ms: Option<u64>) {
 
 /// One entry in each of these hours.
 fn backlog_with<const N: usize>(hours: [u64; N]) -> (Backlog, [Item; N]) {
-    let (mut backlog, actor) = (Backlog::default(), Actor { node: NodeId(1), incarnation: Incarnation(1) });
+    let mut backlog = Backlog::default();
+    let actor = Actor { node: NodeId(1), incarnation: Incarnation(1) };
     arrange(&mut backlog, Some(0));
     let items = hours.map(|hour| {
         let segment = Segment::at(LOG, PartitionId(0), hour * HOUR_MS);
@@ -35,7 +36,8 @@ fn backlog_with<const N: usize>(hours: [u64; N]) -> (Backlog, [Item; N]) {
 #[test]
 fn entries_of_a_log_that_is_not_known_yet_are_kept_and_those_of_a_removed_one_are_not() {
     let (mut backlog, [(_, id)]) = backlog_with([1]);
-    let (removed, new) = (BucketId(LOG.0 - 1), BucketId(LOG.0 + 1));
+    let removed = BucketId(LOG.0 - 1);
+    let new = BucketId(LOG.0 + 1);
     for bucket in [removed, new] {
         backlog.stored(Slot::Entry(EntryId { segment: Segment { bucket, ..id.segment }, ..id }), 1);
     }

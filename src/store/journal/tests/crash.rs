@@ -281,7 +281,8 @@ impl Run {
 
 fn same(disk: &MemoryDisk, expected: &[Records], when: &str) -> Result<Opened, String> {
     let opened = open(disk, SIZES).map_err(|error| format!("{when}: {error}"))?;
-    let (found, wanted) = (opened.groups.len(), expected.len());
+    let found = opened.groups.len();
+    let wanted = expected.len();
     (opened.groups == expected)
         .then_some(opened)
         .ok_or(format!("{when}: {found} groups instead of {wanted}, or others"))

@@ -57,7 +57,8 @@ impl Rig {
         let disk = MemoryDisk::default();
         let log = open(&disk, sizes).unwrap().log;
         disk.plan(faults);
-        let (told, poisoned) = (Arc::<Mutex<Notifications>>::default(), Arc::<AtomicUsize>::default());
+        let told = Arc::<Mutex<Notifications>>::default();
+        let poisoned = Arc::<AtomicUsize>::default();
         let count = Arc::clone(&poisoned);
         let on_poison = Box::new(move |_: &_| {
             count.fetch_add(1, Ordering::SeqCst);
@@ -97,7 +98,8 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
     for sync in 1..=20 {
         let rig = Rig::new(SIZES, Faults { failing_sync: Some(sync), ..Faults::default() });
         let mut random = XorShift(sync);
-        let (mut acked, mut failed) = (Records::new(), false);
+        let mut acked = Records::new();
+        let mut failed = false;
         for _ in 0..40 {
             let batch: Records = (0..3).map(|_| random.bytes(60)).collect();
             let acks: Vec<_> = batch.iter().map(|record| rig.submit(record)).collect();
@@ -234,7 +236,8 @@ fn a_group_that_finds_room_for_a_part_of_it_is_refused_and_never_comes_back() {
 
 #[test]
 fn a_start_without_room_reads_everything_and_writes_as_soon_as_there_is_some() {
-    let (first, second) = (vec![1; 50], vec![2; 50]);
+    let first = vec![1; 50];
+    let second = vec![2; 50];
     let mut started = 0;
     for room in (0..).step_by(100) {
         let disk = MemoryDisk::default();

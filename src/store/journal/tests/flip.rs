@@ -163,7 +163,8 @@ fn random_flips_in_a_full_segment_are_never_silent() {
     let built = Built { platter: disk.platter(), groups, used, marked: true };
     let name = format::segment_name(1);
     for _ in 0..10_000 {
-        let (offset, bit) = (random.below(256 * 1024), random.below(8));
+        let offset = random.below(256 * 1024);
+        let bit = random.below(8);
         let verdict = built.flip(&name, offset, 1 << bit);
         let expected = if offset >= built.used[0] {
             Verdict::Reported
@@ -223,9 +224,11 @@ fn a_superblock_that_is_missing_or_short_is_refused() {
 fn exchanged_segments_are_refused() {
     let built = Built::new(true);
     for (one, other) in [(1, 2), (2, 3), (3, 4), (4, 5), (2, 5)] {
-        let (one, other) = (format::segment_name(one), format::segment_name(other));
+        let one = format::segment_name(one);
+        let other = format::segment_name(other);
         let disk = built.disk();
-        let (first, second) = (disk.bytes(&one), disk.bytes(&other));
+        let first = disk.bytes(&one);
+        let second = disk.bytes(&other);
         disk.put(&one, second);
         disk.put(&other, first);
         assert_eq!(built.judge(&disk), Verdict::Refused, "{one} and {other}");

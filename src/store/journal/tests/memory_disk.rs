@@ -357,7 +357,8 @@ impl Platter {
     fn torn(&self, inode: usize, write: &Write) -> Vec<Vec<Write>> {
         let durable = &self.inodes[inode].durable;
         let mut sectors = Vec::new();
-        let (mut from, end) = (write.offset, write.offset + write.bytes.len());
+        let mut from = write.offset;
+        let end = write.offset + write.bytes.len();
         while from < end {
             let to = ((from / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
             let bytes = &write.bytes[from - write.offset..to - write.offset];

@@ -65,7 +65,12 @@ impl Indexer {
     /// # Errors
     /// A tree that cannot be used cannot be removed either.
     pub(crate) fn open(dir: Option<PathBuf>) -> Result<Self, IndexError> {
-        let (shared, wanted, kept, cursor, skipped, sweep_from) = Default::default();
+        let shared = Default::default();
+        let wanted = Default::default();
+        let kept = Default::default();
+        let cursor = Default::default();
+        let skipped = Default::default();
+        let sweep_from = Default::default();
         let mut indexer =
             Self { shared, dir, wanted, kept, cursor, skipped, sweep_from, retry_at: None, is_dirty: false };
         let Some(dir) = indexer.dir.clone().filter(|dir| dir.exists()) else { return Ok(indexer) };
@@ -140,7 +145,8 @@ impl Indexer {
         if self.kept.is_empty() {
             return Ok(());
         }
-        let (mut rows, mut seen) = (Rows::new(), BTreeSet::new());
+        let mut rows = Rows::new();
+        let mut seen = BTreeSet::new();
         for change in changes.iter().rev() {
             let key = IndexKey::of_record(change.key);
             let Some(indexes) = self.kept.get(&key.bucket()).filter(|_| seen.insert(change.key)) else { continue };
@@ -241,7 +247,11 @@ impl Indexer {
             Some((of, last)) if of == id && last.starts_with(&start) => [last, vec![0]].concat(),
             Some(_) | None => start,
         };
-        let (mut rows, mut count, mut bytes, mut last, mut is_readable) = (Rows::new(), 0, 0, None, true);
+        let mut rows = Rows::new();
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut last = None;
+        let mut is_readable = true;
         let scanned = objects.scan(&from, &end_of_bucket(partition, index.bucket), &mut |stored, sealed| {
             let key = IndexKey::of_record(stored);
             let Ok(object) = Object::decode(&key, sealed) else {

@@ -82,7 +82,8 @@ fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
     assert!(!dir.path().join("fields").exists(), "a store without an index has no tree");
     bench.want(&["a", "b"]);
     for number in 0.. {
-        let (key, value) = (format!("k{}", number * 7 % 700), [Some("old"), Some("new"), None][number % 3]);
+        let key = format!("k{}", number * 7 % 700);
+        let value = [Some("old"), Some("new"), None][number % 3];
         bench.write(&key, value, false);
         model.remove(&key);
         model.extend(value.map(|value| (key, value.to_owned())));
@@ -100,7 +101,8 @@ fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
 
 #[test]
 fn a_replay_brings_back_the_rows_that_a_crash_took_although_the_main_index_kept_the_objects() {
-    let (dir, objects) = (tempfile::tempdir().unwrap(), Arc::default());
+    let dir = tempfile::tempdir().unwrap();
+    let objects = Arc::default();
     let mut bench = Bench::open(dir.path(), &objects);
     bench.write("proven", Some("x"), false);
     bench.work(&["a"]);
@@ -115,7 +117,8 @@ fn a_replay_brings_back_the_rows_that_a_crash_took_although_the_main_index_kept_
 
 #[test]
 fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuilt() {
-    let (dir, objects) = (tempfile::tempdir().unwrap(), Arc::default());
+    let dir = tempfile::tempdir().unwrap();
+    let objects = Arc::default();
     let mut bench = Bench::open(dir.path(), &objects);
     bench.write("k", Some("x"), false);
     bench.work(&["a"]);

@@ -95,7 +95,8 @@ fn every_prefix_of_an_equal_cluster_is_even() {
         let lists = claim(&nodes, &[]);
         for prefix in 1..=9.min(nodes.len()) {
             let counts = counts(&lists, prefix);
-            let (least, most) = (counts.values().min().unwrap(), counts.values().max().unwrap());
+            let least = counts.values().min().unwrap();
+            let most = counts.values().max().unwrap();
             assert!(counts.len() == nodes.len() && most - least <= 2, "{len} nodes, first {prefix}: {counts:?}");
         }
     }
@@ -106,7 +107,8 @@ fn a_cluster_that_grows_and_shrinks_moves_no_more_than_it_must() {
     let mut lists = claim(&equal(1..=1), &[]);
     for len in 2..=12_u64 {
         let after = again(&equal(1..=len), &lists);
-        let (count, len) = (moved(&lists, &after, 3), usize::try_from(len).unwrap());
+        let count = moved(&lists, &after, 3);
+        let len = usize::try_from(len).unwrap();
         let first = 3.min(len);
         let fair = (PARTITIONS * first).div_ceil(len);
         assert!(count <= fair, "the {len}th moved {count}, its share is {fair}");
@@ -149,7 +151,8 @@ proptest! {
 
     #[test]
     fn lists_are_whole_and_their_zones_apart_whatever_was_before(from in cluster(), to in cluster()) {
-        let (from, to) = (nodes(&from), nodes(&to));
+        let from = nodes(&from);
+let to = nodes(&to);
         let before = claim(&from, &[]);
         assert_whole(&from, &before);
         assert_apart(&from, &before);
@@ -186,7 +189,8 @@ proptest! {
         let mut grown = before.clone();
         grown.insert(NodeId(99), Candidate { zone: format!("z{zone}"), weight });
         let joined = again(&grown, &lists);
-        let (own, lost) = (counts(&joined, 3).get(&NodeId(99)).copied().unwrap_or_default(), moved(&lists, &joined, 3));
+        let own = counts(&joined, 3).get(&NodeId(99)).copied().unwrap_or_default();
+let lost = moved(&lists, &joined, 3);
         let zones = |nodes: &Nodes| {
             nodes.values().filter(|node| node.weight > 0).map(|node| node.zone.clone()).collect::<BTreeSet<_>>().len()
         };

@@ -97,7 +97,8 @@ fn weak_buckets_are_apart() {
     let buckets = [numbers(3, 1, 1), numbers(3, 2, 2)];
     let six = layout(&[1, 2, 3]);
     let both = survives(&six, &nodes(&ALL).into_iter().collect(), &buckets);
-    let (strict, weak) = (both.strict.unwrap(), both.weak.unwrap());
+    let strict = both.strict.unwrap();
+    let weak = both.weak.unwrap();
     assert_eq!((left(strict), left(weak)), ((Some(1), Some(1)), (Some(2), Some(2))));
     assert_eq!((strict.machines.cause.bucket, weak.machines.cause.bucket), (1, 0));
     let none = survives(&six, &nodes(&ALL).into_iter().collect(), &buckets[..1]);

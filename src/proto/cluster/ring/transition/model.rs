@@ -192,7 +192,8 @@ impl World {
         let Some(read) = usize::from(pick).checked_rem(self.reads.len()) else { return };
         let Request { knows, bucket, .. } = self.reads[read].0;
         let quorum = self.log[knows].assignment().reads(self.log[knows].buckets[bucket]);
-        let (need, owners) = (quorum.need, quorum.owners.into_owned());
+        let need = quorum.need;
+        let owners = quorum.owners.into_owned();
         let Some(at) = usize::from(owner).checked_rem(owners.len()) else { return };
         if !self.takes(owners[at], knows) {
             return;
@@ -231,7 +232,8 @@ impl World {
         if let Some(at) = usize::from(from).checked_rem(others.len())
             && self.takes(others[at], knows)
         {
-            let (other, data) = (others[at], self.nodes[&others[at]].data.clone());
+            let other = others[at];
+            let data = self.nodes[&others[at]].data.clone();
             let giver = self.log[self.nodes[&other].knows].clone();
             // Of a bucket that it does not know yet it has only copies of others.
             let numbers = |bucket: usize| giver.buckets.get(bucket).copied();

@@ -248,7 +248,8 @@ fn a_node_forgets_what_is_not_its_own_once_all_owners_have_it() {
 
 #[test]
 fn numbers_change_like_owners_and_both_hold_until_then() {
-    let (from, to) = (numbers(3, 2, 2), Numbers { n: 3, r: 1, w: 3 });
+    let from = numbers(3, 2, 2);
+    let to = Numbers { n: 3, r: 1, w: 3 };
     let mut layout = rest(&[1, 2, 3], &[from]);
     let bucket = layout.change_numbers(from, to).unwrap();
     assert_eq!(layout.assignment(P).writes(bucket).map(|quorum| quorum.need).collect::<Vec<_>>(), [2, 3]);
@@ -262,7 +263,8 @@ fn numbers_change_like_owners_and_both_hold_until_then() {
 
 #[test]
 fn a_plan_amid_a_change_of_numbers_keeps_to_each_list_its_numbers() {
-    let (from, to) = (numbers(3, 1, 3), Numbers { n: 3, r: 3, w: 1 });
+    let from = numbers(3, 1, 3);
+    let to = Numbers { n: 3, r: 3, w: 1 };
     let mut layout = rest(&[1, 2, 3], &[from]);
     let bucket = layout.change_numbers(from, to).unwrap();
     for id in [1, 2, 3] {
@@ -353,7 +355,8 @@ fn the_gone_are_struck_only_where_nothing_goes_on_without_them() {
     let gone = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
     let mut layout = rest(&[1, 2, 3], &three);
     layout.commit(plan(&layout, &[3, 4, 5]), &three).unwrap();
-    let (version, epoch) = (layout.version, layout.assignment(P).epoch);
+    let version = layout.version;
+    let epoch = layout.assignment(P).epoch;
     assert_eq!(layout.force(&gone(&[1]), &three), [], "two of three are enough");
     assert_eq!((layout.version, layout.assignment(P).epoch, layout.assignment(P).now.struck), (version, epoch, false));
     assert_eq!(counted(layout.assignment(P), three[0]), nodes(&[2, 3]));
@@ -427,7 +430,8 @@ fn a_next_list_that_was_read_and_cannot_be_any_more_is_given_up_for_another() {
 fn a_node_that_lost_its_data_counts_for_nothing_until_it_has_them_again() {
     let three = [numbers(3, 2, 2)];
     let mut layout = rest(&[1, 2, 3], &three);
-    let (since, before) = (layout.assignment(P).now.since, layout.version);
+    let since = layout.assignment(P).now.since;
+    let before = layout.version;
     layout.lost(NodeId(2));
     assert_eq!((layout.assignment(P).epoch, counted(layout.assignment(P), three[0])), (before + 1, nodes(&[1, 3])));
     layout.report(NodeId(2), before, &[(P, since)], &three);

@@ -56,7 +56,8 @@ fn digest(of: &Arc<Object>) -> Input {
 
 #[test]
 fn one_owner_is_asked_for_the_object_the_others_in_short_and_r_that_agree_are_enough() {
-    let (mut read, value) = (usual(), value(1));
+    let mut read = usual();
+    let value = value(1);
     let ask = |id| Effect::AskDigest { to: NodeId(id) };
     assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(1) }, ask(2), ask(3)]);
     read.handle(NodeId(1), object(&value), 1);
@@ -80,7 +81,8 @@ fn nothing_anywhere_is_an_answer_too() {
 
 #[test]
 fn a_value_that_only_one_owner_has_is_written_back_before_it_is_told() {
-    let (mut read, value) = (usual(), value(2));
+    let mut read = usual();
+    let value = value(2);
     let _asked = effects(&mut read);
     read.handle(NodeId(1), Input::Object(None), 1);
     read.handle(NodeId(2), digest(&value), 1);
@@ -94,7 +96,9 @@ fn a_value_that_only_one_owner_has_is_written_back_before_it_is_told() {
 
 #[test]
 fn concurrent_values_are_merged_and_settled_together() {
-    let (mut read, one, two) = (usual(), value(1), value(2));
+    let mut read = usual();
+    let one = value(1);
+    let two = value(2);
     let _asked = effects(&mut read);
     read.handle(NodeId(1), object(&one), 1);
     read.handle(NodeId(2), digest(&two), 1);
@@ -131,7 +135,8 @@ fn while_owners_change_a_value_is_told_only_when_the_next_list_has_it_too() {
 
 #[test]
 fn a_slow_owner_is_hedged_and_one_that_is_not_there_makes_room() {
-    let (mut read, value) = (usual(), value(1));
+    let mut read = usual();
+    let value = value(1);
     let _asked = effects(&mut read);
     read.handle(NodeId(2), digest(&value), 1);
     read.handle(NodeId(3), digest(&value), 1);

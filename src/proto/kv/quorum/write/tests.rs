@@ -191,7 +191,8 @@ fn who_was_ahead_before_there_were_enough_is_told_later() {
 
 #[test]
 fn an_lww_write_that_meets_a_higher_stamp_is_minted_above_it_before_anybody_is_told() {
-    let (low, high) = ((Stamp(5), dot(1, 1)), (Stamp(9), dot(2, 4)));
+    let low = (Stamp(5), dot(1, 1));
+    let high = (Stamp(9), dot(2, 4));
     let mut write = begun(vec![rule(1..=3, 2)], Some(low));
     let _asked = effects(&mut write);
     write.handle(NodeId(2), Input::Held { round: 0, top: Some(high) }, 1);
