@@ -13,11 +13,10 @@ use tokio::sync::{mpsc, watch};
 
 use ringfort_admin::update::machine;
 use ringfort_api::routes;
-use ringfort_base::allocator;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{PanicRecord, Stage};
 use ringfort_base::limits::RUNTIME_BEAT;
-use ringfort_base::{exit, file_size, flight, memory, pulse, time};
+use ringfort_base::{allocator, exit, file_size, flight, memory, pulse, time};
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};

@@ -5,8 +5,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
@@ -22,8 +21,7 @@ use ringfort_http::route::Route;
 use ringfort_http::{body, cookie, host, path, query};
 use ringfort_node::Node;
 use ringfort_proto::access::rights::Rights;
-use ringfort_proto::access::scope::Need;
-use ringfort_proto::access::scope::Scope;
+use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_runtime::caller::Caller;
 
 /// The longest that may be asked for.

@@ -1,9 +1,8 @@
 //! `/v1/audit`.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::routing;
+use axum::{Json, routing};
 use serde_json::json;
 
 use crate::describe;

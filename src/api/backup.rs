@@ -4,16 +4,14 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use futures_util::stream;
 use serde_json::{Value, json};
 
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;
-use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, IMPORT_STALL_TIMEOUT};
 use ringfort_base::time;
 use ringfort_features::backup::restore::RestoreOptions;
 use ringfort_http::problem::Problem;

@@ -5,22 +5,19 @@ use std::fmt;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use ringfort_http::gate;
-use ringfort_http::refusals;
+use ringfort_http::{gate, refusals};
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::schema;
+use crate::{describe, schema};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
@@ -385,8 +382,7 @@ BatchAnswers = { results: [{ status: 200, unavailable_fields?: [text], content_t
 
 #[cfg(test)]
 mod tests {
-    use super::BATCH_OPS_MAX;
-    use super::{Batch, read_document};
+    use super::{BATCH_OPS_MAX, Batch, read_document};
     use ringfort_http::body;
 
     fn document(count: usize, last: &str) -> String {

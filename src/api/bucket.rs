@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 

@@ -3,15 +3,13 @@
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::schema;
+use crate::{describe, schema};
 use ringfort_diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;

@@ -4,15 +4,13 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::schema;
+use crate::{describe, schema};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_cluster::plan::{PartView, Removal};

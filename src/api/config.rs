@@ -3,8 +3,7 @@
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use serde_json::{Value, json};
 
 use crate::describe;

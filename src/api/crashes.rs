@@ -1,14 +1,12 @@
 //! `/v1/crashes`: what failed in the cluster, and each report. Any node answers for all.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::routing;
+use axum::{Json, routing};
 
-use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::schema;
+use crate::{describe, schema};
 use ringfort_diagnostics::crashes::view::CrashesView;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;

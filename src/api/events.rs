@@ -3,12 +3,11 @@
 
 use std::convert::Infallible;
 
-use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use axum::routing;
+use axum::{Extension, routing};
 use futures_util::stream;
 use serde_json::json;
 use tokio::sync::watch;

@@ -1,28 +1,24 @@
 //! `/v1/kv`: values, one at a time.
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing;
+use axum::{Json, routing};
 use futures_util::FutureExt;
 use serde_json::json;
 
-use crate::changes;
-use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::schema;
+use crate::{changes, describe, schema};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{LIST_PAGE_MAX, VALUE_BYTES_MAX};
 use ringfort_base::{codec, time};
-use ringfort_http::long_poll;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, etag, path};
+use ringfort_http::{body, etag, long_poll, path};
 use ringfort_kv::list::Range;
 use ringfort_kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_node::Node;

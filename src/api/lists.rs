@@ -3,8 +3,7 @@
 use axum::extract::State;
 use axum::http::Uri;
 use axum::{Json, routing};
-use ringfort_base::limits::KEY_BYTES_MAX;
-use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX};
 use ringfort_base::{codec, time};
 use ringfort_features::indexes::query;
 use ringfort_http::path;

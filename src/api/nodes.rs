@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing;
+use axum::{Extension, routing};
 use serde_json::json;
 
 use crate::describe;

@@ -8,10 +8,9 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
-use crate::bundle;
-use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use crate::{bundle, describe};
 use ringfort_base::release;
 use ringfort_diagnostics::bundle::BundleView;
 use ringfort_diagnostics::crashes::view::CrashesView;

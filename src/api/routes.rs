@@ -5,22 +5,13 @@ use std::sync::LazyLock;
 use axum::{Json, routing};
 use serde_json::Value;
 
-use crate::changes;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
-use crate::fleets;
-use crate::machine;
-use crate::monitoring;
-use crate::settings;
-use crate::site;
-use crate::topics;
 use crate::{
-    admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
-    rescue, ring, shared, sinks, sources, status, tasks, timeline, transfer, update,
+    admin, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents, events,
+    fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, register, rescue, ring,
+    routing as route_table, settings, shared, sinks, site, sources, status, tasks, timeline, topics, transfer, update,
 };
-use crate::{cache, presence, register};
-use crate::{documents, routing as route_table};
-use crate::{indexes, lists, maps};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;

@@ -1,8 +1,7 @@
 //! `/v1/shared`: every piece of shared state, of which kind it is, what it costs, and what stops without it.
 
-use axum::Json;
 use axum::extract::State;
-use axum::routing;
+use axum::{Json, routing};
 
 use crate::describe;
 use crate::describe::Content;

@@ -1,10 +1,9 @@
 //! Probes, metrics, and the node in one view.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing;
+use axum::{Json, routing};
 
 use crate::describe;
 use crate::describe::Content;

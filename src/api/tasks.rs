@@ -6,15 +6,13 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::schema;
+use crate::{describe, schema};
 use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT};
 use ringfort_base::rng;
 use ringfort_features::tasks::TaskAction;

@@ -1,15 +1,13 @@
 //! `/v1/timeline` and `/v1/alarms`: what changed, and what is wrong, as all nodes see it.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::routing;
+use axum::{Json, routing};
 use serde_json::json;
 
-use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::schema;
+use crate::{describe, schema};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
 use ringfort_diagnostics::alarms::AllAlarms;
@@ -19,8 +17,7 @@ use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::event::KINDS;
-use ringfort_proto::diagnostics::event::Kind;
+use ringfort_proto::diagnostics::event::{KINDS, Kind};
 use ringfort_proto::typed_time::Period;
 
 pub(crate) static ROUTES: Routes = Routes {

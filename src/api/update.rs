@@ -2,8 +2,7 @@
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
-use axum::routing;
-use axum::{Extension, Json};
+use axum::{Extension, Json, routing};
 use serde_json::json;
 
 use crate::describe;

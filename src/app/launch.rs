@@ -14,8 +14,7 @@ use tokio::process::{Child, Command};
 
 use ringfort_admin::update::machine::INSTALLED;
 use ringfort_base::exit::Exit;
-use ringfort_base::release;
-use ringfort_base::time;
+use ringfort_base::{release, time};
 use ringfort_cli::client::{Client, Target};
 use ringfort_cli::output::Failure;
 use ringfort_config::Config;

@@ -491,8 +491,10 @@ pub fn cut(mut text: String, max: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::DECK_LOG_BYTES;
-    use super::{Beats, Board, CONTEXT, CrashBuffer, PanicRecord, Slot, Stage, VERSION, WorkerIdentity, make, word};
+    use super::{
+        Beats, Board, CONTEXT, CrashBuffer, DECK_LOG_BYTES, PanicRecord, Slot, Stage, VERSION, WorkerIdentity, make,
+        word,
+    };
     use crate::limits::CRASH_BACKTRACE_BYTES;
     use crate::{codec, memory};
 

@@ -1,11 +1,10 @@
 //! `ringfort bundle`: all that is known of the cluster in one file for the vendor's support, and what support does with it.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::io::{Cursor, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::{fs, io};
 
 use clap::{Args, Subcommand};
 use hyper::Method;

@@ -1,15 +1,7 @@
 //! Runs every command but `run`, which starts a node.
 
 use crate::client::Client;
-use crate::documents;
-use crate::fleets;
-use crate::indexes;
-use crate::machine;
-use crate::monitoring;
-use crate::settings;
-use crate::site;
-use crate::watch;
-use crate::{cache, presence, register, sinks};
+use crate::{cache, documents, fleets, indexes, machine, monitoring, presence, register, settings, sinks, site, watch};
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 

@@ -1,11 +1,10 @@
 //! `ringfort install` makes this program a service of systemd, `ringfort uninstall` takes it away again. Whatever was made is
 //! listed in [`LIST`], so that nothing of somebody else's is removed. With the Debian package, see [`package`].
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::{fs, io};
 
 use clap::Args;
 use hyper::Method;

@@ -5,8 +5,7 @@ use std::time::Duration;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::client::Target;
+use crate::client::{Client, Target};
 use crate::output;
 use crate::output::Done;
 use crate::place::RunArguments;

@@ -2,8 +2,7 @@
 //! messages, or a member may be reachable only from other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 

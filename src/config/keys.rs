@@ -1,11 +1,10 @@
 //! Every key of the configuration. None holds a secret: at most the path of a file that does.
 
-use crate::check::check_connections;
 use crate::check::{
-    check_advertise, check_any, check_backup_every, check_backup_keep, check_layout_commit, check_listen, check_log,
-    check_may_call, check_name, check_names, check_node_name, check_origins, check_path, check_path_or_empty,
-    check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key, check_truth, check_url_or_empty,
-    check_volume, check_weight,
+    check_advertise, check_any, check_backup_every, check_backup_keep, check_connections, check_layout_commit,
+    check_listen, check_log, check_may_call, check_name, check_names, check_node_name, check_origins, check_path,
+    check_path_or_empty, check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key,
+    check_truth, check_url_or_empty, check_volume, check_weight,
 };
 
 /// A key of the configuration.

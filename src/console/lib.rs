@@ -10,8 +10,9 @@ use crate::data::imports::Imports;
 use crate::inside::{convergence, runtime, timeline};
 use crate::live::Drawn;
 use crate::members::one;
-use crate::settings::{audit, backups, invites, password, running, tokens, updates, users};
-use crate::settings::{certificates, labels, shared};
+use crate::settings::{
+    audit, backups, certificates, invites, labels, password, running, shared, tokens, updates, users,
+};
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

@@ -3,8 +3,7 @@
 use askama::Template;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::HeaderMap;
-use axum::http::Uri;
+use axum::http::{HeaderMap, Uri};
 use ringfort_http::problem::Problem;
 use ringfort_proto::control::rejection::Reason;
 

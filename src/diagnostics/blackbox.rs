@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -388,8 +387,7 @@ fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use super::BOX_INDEX_BYTES_MAX;
-    use super::{make_room, next_of, open, position_behind, tail};
+    use super::{BOX_INDEX_BYTES_MAX, make_room, next_of, open, position_behind, tail};
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};

@@ -31,8 +31,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
-use ringfort_runtime::worker;
-use ringfort_runtime::{Runtime, procfs};
+use ringfort_runtime::{Runtime, procfs, worker};
 use ringfort_store::crashes::{Crashes, Listing};
 
 pub mod classify;
@@ -357,9 +356,7 @@ pub async fn list(data: &Path) -> Result<Listing, NodeError> {
 mod tests {
     use std::time::Duration;
 
-    use super::PANIC_KINDS;
-    use super::PANICS_A_MINUTE;
-    use super::{Repeats, WINDOW};
+    use super::{PANIC_KINDS, PANICS_A_MINUTE, Repeats, WINDOW};
     use ringfort_base::time;
 
     #[test]

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use ringfort_base::allocator;
-use ringfort_base::exit;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::INDEX_STALL_EXIT;
+use ringfort_base::{allocator, exit};
 use ringfort_cluster::last_words;
 use ringfort_runtime::disk::{DataDisk, Health};
 use ringfort_runtime::stopping::Stopping;

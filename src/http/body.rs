@@ -19,9 +19,8 @@ use crate::problem::{BUSY, Problem};
 use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_runtime::admission::Permit;
-use ringfort_runtime::drill;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker;
+use ringfort_runtime::{drill, worker};
 
 /// Time between two pieces of a request's body; a slower sender holds memory for nothing.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -227,8 +227,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use super::ANSWER_STALL_TIMEOUT;
-    use super::{OpenConnection, Overstayed};
+    use super::{ANSWER_STALL_TIMEOUT, OpenConnection, Overstayed};
     use ringfort_base::limits::KEEP_ALIVE_TIMEOUT;
     use ringfort_base::time;
 

@@ -203,8 +203,7 @@ impl ConnectionTable {
 mod tests {
     use std::net::IpAddr;
 
-    use super::ANSWER_BYTES_IN_FLIGHT_MAX;
-    use super::{ConnectionTable, Origin};
+    use super::{ANSWER_BYTES_IN_FLIGHT_MAX, ConnectionTable, Origin};
     use ringfort_base::limits::CONNECTIONS_PER_ADDRESS;
 
     fn address(text: &str) -> IpAddr {

@@ -1,8 +1,7 @@
 //! Counts the HTTP/2 frames that only demand a reply (PING, SETTINGS), because the library answers them without limit.
 //! Past the limit it corrupts one before the library reads it. The library then sends GOAWAY and closes.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ringfort_base::time;
 
@@ -100,9 +99,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::H2_CONTROL_FRAMES_EVERY;
-    use super::H2_CONTROL_FRAMES_MAX;
-    use super::{Count, Frames, PING, SETTINGS};
+    use super::{Count, Frames, H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX, PING, SETTINGS};
     use ringfort_base::time;
 
     const DATA: u8 = 0;

@@ -5,8 +5,7 @@
 
 use std::net::IpAddr;
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::HttpBody;
 use axum::extract::{MatchedPath, Request, State};
@@ -16,12 +15,11 @@ use axum::response::{IntoResponse, Response};
 use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
 
-use crate::long_poll;
 use crate::peer::{Peer, bearer};
 use crate::problem::Problem;
 use crate::refusals::Asked;
 use crate::route::{Direct, RefusedRequest, Route, Row, Table, is_for_devices};
-use crate::{admission, cookie, cors, host, origin, path, reach};
+use crate::{admission, cookie, cors, host, long_poll, origin, path, reach};
 use ringfort_admin::access::BadToken;
 use ringfort_base::{flight, time};
 use ringfort_node::Node;

@@ -4,16 +4,14 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::pin::Pin;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Poll, ready};
 
 use axum::body::HttpBody;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use bytes::BytesMut;
 use http_body_util::BodyExt;
-use tokio::io::ReadBuf;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use axum::http::HeaderValue;
 use parking_lot::RwLock;
-use rustls::CipherSuite;
-use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::server::Acceptor;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CipherSuite, ServerConfig};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;

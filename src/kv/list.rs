@@ -12,8 +12,7 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::{Depth, Way};
-use ringfort_proto::kv::rows::{Entry, key_before};
+use ringfort_proto::kv::rows::{Depth, Entry, Way, key_before};
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 

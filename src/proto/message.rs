@@ -27,8 +27,7 @@ use crate::tasks::scheduler::{TaskRequest, TaskResponse};
 use crate::watch::feed::{Cursor, Page};
 use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
-use ringfort_base::id::BucketId;
-use ringfort_base::id::{NodeId, OpId, PartitionId};
+use ringfort_base::id::{BucketId, NodeId, OpId, PartitionId};
 
 /// The format of questions and answers. With the second they carry a stamp.
 const VERSION: u8 = 2;

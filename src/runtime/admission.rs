@@ -235,10 +235,7 @@ mod tests {
 
     use futures_util::FutureExt;
 
-    use super::REQUEST_WAIT_MAX;
-    use super::REQUESTS_MAX;
-    use super::REQUESTS_WAITING_MAX;
-    use super::{Permits, take, timeout};
+    use super::{Permits, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, take, timeout};
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {

@@ -8,9 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::error::NodeError;
-use crate::procfs;
 use crate::stopping::Stopping;
-use crate::worker;
+use crate::{procfs, worker};
 use ringfort_base::{checksum, time};
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 use ringfort_store as store;

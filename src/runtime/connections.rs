@@ -1,8 +1,7 @@
 //! How many connections of devices this machine takes.
 
-use ringfort_base::cgroup;
 use ringfort_base::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS};
-use ringfort_base::open_files;
+use ringfort_base::{cgroup, open_files};
 use ringfort_config::Config;
 
 /// Open files that are not connections: segments, tables of the index, sockets of our own.

@@ -9,15 +9,13 @@ use std::io;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::error::NodeError;
-use ringfort_base::allocator;
 use ringfort_base::exit::Exit;
 use ringfort_base::tasks::{Caught, Kind, Metered};
-use ringfort_base::{exit, tasks, time};
+use ringfort_base::{allocator, exit, tasks, time};
 use ringfort_proto::diagnostics::restarts::{Restarts, Verdict};
 
 tokio::task_local! {

@@ -180,8 +180,7 @@ impl Crashes {
 mod tests {
     use std::fs;
 
-    use super::CRASHES_PER_NODE_MAX;
-    use super::Crashes;
+    use super::{CRASHES_PER_NODE_MAX, Crashes};
     use ringfort_base::id::NodeId;
     use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 

@@ -18,8 +18,7 @@ use ringfort_base::file::{FileError, Privacy};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::redact::Redacted;
-use ringfort_base::release;
-use ringfort_base::{file, rng};
+use ringfort_base::{file, release, rng};
 use ringfort_proto::control::format::{Format, Level};
 
 pub mod operators;

@@ -63,9 +63,7 @@ pub fn look(path: &Path) -> io::Result<Space> {
 
 #[cfg(test)]
 mod tests {
-    use super::FILES_RESERVE;
-    use super::PROOF_FILES;
-    use super::{Files, Space};
+    use super::{FILES_RESERVE, Files, PROOF_FILES, Space};
 
     #[test]
     fn too_few_files_are_as_bad_as_too_few_bytes_and_no_limit_is_none() {

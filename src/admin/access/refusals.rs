@@ -5,8 +5,7 @@ pub mod table;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ringfort_proto::diagnostics::refusals::{Group, Table, TokenState};
@@ -122,9 +121,7 @@ impl Lines {
 
 #[cfg(test)]
 mod tests {
-    use super::LOG_REFUSALS_EVERY;
-    use super::LOG_REFUSALS_MAX;
-    use super::Lines;
+    use super::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX, Lines};
     use ringfort_base::time;
 
     #[test]

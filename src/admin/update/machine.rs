@@ -25,10 +25,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::ASK_WITHIN;
 use ringfort_runtime::cluster::status::is_synced;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::procfs;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_runtime::telemetry::Operation;
-use ringfort_runtime::worker;
+use ringfort_runtime::{procfs, worker};
 use ringfort_store::slots;
 use ringfort_store::slots::{Slots, Trial};
 

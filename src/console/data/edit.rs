@@ -10,9 +10,8 @@ use serde::de::IgnoredAny;
 
 use crate::data::fields::Field;
 use crate::data::preview::{Verbatim, View};
-use crate::data::register;
 use crate::data::value::{Base, KeyQuery, Notice};
-use crate::data::{fields, preview, value};
+use crate::data::{fields, preview, register, value};
 use crate::form::Form;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{data, page, show};

@@ -8,7 +8,10 @@ use axum::extract::State;
 use axum::http::Uri;
 use ringfort_http::problem::Problem;
 use ringfort_kv::list::Found;
-use ringfort_proto::kv::{bucket::Kind, index::Type, object::Object, pointer};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::index::Type;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::pointer;
 
 use crate::data::find::{self, Column, Filter, Method};
 use crate::data::register;

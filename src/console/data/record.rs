@@ -1,7 +1,6 @@
 //! `/data/{bucket}/fields`: edits a record of a map field by field, so that what others change meanwhile stays.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use askama::Template;
 use axum::extract::{Request, State};

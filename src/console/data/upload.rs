@@ -10,8 +10,7 @@ use axum::extract::{Request, State};
 use crate::data::about;
 use crate::data::about::PageNotes;
 use crate::data::imports::Imports;
-use crate::page::{Answer, Visit};
-use crate::page::{Page, Section};
+use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::{Fields, Upload};
 use crate::{data, page, show};
 

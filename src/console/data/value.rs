@@ -10,9 +10,8 @@ use ringfort_proto::kv::bucket::Kind;
 
 use crate::data::edit::Editor;
 use crate::data::preview::{Preview, View};
-use crate::data::register;
 use crate::data::snippets::Snippets;
-use crate::data::{preview, snippets};
+use crate::data::{preview, register, snippets};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, ring};
 use ringfort_base::id::NodeId;

@@ -3,8 +3,7 @@
 //!
 //! A machine's arcs in one band are one circle with dashes: its length is declared as 256, so a dash of one is a partition.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use ringfort_base::id::NodeId;

@@ -1,8 +1,7 @@
 //! Reads the alarm codes that peers send by gossip. They need no request, and are the only source once a peer stops
 //! answering.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use futures_util::future;

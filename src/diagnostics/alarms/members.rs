@@ -2,8 +2,7 @@
 
 use crate::alarms::{gossiped, mib};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::HEARD_LATELY;
-use ringfort_base::limits::UNHEARD_DOUBT;
+use ringfort_base::limits::{HEARD_LATELY, UNHEARD_DOUBT};
 use ringfort_base::time::millis;
 use ringfort_net::peer::trouble::{Kind, Trouble};
 use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};

@@ -5,9 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::alarms::Alarms;
-use ringfort_base::cgroup;
 use ringfort_base::cgroup::{ProcessorLimit, ThreadLimit};
-use ringfort_base::{open_files, program, release, time};
+use ringfort_base::{cgroup, open_files, program, release, time};
 use ringfort_proto::diagnostics::alarm::Finding;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_runtime::procfs;

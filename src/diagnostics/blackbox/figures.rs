@@ -21,9 +21,8 @@ use ringfort_proto::diagnostics::logline;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_runtime::drill::spare;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::procfs;
 use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
-use ringfort_runtime::worker;
+use ringfort_runtime::{procfs, worker};
 use ringfort_store::log_file::{Bounds, Writer};
 
 /// Between two looks at the figures that explain an end: whatever grows until it ends a process does so over several of

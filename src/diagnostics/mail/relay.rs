@@ -12,8 +12,7 @@ use lettre::transport::smtp::commands::{Data, Ehlo, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
 use ringfort_proto::control::difference::private;
 
-use ringfort_net::resolve;
-use ringfort_net::roots;
+use ringfort_net::{resolve, roots};
 use ringfort_runtime::settings::mail::{MailOptions, place};
 use ringfort_runtime::worker;
 

@@ -2,9 +2,8 @@
 //! then, and at a stop; what cannot be read is left behind, as it is only for people who watch. The same form travels to
 //! other nodes.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 

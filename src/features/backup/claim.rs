@@ -7,9 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringfort_proto::control::schemas::SchemaCommand;
 
-use crate::backup::Backups;
 use crate::backup::format::BucketHead;
-use crate::backup::refused;
+use crate::backup::{Backups, refused};
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};

@@ -13,8 +13,7 @@
 //! ```
 //! Whoever reads one gets to the last line or does not trust it.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::io::{BufRead, BufReader, Read, Write};
 

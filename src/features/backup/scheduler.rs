@@ -12,8 +12,7 @@ use std::{fs, io};
 use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
-use crate::backup::Backups;
-use crate::backup::{BackupFile, files};
+use crate::backup::{BackupFile, Backups, files};
 use ringfort_base::time;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::backup;

@@ -13,8 +13,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map;
-use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::object::merge;
+use ringfort_proto::kv::object::{Object, merge};
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::EntryId;
 

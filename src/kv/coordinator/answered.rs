@@ -34,8 +34,7 @@ impl Answered {
 
 #[cfg(test)]
 mod tests {
-    use super::ANSWERS_KEPT_MAX;
-    use super::Answered;
+    use super::{ANSWERS_KEPT_MAX, Answered};
     use crate::coordinator::Done;
     use ringfort_base::id::{BucketId, OpId};
     use ringfort_proto::kv::causal::Context;

@@ -2,14 +2,12 @@
 //! a newer layout. The list then resumes after the last complete key, with other owners or the newer layout. It retries
 //! an owner only if no other is left.
 
-use std::collections::VecDeque;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, try_join_all};
 
 use crate::Keys;
 use crate::list::Range;

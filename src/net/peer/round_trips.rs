@@ -73,8 +73,7 @@ impl RoundTrips {
 mod tests {
     use std::time::Duration;
 
-    use super::ROUND_TRIPS_KEPT;
-    use super::{Pings, RoundTrips};
+    use super::{Pings, ROUND_TRIPS_KEPT, RoundTrips};
     use ringfort_base::time;
 
     #[test]

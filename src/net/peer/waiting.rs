@@ -116,11 +116,9 @@ impl Waiting {
 
 #[cfg(test)]
 mod tests {
-    use super::GOSSIP_QUEUE_BYTES_MAX;
-    use super::PEER_QUEUE_BYTES_KEPT;
-    use super::PEER_QUEUE_BYTES_MAX;
-    use super::PEER_QUEUE_FRAMES_MAX;
-    use super::{Full, Waiting};
+    use super::{
+        Full, GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX, Waiting,
+    };
     use crate::wire::decode::Decoder;
     use crate::wire::{Kind, Lane, Ready};
 

@@ -1,7 +1,6 @@
 //! The control state machine's rules.
 
-use crate::access::audit::AUDIT_ENTRIES_MAX;
-use crate::access::audit::{By, Chain, Outcome, Via};
+use crate::access::audit::{AUDIT_ENTRIES_MAX, By, Chain, Outcome, Via};
 use crate::access::scope::Scope;
 use crate::control::access::USER_SESSIONS_MAX;
 use crate::control::{Applied, Birth, Command, Refused, Session, State, Token, User};

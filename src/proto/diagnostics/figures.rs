@@ -142,9 +142,8 @@ pub fn text(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::{FIGURES, Figure, Look};
-    use crate::diagnostics::logline::LOG_FIELDS_MAX;
     use crate::diagnostics::logline::stamp::Stamp;
-    use crate::diagnostics::logline::{Record, head};
+    use crate::diagnostics::logline::{LOG_FIELDS_MAX, Record, head};
     use ringfort_base::id::NodeId;
 
     #[test]

@@ -89,9 +89,7 @@ impl<P: Ord + Copy> Flood<P> {
 
 #[cfg(test)]
 mod tests {
-    use super::LOG_SITE_BURST;
-    use super::LOG_SITE_PER_SECOND;
-    use super::{Flood, Verdict};
+    use super::{Flood, LOG_SITE_BURST, LOG_SITE_PER_SECOND, Verdict};
 
     #[test]
     fn a_place_gets_its_burst_then_its_rate_and_what_is_dropped_is_told_once() {

@@ -263,9 +263,7 @@ impl Cause {
 mod tests {
     use std::time::Duration;
 
-    use super::RESCUE_WORD_BYTES_MAX;
-    use super::WELL_AFTER;
-    use super::{Cause, LastEnd, Lives, Next, RescueHandover, pause};
+    use super::{Cause, LastEnd, Lives, Next, RESCUE_WORD_BYTES_MAX, RescueHandover, WELL_AFTER, pause};
     use crate::diagnostics::crash::Kind;
     use ringfort_base::limits::RESCUE_AFTER_ENDS;
 

@@ -51,9 +51,7 @@ impl Restarts {
 mod tests {
     use std::time::Duration;
 
-    use super::RESTARTS_MAX;
-    use super::RESTARTS_WITHIN;
-    use super::{Restarts, Verdict};
+    use super::{RESTARTS_MAX, RESTARTS_WITHIN, Restarts, Verdict};
     use ringfort_base::time;
 
     #[test]

@@ -92,8 +92,7 @@ impl ClientCounts {
 
 #[cfg(test)]
 mod tests {
-    use super::ASKERS_KEPT;
-    use super::{Client, ClientCounts};
+    use super::{ASKERS_KEPT, Client, ClientCounts};
 
     fn asker(number: u32) -> Client {
         Client { from: Some(core::net::Ipv4Addr::from(number).into()), name: "devices".into() }

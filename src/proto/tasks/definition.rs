@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
 use crate::tasks::schedule::Schedule;
-use ringfort_base::limits::LEDGER_TTL_MS;
-use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
+use ringfort_base::limits::{LEDGER_TTL_MS, TASK_TEXT_BYTES_MAX};
 use ringfort_base::time;
 
 /// Intervals: a takeover fits into the shortest, and the ledger keeps a row for the longest.

@@ -147,8 +147,7 @@ impl Hints {
 
 #[cfg(test)]
 mod tests {
-    use super::HINTS_MAX;
-    use super::{Due, Hints};
+    use super::{Due, HINTS_MAX, Hints};
     use ringfort_base::id::{BucketId, NodeId};
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_store::marks::MarksFile;

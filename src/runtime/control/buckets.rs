@@ -84,8 +84,7 @@ fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
 
 #[cfg(test)]
 mod tests {
-    use super::BucketOptions;
-    use super::with_options;
+    use super::{BucketOptions, with_options};
     use ringfort_proto::kv::bucket::Definition;
 
     #[test]

@@ -94,9 +94,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    use super::OPERATORS_BYTES_MAX;
-    use super::PASSWORD_HASH_BYTES_MAX;
-    use super::{FILE, Operator, Operators, read, write};
+    use super::{FILE, OPERATORS_BYTES_MAX, Operator, Operators, PASSWORD_HASH_BYTES_MAX, read, write};
     use ringfort_base::limits::USERS_MAX;
     use ringfort_proto::access::scope::Scope;
 

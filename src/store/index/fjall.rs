@@ -309,8 +309,7 @@ mod tests {
 
     use fjall::AbstractTree;
 
-    use super::FjallIndex;
-    use super::INDEX_MEMTABLE_BYTES;
+    use super::{FjallIndex, INDEX_MEMTABLE_BYTES};
     use crate::index::{Change, Index};
     use ringfort_base::time;
 

@@ -18,10 +18,9 @@ use crate::journal::{Position, writer};
 use crate::partition::record::Record;
 use crate::partition::scan::end_of_bucket;
 use crate::partition::{Shared, record};
-use ringfort_base::allocator;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::INDEX_STALL_EXIT;
-use ringfort_base::time;
+use ringfort_base::{allocator, time};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::log::entry::LOG_BIT;
 

@@ -15,12 +15,11 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{Authority, Node, PATIENCE, eventually, pair};
-use crate::peer::GUESTS_MAX;
 use crate::peer::arrive::ARRIVALS_MAX;
 use crate::peer::count::Count;
 use crate::peer::guest::AskError;
 use crate::peer::twins::DuplicateNode;
-use crate::peer::{Settings, guest};
+use crate::peer::{GUESTS_MAX, Settings, guest};
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire;
 use crate::wire::decode::Decoder;

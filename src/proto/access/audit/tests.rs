@@ -2,8 +2,7 @@
 
 use core::net::{IpAddr, Ipv4Addr};
 
-use crate::access::audit::AUDIT_ENTRIES_MAX;
-use crate::access::audit::{By, EntryDocument, Log, Outcome, Via};
+use crate::access::audit::{AUDIT_ENTRIES_MAX, By, EntryDocument, Log, Outcome, Via};
 use ringfort_base::codec;
 
 fn by(name: &str, at_ms: u64) -> By {

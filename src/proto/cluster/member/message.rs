@@ -211,8 +211,9 @@ pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use super::MEMBER_MESSAGE_BYTES_MAX;
-    use super::{Digests, DiskNews, Goodbye, HandoffNews, News, Record, Serving, decode, encode};
+    use super::{
+        Digests, DiskNews, Goodbye, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News, Record, Serving, decode, encode,
+    };
     use crate::cluster::durability::{DurablePositions, Reach};
     use crate::diagnostics::alarm::code::{CODES, CodeSet};
     use ringfort_base::id::{ClusterId, NodeId};

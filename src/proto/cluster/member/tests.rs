@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::member::HEALTH_SCORE_MAX;
 use crate::cluster::member::clock::SeededRng;
-use crate::cluster::member::message::MEMBER_MESSAGE_BYTES_MAX;
-use crate::cluster::member::message::{Digests, DiskNews, Goodbye, HandoffNews, Ignored, News, Serving};
+use crate::cluster::member::message::{
+    Digests, DiskNews, Goodbye, HandoffNews, Ignored, MEMBER_MESSAGE_BYTES_MAX, News, Serving,
+};
 use crate::cluster::member::view::{Link, Reason, Status};
-use crate::cluster::member::{Effect, Membership, Setup};
+use crate::cluster::member::{Effect, HEALTH_SCORE_MAX, Membership, Setup};
 use ringfort_base::id::{ClusterId, NodeId};
 
 struct Node {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::access::audit::{By, Via};
 use crate::cluster::ring::layout::Layout;
-use crate::control::members::INVITES_MAX;
-use crate::control::members::REMOVED_NODES_MAX;
-use crate::control::members::{Admission, Announcement, Change, LayoutCommit, MemberState};
+use crate::control::members::{
+    Admission, Announcement, Change, INVITES_MAX, LayoutCommit, MemberState, REMOVED_NODES_MAX,
+};
 use crate::control::part::Part;
 use crate::control::{Applied, Birth, Command, Refused, State};
 use ringfort_base::id::{ClusterId, NodeId};

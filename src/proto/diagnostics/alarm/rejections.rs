@@ -181,8 +181,7 @@ impl Count {
 
 #[cfg(test)]
 mod tests {
-    use super::REJECTED_CODES;
-    use super::{Fault, Rejection, Rejections};
+    use super::{Fault, REJECTED_CODES, Rejection, Rejections};
 
     fn no(code: &'static str, fault: Fault, last: u8) -> Rejection<'static> {
         Rejection { code, fault, text: "two of three owners", from: Some([10, 0, 0, last].into()), counted: true }

@@ -8,9 +8,7 @@ use crate::cluster::member::view::Status;
 use crate::control::members::MemberState;
 use crate::diagnostics::alarm::code::Code;
 use crate::diagnostics::alarm::{Key, Subject};
-use crate::diagnostics::event::AlarmSnapshot;
-use crate::diagnostics::event::EVENTS_KEPT;
-use crate::diagnostics::event::REPAIRS_TOGETHER_MS;
+use crate::diagnostics::event::{AlarmSnapshot, EVENTS_KEPT, REPAIRS_TOGETHER_MS};
 use ringfort_base::id::NodeId;
 
 fn member(status: Status) -> MemberSnapshot {

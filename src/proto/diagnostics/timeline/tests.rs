@@ -7,8 +7,7 @@ use crate::diagnostics::crash::UNNOTED;
 use crate::diagnostics::event::Kind;
 use crate::diagnostics::logline::Record;
 use crate::diagnostics::logline::stamp::Stamp;
-use crate::diagnostics::timeline::TIMELINE_OVER_MS;
-use crate::diagnostics::timeline::TIMELINE_TOGETHER_MS;
+use crate::diagnostics::timeline::{TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 

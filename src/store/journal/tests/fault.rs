@@ -11,8 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
 use crate::journal::tests::{Records, XorShift, commit, open};
-use crate::journal::writer::JOURNAL_MARK_IDLE;
-use crate::journal::writer::{Follower, Journal, NotCommitted, NotSubmitted, Sequence};
+use crate::journal::writer::{Follower, JOURNAL_MARK_IDLE, Journal, NotCommitted, NotSubmitted, Sequence};
 use crate::journal::{JournalError, Position, Sizes, format};
 use ringfort_base::limits::RECORD_BYTES_MAX;
 use ringfort_base::time;
