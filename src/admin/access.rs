@@ -90,9 +90,6 @@ impl Access {
     }
 
     /// Who a bearer token belongs to.
-    ///
-    /// # Errors
-    /// [`BadToken`].
     pub fn caller_of(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
         let hash = checksum::sha256(&[bearer.as_bytes()]);
         let state = self.control.state();

@@ -66,9 +66,6 @@ pub fn locate(text: &str) -> Result<PathBuf, FileError> {
 }
 
 /// Reads a whole file of at most `max` bytes.
-///
-/// # Errors
-/// [`FileError`].
 pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileError> {
     let io = |source| FileError::Io { path: path.to_owned(), source };
     // Looked at before it is opened: to open a device may already do something.

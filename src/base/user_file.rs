@@ -184,9 +184,6 @@ impl Output {
     }
 
     /// Makes a regular file durable under its name.
-    ///
-    /// # Errors
-    /// Of the disk.
     pub fn finish(mut self) -> io::Result<()> {
         self.empty_once()?;
         if !matches!(self.kind, Kind::Stream) {

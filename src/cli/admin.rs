@@ -85,9 +85,6 @@ pub enum UserCommand {
 }
 
 /// Runs `ringfort token`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Done {
     match command {
         TokenCommand::Create { name, scopes, only, ttl } => {
@@ -118,9 +115,6 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
 }
 
 /// Runs `ringfort user`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done {
     match command {
         UserCommand::Add { name, scopes, password_file, no_password } => {

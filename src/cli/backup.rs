@@ -36,9 +36,6 @@ pub struct RestoreArguments {
 }
 
 /// Runs `ringfort backup`.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
@@ -54,9 +51,6 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
 }
 
 /// Runs `ringfort restore`.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
     let query = [("bucket", arguments.bucket.as_deref()), ("as", arguments.called.as_deref())];
     let path = transfer::with_query("/v1/restore", &query);

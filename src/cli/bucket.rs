@@ -92,9 +92,6 @@ fn path(name: &str) -> String {
 }
 
 /// Runs `ringfort bucket`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> Done {
     match command {
         BucketCommand::Create(arguments) => {

@@ -160,9 +160,6 @@ pub(super) fn rows(document: &Value, list: &str, columns: &[(&str, &str)]) -> Ve
 }
 
 /// Runs `ringfort members`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn members(client: &Client, arguments: &MembersArguments, as_json: bool) -> Done {
     if let Some(MembersOrder::Find { addresses }) = &arguments.order {
         return find(client, addresses, as_json).await;
@@ -250,9 +247,6 @@ async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
 }
 
 /// Runs `ringfort ring`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> Done {
     if let Some(order) = &arguments.order {
         return order_ring(client, order).await;
@@ -357,9 +351,6 @@ fn handoff(ring: &Value) -> String {
 }
 
 /// Runs `ringfort where`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: bool) -> Done {
     let WhereArguments { bucket, key } = arguments;
     let path = format!("/v1/where/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()));
@@ -395,9 +386,6 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
 }
 
 /// Runs `ringfort invite`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn invite(client: &Client, arguments: &InviteArguments, as_json: bool) -> Done {
     if let Some(command) = &arguments.command {
         return command.run(client, as_json).await;
@@ -498,9 +486,6 @@ async fn confirm(client: &Client, node: &str, becomes: &str) -> Done {
 }
 
 /// Runs `ringfort leave`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -> Done {
     let node = match &arguments.node {
         Some(node) => node.clone(),
@@ -512,9 +497,6 @@ pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -
 }
 
 /// Runs `ringfort remove`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool) -> Done {
     let RemoveArguments { node, gone_for_good, accept_loss } = arguments;
     confirm(client, node, "is removed for ever: if it comes back, the cluster refuses it").await?;
@@ -569,9 +551,6 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
 }
 
 /// Runs `ringfort drain`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -> Done {
     let DrainArguments { node, reason, lasts } = arguments;
     let document = json!({ "reason": reason, "for": lasts });
@@ -589,9 +568,6 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
 }
 
 /// Runs `ringfort undrain`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn undrain(client: &Client, arguments: &UndrainArguments, as_json: bool) -> Done {
     let part = client.ask(Method::POST, &path(&arguments.node, "undrain")).await?;
     if as_json {

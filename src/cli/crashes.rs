@@ -51,9 +51,6 @@ pub struct ListArguments {
 }
 
 /// Runs `ringfort crashes`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json: bool) -> Done {
     match command {
         None => list(client, &ListArguments::default(), as_json).await,

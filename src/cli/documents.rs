@@ -148,9 +148,6 @@ fn path_of(name: &str) -> String {
 }
 
 /// Runs `ringfort document`.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
     match command {
         DocumentCommand::Ls => show(&client.ask(Method::GET, "/v1/documents").await?, as_json, print_documents),
@@ -183,9 +180,6 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
 }
 
 /// Runs `ringfort route`.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Done {
     match command {
         RouteCommand::Show(which) => get(client, ROUTES, which).await,

@@ -30,8 +30,6 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// # Errors
-    /// Of the node or the way to it.
     pub async fn open(client: &Client, path: &str, last_id: &str) -> Result<Self, Failure> {
         let header = [("last-event-id", last_id)];
         let answer = client.send(Method::GET, path, if last_id.is_empty() { &[] } else { &header }, full("")).await?;

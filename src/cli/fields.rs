@@ -88,8 +88,6 @@ impl Field {
     }
 }
 
-/// # Errors
-/// Of the node or the way to it.
 pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done {
     let (record, patch) = match command {
         FieldCommand::Add { field, amount, least, most } => {

@@ -105,9 +105,6 @@ pub(crate) fn path(bucket: &str, key: &str) -> String {
 }
 
 /// Runs `ringfort kv`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
     match command {
         KvCommand::Get { bucket, key, etag } => get(client, bucket, key, *etag).await,

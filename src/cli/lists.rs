@@ -114,14 +114,10 @@ async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str
     Ok(())
 }
 
-/// # Errors
-/// Of the node or the way to it.
 pub async fn ls(client: &Client, asked: &ListArguments, as_json: bool) -> Done {
     list(client, asked, &[], as_json).await
 }
 
-/// # Errors
-/// Of the node or the way to it.
 pub async fn find(client: &Client, asked: &FindArguments, as_json: bool) -> Done {
     let equals = asked.equals.as_deref().or(asked.value.as_deref());
     let more = [("index", Some(asked.index.as_str())), ("equals", equals), ("starts", asked.starts.as_deref())];

@@ -11,8 +11,6 @@ use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_diagnostics::availability::OutageView;
 use ringfort_proto::diagnostics::event::lasting;
 
-/// # Errors
-/// Of the node or the way to it.
 pub async fn refused(client: &Client, as_json: bool) -> Done {
     let answer = client.ask(Method::GET, "/v1/refused").await?;
     if as_json {
@@ -30,8 +28,6 @@ pub async fn refused(client: &Client, as_json: bool) -> Done {
     Ok(())
 }
 
-/// # Errors
-/// Of the node or the way to it.
 pub async fn availability(client: &Client, as_json: bool) -> Done {
     let answer = client.ask(Method::GET, "/v1/availability").await?;
     if as_json {

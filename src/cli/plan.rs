@@ -29,9 +29,6 @@ pub enum PlanCommand {
 }
 
 /// Runs `ringfort plan`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
     match command {
         PlanCommand::Show => show(&client.ask(Method::GET, "/v1/plan").await?, as_json),

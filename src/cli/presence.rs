@@ -75,9 +75,6 @@ fn print_ids(ids: Option<&Value>) -> Done {
 }
 
 /// Runs `ringfort presence`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool) -> Done {
     let (method, path, body) = match command {
         PresenceCommand::Ls { bucket, prefix, after } => (

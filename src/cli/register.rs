@@ -99,9 +99,6 @@ impl Kept {
 }
 
 /// Runs `ringfort register`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool) -> Done {
     match command {
         RegisterCommand::Ls { name, prefix, by } => {

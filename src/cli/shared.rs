@@ -8,9 +8,6 @@ use crate::output;
 use crate::output::Done;
 
 /// Runs `ringfort shared`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn shared(client: &Client, as_json: bool) -> Done {
     let shared = client.ask(Method::GET, "/v1/shared").await?;
     if as_json {

@@ -122,9 +122,6 @@ impl CreateArguments {
 }
 
 /// Runs `ringfort source`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
     let answer = match command {
         SourceCommand::Ls => client.ask(Method::GET, "/v1/sources").await?,

@@ -21,9 +21,6 @@ use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 const VERSION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let status = client.ask(Method::GET, "/v1/status").await?;
     if as_json {

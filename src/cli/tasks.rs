@@ -94,9 +94,6 @@ impl Named {
 }
 
 /// Runs `ringfort task`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
     let (answer, print): (_, fn(&Value) -> Done) = match command {
         TaskCommand::Ls => (client.ask(Method::GET, "/v1/tasks").await?, print_tasks),
@@ -126,9 +123,6 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
 }
 
 /// Runs `ringfort programs`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn programs(client: &Client, as_json: bool) -> Done {
     let answer = client.ask(Method::GET, "/v1/programs").await?;
     if as_json {

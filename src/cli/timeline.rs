@@ -34,9 +34,6 @@ pub struct TimelineArguments {
 }
 
 /// Runs `ringfort timeline`.
-///
-/// # Errors
-/// Of the node or the way to it.
 pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: bool) -> Done {
     let node = match &arguments.node {
         Some(node) => Some(number_of(client, node).await?),

@@ -191,9 +191,6 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
 }
 
 /// Sends a file and returns the node's report.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn upload(client: &Client, arguments: &ImportArguments, file: ImportFile) -> Result<Value, Failure> {
     let ImportFile { source, format } = file;
     let path = with_query(
@@ -228,9 +225,6 @@ pub struct Sending<'f> {
 }
 
 /// Sends a file, shows how far the node is with it, and returns its report.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failure> {
     let Sending { path, source: Source { reader, len }, what, plain, rejected } = sending;
     let mut progress = Progress::new(len, &format!("sending {what}"), plain);
@@ -431,9 +425,6 @@ fn export_form<'a>(arguments: &'a ExportArguments, file: &Path) -> Result<(FileF
 }
 
 /// Runs `ringfort export`.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
     let file = arguments.file.as_deref().unwrap_or(Path::new("-"));
     let (format, separator) = export_form(arguments, file)?;
@@ -468,9 +459,6 @@ pub struct Receiving<'f> {
 }
 
 /// Downloads into a file, or to standard output.
-///
-/// # Errors
-/// Of the file, the node or the way to it.
 pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     let Receiving { path, file, what, privacy, gzip } = receiving;
     let is_stdout = user_file::is_stdout(file);

@@ -79,9 +79,6 @@ pub struct Applicant {
 }
 
 /// Knocks at the seeds until one answers, and keeps what it gives.
-///
-/// # Errors
-/// [`JoinError`].
 pub async fn join(
     dir: &Path,
     token: &JoinToken,

@@ -189,18 +189,12 @@ impl Ring {
     }
 
     /// Stages a plan for all who are in, also for a second node.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
         self.control.order(caller, Command::Cluster(Change::StagePlan)).await?;
         Ok(self.plans())
     }
 
     /// Drops what is staged; nothing staged is no error.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn clear_plan(&self, caller: &Caller) -> Result<(), NodeError> {
         self.control.order(caller, Command::Cluster(Change::ClearPlan)).await?;
         Ok(())
@@ -316,9 +310,6 @@ impl Ring {
     }
 
     /// Devices are asked to go to other nodes, or to come back; the node keeps what it owns and takes part in all else.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn divert(
         &self,
         caller: &Caller,

@@ -284,9 +284,6 @@ impl Group {
     }
 
     /// How another node says that it is: before a recovery, whether one that can be reached knows more.
-    ///
-    /// # Errors
-    /// [`LaneError`].
     pub async fn status_of(&self, node: NodeId, within: Duration) -> Result<Status, LaneError> {
         let Response::Status(status) = self.0.link.ask(node, Request::Status, within).await? else {
             return Err(LaneError::NoAnswer);

@@ -162,9 +162,6 @@ pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Resu
 
 /// Replaces a damaged control journal by the state that can still be read: what the snapshot and every whole group
 /// say, in order. The damaged files are moved to `aside`. For a node that is alone.
-///
-/// # Errors
-/// [`JournalError`].
 pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result<Vec<String>, JournalError> {
     if finish_earlier(dir)? {
         return Ok(Vec::new());
@@ -267,9 +264,6 @@ fn io() -> impl FnOnce(std::io::Error) -> JournalError {
 }
 
 /// Where an earlier attempt ended between its two renames, ends it; says whether there was one.
-///
-/// # Errors
-/// [`JournalError`].
 pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
     let fresh = fresh(dir);
     let between = fresh.join(snapshot::NAME).exists() && !dir.join(superblock::NAME).exists();

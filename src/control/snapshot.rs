@@ -50,17 +50,11 @@ pub fn encode(last: Option<Id>, membership: &MembershipEntry, state: &State) -> 
 }
 
 /// Reverses [`encode`].
-///
-/// # Errors
-/// [`DecodeError`].
 pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     codec::unseal(VERSION, CONTEXT, bytes)
 }
 
 /// The bytes of the one in `dir`.
-///
-/// # Errors
-/// Of the operating system.
 pub fn read_bytes(dir: &Path) -> io::Result<Option<Vec<u8>>> {
     match std::fs::read(dir.join(NAME)) {
         Ok(bytes) => Ok(Some(bytes)),

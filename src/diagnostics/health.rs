@@ -72,9 +72,6 @@ impl DiskMonitor {
     }
 
     /// Looks at free space and the index now.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn check_disk(&self) -> std::io::Result<()> {
         self.look_at_roots();
         let space = space::look(self.disk.dir())?;

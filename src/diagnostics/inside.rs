@@ -183,9 +183,6 @@ impl Introspection {
     }
 
     /// How a node is inside, this one or another.
-    ///
-    /// # Errors
-    /// Why it cannot be said, for people.
     pub async fn inside_of(self: &Arc<Self>, node: NodeId) -> Result<Arc<Inside>, &'static str> {
         let DiagnosisResponse::Inside(Blob(found)) =
             self.cluster.diagnose_one(node, &DiagnosisRequest::Inside, self.answer_inside()).await?

@@ -249,9 +249,6 @@ impl Logs {
     }
 
     /// Changes the level of a part of the program for a time.
-    ///
-    /// # Errors
-    /// [`LevelError`].
     pub fn raise(&self, target: &str, level: Level, for_ms: u64) -> Result<Raised, LevelError> {
         check_level(target, for_ms)?;
         let raised = Raised { target: target.to_owned(), level, until_ms: time::wall_ms().saturating_add(for_ms) };
@@ -430,9 +427,6 @@ impl Logs {
 }
 
 /// Whether a level can be changed so.
-///
-/// # Errors
-/// [`LevelError`].
 pub fn check_level(target: &str, for_ms: u64) -> Result<(), LevelError> {
     let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
     if target.is_empty() || target.len() > LOG_TARGET_BYTES_MAX || !target.chars().all(named) {

@@ -110,9 +110,6 @@ pub struct TimelineView {
 
 impl Filter {
     /// Reads a time as users type it, or a time ago such as `2h`.
-    ///
-    /// # Errors
-    /// What it should be, in words.
     pub fn period(text: &str) -> Result<Period, String> {
         Period::parse_or_ago(text, time::wall_ms()).ok_or_else(|| format!("not {FORMS_OR_AGO}"))
     }

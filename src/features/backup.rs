@@ -111,9 +111,6 @@ impl Backups {
     }
 
     /// Begins a backup. What fails later breaks the stream off, and a file without its end is none.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn make(&self, caller: &Caller) -> Result<Pieces, NodeError> {
         let place = Arc::new(self.permits.long_job()?);
         // Buckets and users of a moment ago are in it, and the audit knows who has it. Values are saved also without a majority.

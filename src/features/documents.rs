@@ -221,9 +221,6 @@ impl DocumentService {
     }
 
     /// Adds a version; without content it removes the document. Returns the version's number, and whether it is new.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put(
         &self,
         caller: &Caller,
@@ -259,9 +256,6 @@ impl DocumentService {
     }
 
     /// Takes the seal back to the present, after wrong clocks have sealed the future.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn reset_seal(&self, caller: &Caller) -> Result<(), NodeError> {
         let command = DocumentCommand::ResetSeal { at_ms: self.order_time_ms().await };
         self.control.order(caller, Command::Document(command)).await.map(drop)

@@ -66,9 +66,6 @@ impl Exports {
 
     /// Begins an export of the keys that begin with `prefix`. What is wrong with the first piece is an answer; later it
     /// breaks the stream off.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn export(&self, name: &str, prefix: Vec<u8>, form: Form) -> Result<Pieces, NodeError> {
         let bucket = self.control.view_with(name).await?.named(name)?.clone();
         let place = Arc::new(self.permits.long_job()?);

@@ -88,9 +88,6 @@ impl Fleets {
     }
 
     /// The caller behind a device's token. Each call counts as a request of that device.
-    ///
-    /// # Errors
-    /// [`ShutOut`].
     pub fn admit(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, ShutOut> {
         let state = self.control.state();
         let hash = checksum::sha256(&[bearer.as_bytes()]);

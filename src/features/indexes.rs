@@ -110,9 +110,6 @@ impl Indexes {
     }
 
     /// Creates or replaces an index. The machines build it afterwards.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put(
         &self,
         caller: &Caller,
@@ -137,8 +134,6 @@ impl Indexes {
         Ok(siblings.filter_map(|sibling| Some(sibling.live(0)?.1.0.to_vec())).collect())
     }
 
-    /// # Errors
-    /// [`NodeError`].
     pub async fn remove(&self, caller: &Caller, bucket: &str, name: &str) -> Result<(), NodeError> {
         self.find(bucket, name).await?;
         let command = SchemaCommand::RemoveIndex { bucket: bucket.to_owned(), name: name.to_owned() };

@@ -266,9 +266,6 @@ impl Registers {
     }
 
     /// Takes an id from its holder.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn free(&self, caller: &Caller, name: &str, id: &Key) -> Result<(), NodeError> {
         self.audit(caller, "frees an id", name, id).await?;
         let began_ms = now_ms();

@@ -152,9 +152,6 @@ impl SinkService {
     }
 
     /// Creates or changes a sink.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<Defined, NodeError> {
         caller.check(Need::Data)?;
         let definition = document.parse()?;

@@ -58,9 +58,6 @@ impl Sources {
     }
 
     /// Makes or replaces a source. Returns whether it is new.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<bool, NodeError> {
         let definition = document.parse()?;
         let task = document.task(name)?;
@@ -78,8 +75,6 @@ impl Sources {
         Ok(self.control.order(caller, Command::Source(command)).await? == Applied::Made)
     }
 
-    /// # Errors
-    /// [`NodeError`].
     pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
         self.state_with(name).await?;
         let owned = name.to_owned();

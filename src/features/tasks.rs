@@ -120,9 +120,6 @@ impl TaskService {
     }
 
     /// Makes or replaces a task. Returns whether it is new.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
         let definition = Box::new(document.parse()?);
         if let Some(url) = &definition.call {
@@ -157,8 +154,6 @@ impl TaskService {
         Ok(())
     }
 
-    /// # Errors
-    /// [`NodeError`].
     pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
         let at_ms = self.cluster.time_ms();
         let command = match action {
@@ -183,9 +178,6 @@ impl TaskService {
     }
 
     /// Begins a try for a worker; none where there was none within `wait`.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn take(&self, name: &str, life: Life, wait: Duration) -> Result<Option<Lease>, NodeError> {
         let place = (!wait.is_zero()).then(|| self.waiters.try_acquire());
         let _place = place.transpose().map_err(|_full| NodeError::Busy)?;

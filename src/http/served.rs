@@ -33,9 +33,6 @@ impl Served {
     }
 
     /// Answers a request.
-    ///
-    /// # Errors
-    /// Never.
     pub async fn answer(&self, request: Request) -> Result<Response, Infallible> {
         let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.direct(&request)?)));
         match direct {

@@ -107,18 +107,12 @@ enum Taken {
 
 impl Keys {
     /// A page of a bucket's keys.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
         let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
         self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
     }
 
     /// The same with the value of each key that has a single short one.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn list_values(
         &self,
         bucket: &str,
@@ -176,9 +170,6 @@ impl Keys {
     }
 
     /// A page of the keys within a range and its bounds. With values it ends when they reach [`PAGE_VALUE_BYTES`].
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn list_between(
         &self,
         bucket: &str,
@@ -208,9 +199,6 @@ impl Keys {
     }
 
     /// Reads values in key order for a few seconds, and keeps those that pass a test. Returns also how many it has read.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn scan(
         &self,
         bucket: &str,

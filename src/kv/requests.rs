@@ -138,9 +138,6 @@ pub struct KeyOwners {
 
 impl Keys {
     /// Stores a value. Returns when it is on disk.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put(
         &self,
         bucket: &str,
@@ -406,9 +403,6 @@ impl Keys {
     }
 
     /// Reads what enough owners hold durably of a key; `None` where there is no live value.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn get(&self, bucket: &str, key: &Key, options: ReadOptions) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
@@ -419,9 +413,6 @@ impl Keys {
     }
 
     /// The same without the strong fields of a record, which a watch does not see.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with(bucket).await?;
         self.get_from(&view, view.named(bucket)?, key, ReadOptions::default()).await

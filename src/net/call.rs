@@ -71,9 +71,6 @@ fn is_loopback(host: &str) -> bool {
 
 impl Endpoint {
     /// `may_call` has entries `HOST:PORT`.
-    ///
-    /// # Errors
-    /// For people.
     pub fn new(url: &str, may_call: &[String]) -> Result<Self, String> {
         const FORM: &str = "write it as http://127.0.0.1:8000/path, without a user or password";
         let uri: Uri = url.parse().map_err(|_invalid| FORM)?;

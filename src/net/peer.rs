@@ -347,9 +347,6 @@ impl Peers {
 
     /// Asks something. The question is on its way when this returns; the future waits for the answer. Where that is
     /// dropped, the question is forgotten, not taken back.
-    ///
-    /// # Errors
-    /// [`CallError`].
     pub fn call(
         &self,
         to: NodeId,

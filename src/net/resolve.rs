@@ -16,9 +16,6 @@ pub struct ResolveError {
 }
 
 /// The addresses of a host and port, best first, at least one.
-///
-/// # Errors
-/// [`ResolveError`].
 pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = bare.parse::<IpAddr>() {

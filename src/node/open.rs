@@ -213,9 +213,6 @@ pub struct OpenNode {
 }
 
 /// Opens or bears a node. Returns when everything acked before is readable.
-///
-/// # Errors
-/// [`NodeOpenError`].
 pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Result<OpenNode, NodeOpenError> {
     let dir = hold(&options.data).await?;
     unused::finish(&dir)?;

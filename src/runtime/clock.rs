@@ -33,9 +33,6 @@ pub struct WallClock {
 
 impl WallClock {
     /// As it was kept in a directory. Else it is judged by the last start of the node; none: it starts for the first time.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let name = procfs::boot();
         let boot = if name.is_empty() { 0 } else { checksum::sha256_u64(&[name.as_bytes()]) };

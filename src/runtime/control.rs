@@ -149,9 +149,6 @@ impl Control {
     }
 
     /// Commits a command in a caller's name, with an entry in the audit where it changes something.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
         let what = command.in_words_at(&self.state());
         self.order_in_words(caller, what, command).await

@@ -58,9 +58,6 @@ impl Vendor {
     }
 
     /// The newest release that is newer than `than`, written to `to`; none where there is none. Blocks.
-    ///
-    /// # Errors
-    /// For people.
     pub fn fetch(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
         // The libraries' messages quote addresses too.
         let failed = |error: String| self.explained(&format!("{} failed: {error}; nothing was changed", self.url));
@@ -114,9 +111,6 @@ impl Vendor {
     }
 
     /// Uploads a file: to a signed address as it is given, else below the address by this name. Blocks.
-    ///
-    /// # Errors
-    /// For people.
     pub fn send(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
         // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
         let (place, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));

@@ -16,9 +16,6 @@ const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"clock";
 
 /// Reads it from a directory. A file that is damaged counts as none: less is believed then, and nothing lost.
-///
-/// # Errors
-/// Of the operating system.
 pub fn read(dir: &Path) -> io::Result<Option<Clock>> {
     match fs::read(dir.join(NAME)) {
         Ok(bytes) => Ok(codec::unseal(VERSION, CONTEXT, &bytes).ok()),

@@ -93,9 +93,6 @@ impl Crashes {
     }
 
     /// Notes that others are still to be given it.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn to_deliver(&self, id: &CrashId) -> io::Result<()> {
         data_dir::write_whole(&self.path(id, TODO), b"")
     }
@@ -128,17 +125,11 @@ impl Crashes {
     }
 
     /// All that is there.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn list(&self) -> io::Result<Listing> {
         self.find(&|_any| true, None)
     }
 
     /// Those that are taken, looked through from the newest on until there is no time any more.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn find(&self, takes: &dyn Fn(&Report) -> bool, deadline: Option<Instant>) -> io::Result<Listing> {
         let mut listing = Listing::default();
         for id in self.names(REPORT)?.into_iter().rev() {

@@ -59,9 +59,6 @@ impl DataDir {
     /// What another user's process wrote here, the owner's could not read; and whoever owns the directory can put other files
     /// in the place of the node's. So it has to be the owner's, or root's who can do that anyway: Kubernetes mounts volumes
     /// as root's and lets a group write. That cannot be changed by who is not its owner; what is in it is closed to others.
-    ///
-    /// # Errors
-    /// [`DataDirError`].
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io = |path: &Path| {
             let path = path.to_owned();
@@ -100,9 +97,6 @@ impl DataDir {
 }
 
 /// Checks that this process may trust an existing data directory, and closes it to others.
-///
-/// # Errors
-/// [`DataDirError`].
 pub fn claim(dir: &Path) -> Result<(), DataDirError> {
     refuse_root(dir)?;
     let metadata = fs::metadata(dir).map_err(|source| DataDirError::Io { path: dir.to_owned(), source })?;
@@ -157,9 +151,6 @@ fn close_to_others(dir: &Path, me: u32) -> Result<(), DataDirError> {
 }
 
 /// Keeps other processes out of a directory for as long as the file is open.
-///
-/// # Errors
-/// [`DataDirError`].
 pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
     let path = dir.join("LOCK");
     let failed = |source| DataDirError::Io { path: path.clone(), source };
@@ -206,9 +197,6 @@ pub fn troubles(dir: &Path) -> Vec<String> {
 }
 
 /// A file without a name in this directory: its room is free again when the last who has it open closes it, also by a crash.
-///
-/// # Errors
-/// Of the operating system.
 pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
@@ -223,9 +211,6 @@ pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
 }
 
 /// Makes a directory, closed to others, and those above it that are missing.
-///
-/// # Errors
-/// Of the operating system.
 pub fn make(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

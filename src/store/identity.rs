@@ -104,9 +104,6 @@ const AUTHORITY_FILE: &str = "ca.pem";
 const AUTHORITY_KEY_FILE: &str = "ca.key";
 
 /// Reads who this node is; `None` where it was never born.
-///
-/// # Errors
-/// [`IdentityError`].
 pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     let path = dir.join("node.json");
     let text = match fs::read(&path) {
@@ -188,9 +185,6 @@ pub fn join(
 }
 
 /// What a node that joins is given by this one.
-///
-/// # Errors
-/// [`IdentityError`].
 pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdentity, IdentityError> {
     let peer::PeerFiles { authority, certificate, key } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
@@ -291,9 +285,6 @@ fn read_text(path: &Path, privacy: Privacy) -> Result<String, IdentityError> {
 }
 
 /// Closes keys that strangers could read, as after a careless copy. Returns those that were open.
-///
-/// # Errors
-/// [`IdentityError`].
 pub fn close_to_others(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
     let io = |path: &Path| {
         let path = path.to_owned();

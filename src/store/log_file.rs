@@ -70,9 +70,6 @@ pub struct Writer {
 
 impl Writer {
     /// Opens a log, or begins one. Cuts off a torn last line; makes what is missing of the index.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn open(dir: &Path, bounds: Bounds, read: ReadMark) -> io::Result<Self> {
         data_dir::make(dir)?;
         let bases = read::bases(dir)?;
@@ -124,9 +121,6 @@ impl Writer {
     }
 
     /// Makes what was flushed survive a power cut.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn sync(&mut self) -> io::Result<()> {
         self.flush()?;
         self.log.sync_data()

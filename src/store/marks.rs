@@ -85,9 +85,6 @@ pub struct MarksFile {
 
 impl MarksFile {
     /// Reads them from a directory; where there is no file nothing is remembered yet.
-    ///
-    /// # Errors
-    /// [`MarksError`].
     pub fn open(dir: &Path) -> Result<Self, MarksError> {
         let path = dir.join(NAME);
         let marks = match fs::read(&path) {
@@ -108,9 +105,6 @@ impl MarksFile {
     }
 
     /// Puts marks that are kept in one directory into another, where there are none yet.
-    ///
-    /// # Errors
-    /// [`MarksError`].
     pub fn carry_over(from: &Path, to: &Path) -> Result<(), MarksError> {
         let known = Self::open(from)?.read(Marks::clone);
         Self::open(to)?.change(|marks| *marks = known)

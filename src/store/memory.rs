@@ -66,9 +66,6 @@ pub struct MemoryFile {
 
 impl MemoryFile {
     /// Reads it from a directory. Returns also the name under which a damaged one is kept.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn open(dir: &Path) -> io::Result<(Self, Option<PathBuf>)> {
         let path = dir.join(NAME);
         let (found, aside) = match fs::read(&path) {
@@ -113,9 +110,6 @@ impl MemoryFile {
     }
 
     /// Makes durable what has changed. Blocks on the disk, unless nothing has.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn write(&self) -> io::Result<()> {
         let mut written = self.writing.lock();
         let known = self.lock().clone();
@@ -127,9 +121,6 @@ impl MemoryFile {
     }
 
     /// The same where the directory was made anew.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn write_again(&self) -> io::Result<()> {
         *self.writing.lock() = None;
         self.write()

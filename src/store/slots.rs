@@ -71,9 +71,6 @@ impl Slots {
     }
 
     /// Keeps it, synced.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn write(&self, data: &Path) -> io::Result<()> {
         data_dir::write_whole(&state_of(data), &serde_json::to_vec(self)?)
     }
@@ -130,9 +127,6 @@ pub fn way_back(data: &Path) -> Option<String> {
 }
 
 /// Makes the previous release the one that starts next, and returns it. None: there is no way back.
-///
-/// # Errors
-/// Of the operating system.
 pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
     let Some(previous) = way_back(data) else { return Ok(None) };
     let mut slots = Slots::read(data);
@@ -165,9 +159,6 @@ pub fn program(data: &Path, release: &str) -> PathBuf {
 }
 
 /// Removes all releases but these, and what came a moment ago: the cluster may not know of it yet.
-///
-/// # Errors
-/// Of the operating system.
 pub fn keep_only(data: &Path, releases: &[&str]) -> io::Result<()> {
     for entry in fs::read_dir(data.join("slots"))? {
         let entry = entry?;

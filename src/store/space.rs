@@ -50,9 +50,6 @@ impl Space {
 }
 
 /// Looks at the file system under `path`.
-///
-/// # Errors
-/// Of the operating system.
 pub fn look(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);

@@ -96,9 +96,6 @@ impl Certificates {
     }
 
     /// The certificate to show now; issues one where the own one does not fit any more. Blocks on the disk.
-    ///
-    /// # Errors
-    /// [`CertificateError`].
     pub fn choose(&self, wanted: &CertificateOptions) -> Result<ServerCertificate, CertificateError> {
         match &wanted.files {
             Some(files) => customers(files),
@@ -184,9 +181,6 @@ fn canonical(name: &str) -> String {
 }
 
 /// The customer's certificate, checked.
-///
-/// # Errors
-/// [`CertificateError`].
 pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let shown = customers_of_any_date(files)?;
     let now_ms = time::wall_ms();
@@ -202,9 +196,6 @@ pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
 }
 
 /// The same whatever the date is: a machine that restarts after its certificate ended, or with a wrong clock, has to serve.
-///
-/// # Errors
-/// [`CertificateError`].
 pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;

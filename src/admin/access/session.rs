@@ -53,9 +53,6 @@ pub enum SignInError {
 
 impl Access {
     /// Signs a user in with a password. Every sign-in is a new session.
-    ///
-    /// # Errors
-    /// [`SignInError`].
     pub async fn sign_in(
         &self,
         name: &str,
@@ -68,9 +65,6 @@ impl Access {
 
     /// Makes the first user of all, an admin, with the claim code of this run, and signs it in. Of several who try at
     /// once one succeeds.
-    ///
-    /// # Errors
-    /// [`SignInError`].
     pub async fn claim(
         &self,
         code: &str,
@@ -92,9 +86,6 @@ impl Access {
     }
 
     /// Signs a user in with a one-time link, which is used up by it.
-    ///
-    /// # Errors
-    /// [`SignInError`].
     pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
         let attempt = self.attempt(link::THROTTLED_AS, from)?;
         let taken = self.take_link(code).await.inspect_err(|_| self.guard.lock().not_carried_out(&attempt))?;
@@ -141,9 +132,6 @@ impl Access {
     }
 
     /// Ends the caller's session; for anyone else there is nothing to end.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn sign_out(&self, caller: &Caller) -> Result<(), NodeError> {
         if let Some(key) = caller.session {
             self.control.order(caller, Command::RemoveSession { key }).await?;
@@ -152,9 +140,6 @@ impl Access {
     }
 
     /// Who a session belongs to, with what its user may do now.
-    ///
-    /// # Errors
-    /// [`BadToken`].
     pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let state = self.control.state();

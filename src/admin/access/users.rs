@@ -27,9 +27,6 @@ pub struct UserView {
 
 impl Access {
     /// Adds a user or gives one a new password and scopes, which ends its sessions. Returns whether it is new.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put_user(
         &self,
         caller: &Caller,
@@ -61,9 +58,6 @@ impl Access {
 
     /// Changes what a user may do; its sessions go on. A user that is not there is added without a password: it signs
     /// in with one-time links. Returns whether it is new.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn set_scopes(&self, caller: &Caller, name: &str, scopes: Vec<Scope>) -> Result<bool, NodeError> {
         let command = if self.control.state().users.contains_key(name) {
             Command::SetScopes { name: name.to_owned(), scopes }

@@ -41,9 +41,6 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
 }
 
 /// Checks the file `upload` in `directory`, gives it its name, and puts its program beside it. Returns the release.
-///
-/// # Errors
-/// What is wrong with it, for people.
 pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
     if keys.is_empty() {
         // Without one the library checks nothing.

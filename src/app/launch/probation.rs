@@ -28,9 +28,6 @@ const MEMORY_SPARE: u64 = 512 * 1024 * 1024;
 const SHORTENED: &str = "RINGFORT_TEST_PROBATION";
 
 /// Watches a release that has just been started.
-///
-/// # Errors
-/// Why it is no good, for people.
 pub async fn judge(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     let Some(trial) = trial else { return Ok(()) };
     let (lasts, patience) = times();

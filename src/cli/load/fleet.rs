@@ -20,8 +20,6 @@ fn internal(why: impl ToString) -> Failure {
 }
 
 impl Fleet {
-    /// # Errors
-    /// Of the node or the way to it.
     pub async fn create(client: &Client, bucket: &str) -> Result<Self, Failure> {
         if matches!(client.target(), Target::Socket(_)) {
             return Err(Failure::new(

@@ -47,9 +47,6 @@ impl Record {
     }
 
     /// Reverses [`Record::seal`].
-    ///
-    /// # Errors
-    /// [`DecodeError`].
     pub fn unseal(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::unseal(VERSION, CONTEXT, bytes)
     }

@@ -67,9 +67,6 @@ impl PeerList {
     }
 
     /// Writes it where a crash sender looks.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn write(&self, data: &Path) -> std::io::Result<()> {
         data_dir::write_whole(&data.join(PEERS), &serde_json::to_vec(self)?)
     }

@@ -66,9 +66,6 @@ pub enum CheckStep<'a> {
 pub(crate) type Watch<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
 
 /// Checks a data directory. Changes nothing.
-///
-/// # Errors
-/// [`OfflineError`].
 pub fn examine(data: &Path) -> Result<Examination, OfflineError> {
     let dir = hold(data)?;
     Ok(examine_held(dir.path(), &mut |_seen| ControlFlow::Continue(())))
@@ -204,9 +201,6 @@ fn check_journal(name: &'static str, report: Result<&Report, &JournalError>) -> 
 }
 
 /// Goes on without what is lost. Returns what was given up, in words. Damaged files are kept under other names.
-///
-/// # Errors
-/// [`OfflineError`].
 pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
     let dir = hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;

@@ -134,9 +134,6 @@ impl LogSearch {
     }
 
     /// A page of the log of all nodes, or of one.
-    ///
-    /// # Errors
-    /// [`SearchError`].
     pub async fn page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
         // What cannot be looked for is refused before anybody is asked.
         Filter::new(query.search.clone(), query.after, query.before)?;

@@ -73,9 +73,6 @@ impl People {
 
 impl Rescue {
     /// Signs an operator in with a password.
-    ///
-    /// # Errors
-    /// [`SignInError`].
     pub async fn sign_in(
         &self,
         name: &str,

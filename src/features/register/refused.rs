@@ -103,9 +103,6 @@ impl Registers {
     }
 
     /// A page of the refused states of one id by rising fence, or of all ids; and where the next page begins.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn refused(
         &self,
         name: &str,

@@ -89,17 +89,12 @@ impl Registers {
         )
     }
 
-    /// # Errors
-    /// [`NodeError`].
     pub async fn look_up(&self, name: &str, id: &Key) -> Result<(IdView, Option<Stored>), NodeError> {
         let found = self.find(name, id).await?;
         Ok((self.view_of(id, &found).await, found.row.state()))
     }
 
     /// A page of ids, and where the next one begins. It may be short or empty.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn list(&self, name: &str, filter: Filter) -> Result<(Vec<IdView>, Option<Vec<u8>>), NodeError> {
         let Filter { prefix, after, by, limit } = filter;
         let view = self.control.view_with(name).await?;

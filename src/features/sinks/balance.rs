@@ -134,9 +134,6 @@ impl SinkService {
     }
 
     /// A page of the ids that were delivered in one hour.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn ids(&self, name: &str, hour: &str, after: Option<&str>, limit: usize) -> Result<IdsView, NodeError> {
         let (_, mut feeds) = self.find(name).await?;
         let hour = entry::parse_hour(hour).ok_or_else(|| invalid("hour", "write it as 2026-12-01T14"))?;

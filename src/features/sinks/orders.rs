@@ -122,9 +122,6 @@ impl SinkService {
     }
 
     /// A page of the parked or waiting events, the oldest hour first.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn list(
         &self,
         name: &str,

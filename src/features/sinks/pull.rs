@@ -56,9 +56,6 @@ fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
 
 impl SinkService {
     /// The next events of a pull sink; none after the wait.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn next(&self, caller: &Caller, name: &str, pull: Pull) -> Result<BatchView, NodeError> {
         if !(1..=BATCH_EVENTS_MAX).contains(&pull.limit) {
             return Err(invalid("limit", format!("1 to {BATCH_EVENTS_MAX}")));

@@ -46,8 +46,6 @@ impl SiteService {
         self.admitted(secret).is_some()
     }
 
-    /// # Errors
-    /// [`NodeError`].
     pub async fn answer(&self, secret: &str, from: Option<IpAddr>, message: &[u8]) -> Result<Vec<u8>, NodeError> {
         let admitted = self.admitted(secret).ok_or_else(|| forbidden("the link or the invite has ended"))?;
         let Frame { cluster, body: call, .. } = Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;

@@ -39,9 +39,6 @@ fn view(compared: Compared) -> BucketComparison {
 
 impl SiteService {
     /// Reads all keys of the linked buckets on both sites. Changes that are under way show as differences.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn compare(&self, caller: &Caller) -> Result<Comparison, NodeError> {
         let _place = self.permits.long_job()?;
         self.control.catch_up_if_possible().await;

@@ -49,9 +49,6 @@ fn definitions(stock: &BTreeMap<String, Stock>) -> BTreeMap<String, Definition> 
 
 impl SiteService {
     /// Makes the line for the other cluster. On a linked site it adds buckets, or replaces the addresses and the secret.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -85,9 +82,6 @@ impl SiteService {
     }
 
     /// Links this cluster to the one that made the invite. If it fails halfway, the same request finishes it.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn link(&self, caller: &Caller, asked: LinkRequest) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
         let damaged = || invalid("invite", "it is cut off or changed; copy the whole line of `ringfort site invite`");

@@ -27,8 +27,6 @@ pub struct Session {
 }
 
 impl Session {
-    /// # Errors
-    /// For people.
     pub async fn open(endpoint: Endpoint, stream: Box<dyn Stream>) -> Result<Self, String> {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         Ok(Self { endpoint, sender, connection: Connection(Some(Box::new(connection))) })

@@ -85,9 +85,6 @@ pub enum AskError {
 
 /// Asks the node at this address (`host:port`) of the cluster whose authority's certificate has this SHA-256, without a
 /// certificate of one's own.
-///
-/// # Errors
-/// [`AskError`].
 pub async fn ask(
     address: &str,
     authority_sha256: [u8; 32],

@@ -23,9 +23,6 @@ use ringfort_store::partition::open;
 use ringfort_store::partition::open::{DiskStore, OpenError, Owner};
 
 /// What a node remembers of journals and of its part in the ring.
-///
-/// # Errors
-/// [`NodeOpenError`].
 pub(crate) fn open_notes(dir: &DataDir, identity: &Identity) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
     let journal = dir.sub("journal");
     let io = |source| NodeOpenError::Io { doing: "reading what is remembered of journals", source };
@@ -81,9 +78,6 @@ fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
 }
 
 /// The store; in a cluster also where its files are damaged.
-///
-/// # Errors
-/// [`NodeOpenError`].
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,

@@ -95,9 +95,6 @@ impl JoinToken {
     }
 
     /// Reads a line that somebody copied; white space in it is taken for the work of a mail program.
-    ///
-    /// # Errors
-    /// [`BadToken`].
     pub fn parse(text: &str) -> Result<Self, BadToken> {
         let text: String = text.chars().filter(|c| !c.is_ascii_whitespace()).take(JOIN_TOKEN_CHARS_MAX + 1).collect();
         let letters = text.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;

@@ -328,9 +328,6 @@ impl Report {
     }
 
     /// Reads one from anywhere.
-    ///
-    /// # Errors
-    /// [`CrashError`].
     pub fn parse(bytes: &[u8]) -> Result<Self, CrashError> {
         if bytes.len() > CRASH_BYTES_MAX {
             return Err(CrashError::TooLarge(bytes.len()));

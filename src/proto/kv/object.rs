@@ -46,9 +46,6 @@ impl Stamp {
 pub struct BadContentType;
 
 /// Checks a content type before it is stored: it goes out again as a header, whichever way it came in.
-///
-/// # Errors
-/// [`BadContentType`].
 pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
     let printable = content_type.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
     if printable && content_type.len() <= CONTENT_TYPE_BYTES_MAX { Ok(()) } else { Err(BadContentType) }

@@ -331,9 +331,6 @@ pub struct TooFew {
 /// Which partitions each node is asked for, so that each partition is asked of as many of its owners as its rule needs.
 /// Those of the first class are asked before those of the second; within a class whoever answers for the most partitions,
 /// so that few are asked. `without`: what nodes cannot tell.
-///
-/// # Errors
-/// [`TooFew`].
 pub fn plan(
     rules: &[(PartitionId, Quorum)],
     classes: &[Vec<NodeId>],

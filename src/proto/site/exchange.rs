@@ -53,8 +53,6 @@ impl<T: Serialize + DeserializeOwned> Frame<T> {
         codec::seal(VERSION, CONTEXT, self)
     }
 
-    /// # Errors
-    /// For people.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let frame: Self = codec::unseal(VERSION, CONTEXT, bytes)
             .map_err(|error| format!("this is no message of a site that this release can read: {error}"))?;

@@ -96,8 +96,6 @@ impl Cluster {
         (answers, unanswered)
     }
 
-    /// # Errors
-    /// Why there is no answer, for people.
     pub async fn ask_json(
         self: &Arc<Self>,
         node: NodeId,
@@ -119,8 +117,6 @@ impl Cluster {
         }
     }
 
-    /// # Errors
-    /// Why there is no answer, for people.
     pub async fn diagnose(
         self: &Arc<Self>,
         node: NodeId,

@@ -29,9 +29,6 @@ pub struct BucketOptions {
 
 impl Control {
     /// Makes or changes a bucket. Returns whether it is new.
-    ///
-    /// # Errors
-    /// [`NodeError`].
     pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
         // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
         // nothing is changed anyway.

@@ -29,9 +29,6 @@ pub struct PeerFiles {
 
 /// This node's. A certificate of a release that did not write the cluster's name into it so is issued again, for the same
 /// key.
-///
-/// # Errors
-/// [`IdentityError`].
 pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     let path = dir.join(CERTIFICATE_FILE);
     let mut certificate = identity::read_text(&path, Privacy::Secret)?;
@@ -50,9 +47,6 @@ pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
 }
 
 /// Makes a key and a certificate for a node that is admitted.
-///
-/// # Errors
-/// [`IdentityError`].
 pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, IdentityError> {
     let issuer = identity::authority(dir, cluster)?;
     let key = KeyPair::generate()?;

@@ -26,17 +26,11 @@ const SERVER_FILE: &str = "server.pem";
 const CLOCK_S_MAX: u64 = 200_000_000_000;
 
 /// The authority's certificate as PEM text.
-///
-/// # Errors
-/// [`IdentityError`].
 pub fn authority(dir: &Path) -> Result<String, IdentityError> {
     identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)
 }
 
 /// What was issued last: key and chain as PEM text. `None` where nothing was.
-///
-/// # Errors
-/// [`IdentityError`].
 pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     let path = dir.join(SERVER_FILE);
     match fs::symlink_metadata(&path) {

@@ -78,9 +78,6 @@ pub struct OpenIndex {
 }
 
 /// Makes the empty index of a node that is not born yet, in place of what an interrupted birth left.
-///
-/// # Errors
-/// [`IndexError`].
 pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     remove_dir(&dir.join(DB)).map_err(from_io)?;
     let index = FjallIndex::create(&dir.join(DB))?;
@@ -115,9 +112,6 @@ pub fn open(dir: &Path) -> Result<OpenIndex, IndexError> {
 }
 
 /// Leaves word that the index failed while it ran, so that the next start rebuilds it.
-///
-/// # Errors
-/// Of the operating system.
 pub fn ask_for_rebuild(dir: &Path, reason: &str) -> io::Result<()> {
     data_dir::write_whole(&dir.join(REBUILD_MARK), reason.as_bytes())
 }

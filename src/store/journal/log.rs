@@ -118,9 +118,6 @@ fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, piece: 
 }
 
 /// Writes zeros from `from` up to `to`.
-///
-/// # Errors
-/// Of the disk.
 pub fn zero<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<()> {
     zero_in_pieces(file, from, to, ZERO_PIECE_BYTES)
 }

@@ -197,9 +197,6 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Queues all of these records in order, or none. Returns the sequence of the last.
-    ///
-    /// # Errors
-    /// [`NotSubmitted`].
     pub fn submit_all<const N: usize>(&self, records: [(Vec<u8>, Ack); N]) -> Result<Sequence, NotSubmitted> {
         let lengths = records.each_ref().map(|(record, _)| record.len());
         if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {

@@ -137,9 +137,6 @@ impl Reader {
     }
 
     /// A page.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn page(&self, place: ReadFrom, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
         let bases = bases(&self.dir)?;
         let first = bases.first().copied().unwrap_or_default();
@@ -172,9 +169,6 @@ impl Reader {
 
     /// The lines with the highest stamps. After a clock went back, those are not the last ones in the log, and
     /// a caller who goes on below [`Page::reached`] would skip them.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn newest(&self, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.page(ReadFrom::Before(u64::MAX), want, sieve)?;
         let mut before = page.next;
@@ -196,9 +190,6 @@ impl Reader {
     }
 
     /// The last lines, oldest first.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn tail(&self, lines_max: usize) -> io::Result<Vec<Line>> {
         let want = Want { lines_max, ..Want::default() };
         let mut page = self.page(ReadFrom::Before(u64::MAX), &want, &Everything)?;
@@ -207,9 +198,6 @@ impl Reader {
     }
 
     /// The position behind the last line that can be read, or a little more where the last one is torn.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn end(&self) -> io::Result<u64> {
         let Some(last) = bases(&self.dir)?.pop() else { return Ok(0) };
         let bytes = fs::metadata(log_path(&self.dir, last)).map_or(0, |metadata| metadata.len());
@@ -217,9 +205,6 @@ impl Reader {
     }
 
     /// Bytes of lines in the log.
-    ///
-    /// # Errors
-    /// Of the operating system.
     pub fn bytes(&self) -> io::Result<u64> {
         let sizes = bases(&self.dir)?.into_iter().map(|base| fs::metadata(log_path(&self.dir, base)));
         Ok(sizes.filter_map(Result::ok).map(|metadata| metadata.len()).sum())
@@ -389,9 +374,6 @@ fn known_or_found(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
 }
 
 /// The same, with what is in those that are not in the index.
-///
-/// # Errors
-/// Of the operating system.
 pub fn blocks(dir: &Path, base: u64, log: &File, read: ReadMark) -> io::Result<Vec<Block>> {
     let mut blocks = known_or_found(dir, base, log)?;
     for block in blocks.iter_mut().filter(|block| block.lines == 0) {

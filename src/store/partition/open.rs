@@ -77,9 +77,6 @@ pub fn check_owner(journals: &[PathBuf], cluster: ClusterId, node: NodeId) -> Re
 }
 
 /// Opens `journal` and `index` in a data directory.
-///
-/// # Errors
-/// [`OpenError`].
 pub fn open_dir(
     journal: &Path,
     index: &Path,
@@ -95,9 +92,6 @@ pub fn open_dir(
 }
 
 /// Opens a store on any disk and index. It keeps no indexes on fields.
-///
-/// # Errors
-/// [`OpenError`].
 pub fn open<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: Sizes,

@@ -26,9 +26,6 @@ pub struct Filter {
 
 impl Filter {
     /// Compiles a search.
-    ///
-    /// # Errors
-    /// [`SearchError`].
     pub fn new(search: &Search) -> Result<Self, SearchError> {
         for (what, given) in [("text", &search.text), ("regex", &search.regex)] {
             if given.as_ref().is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX) {

@@ -55,9 +55,6 @@ pub struct Filter {
 
 impl Filter {
     /// Compiles a search.
-    ///
-    /// # Errors
-    /// [`SearchError`].
     pub fn new(search: Search, after: Option<Key>, before: Option<Key>) -> Result<Self, SearchError> {
         for (what, given) in [("text", &search.text), ("regex", &search.regex), ("target", &search.target)] {
             if given.as_ref().is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX) {

@@ -12,9 +12,6 @@ const CONTENT_ENCODING_BYTES_MAX: usize = 64;
 pub struct BadCoding;
 
 /// A content type and the coding of the value, as they are stored. `identity` says that there is none.
-///
-/// # Errors
-/// [`BadCoding`].
 pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
     let coding = coding.trim();
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~, \t".contains(&byte);
