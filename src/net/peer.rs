@@ -54,36 +54,29 @@ mod waiting;
 #[cfg(test)]
 mod tests;
 
-/// Time for all that lies before a peer is let in; for a guest, its answer included.
+/// Time limit for the handshake. For a guest it also covers the request and the response.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Guests answered at once: each costs a command of the control group.
+/// Concurrent guest requests. Each costs a command of the control group.
 const GUESTS_MAX: usize = 8;
-/// How long the later of two machines with one node's number must be silent before the earlier is spoken with again: longer
-/// than any restart takes, so that the two do not take turns.
+/// How long the later of two incarnations of a node must be silent before the earlier one is admitted again. It exceeds
+/// any restart, so that the two do not alternate.
 const TWIN_REMEMBERED: Duration = Duration::from_secs(60);
-/// Couriers served at once: each costs a synced file.
+/// Concurrent crash senders. Each costs a synced file.
 const CRASH_SENDERS_MAX: usize = 4;
 
-/// Where and how.
 #[derive(Debug)]
 pub struct Settings {
     pub listener: std::net::TcpListener,
-    /// What this release speaks; other than [`VERSIONS`] in tests only.
+    /// Differs from [`VERSIONS`] only in tests.
     pub versions: Versions,
-    /// Time to say who one is; other than [`ARRIVAL_TIMEOUT`] in tests only.
+    /// Differs from [`ARRIVAL_TIMEOUT`] only in tests.
     pub arrival_timeout: Duration,
-    /// How long a peer's later incarnation must be silent before an earlier one is spoken with; other than [`TWIN_REMEMBERED`] in
-    /// tests only.
+    /// Differs from [`TWIN_REMEMBERED`] only in tests.
     pub twin_remembered: Duration,
-    /// Which incarnation of this node this is.
     pub incarnation: Option<Incarnation>,
 }
 
 impl Settings {
-    /// Listens there.
-    ///
-    /// # Errors
-    /// Where the address is not this machine's or is taken.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         Ok(Self {
@@ -96,114 +89,106 @@ impl Settings {
     }
 }
 
-/// Who takes what comes. A panic in it is counted and harms nothing else.
+/// Handles incoming traffic. A panic in a message or request handler is counted and affects nothing else.
 pub trait Inbox: Send + Sync + 'static {
-    /// Takes a message. Must not block: all of the connection waits.
+    /// Must not block, because that stalls the whole connection.
     fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>);
 
-    /// Answers a question of an admitted node. Runs to its end even where nobody waits for it any more.
+    /// Answers a request of an admitted node. Runs to completion even if the caller has given up.
     fn question(&self, from: NodeId, lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
-    /// Answers the one question of a machine that is no node yet. Dropped when its time is over.
+    /// Answers the single request of a machine that has not joined yet. Cancelled on timeout.
     fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
-    /// Answers the one question of an admitted node's crash sender. Dropped when its time is over.
+    /// Answers the single request of an admitted node's crash sender. Cancelled on timeout.
     fn crash_sender(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Whether a node that nobody named here may speak on the control lane: the list of members may be old, and what mends
-    /// it comes that way. Not one that is known to be gone and to vote no more.
+    /// Whether an unknown node may use the control lane. The local member list may be stale, and its updates arrive on
+    /// that lane. False for a node that is known to be removed and to have lost its vote.
     fn may_speak(&self, node: NodeId) -> bool;
 
-    /// There are two of a node, which may be this one itself.
+    /// Reports two machines with one node id, which may be this node's.
     fn twin(&self, twin: DuplicateNode);
 
-    /// Why a node that is not known here is let in never again, in words for it; none where it may be some day.
+    /// Why an unknown node is refused for good, as a message for that node. `None` if it may be admitted later.
     fn removed(&self, _node: NodeId) -> Option<String> {
         None
     }
 
-    /// A node says that this one was removed from the cluster, and in these words why.
+    /// Called when a peer reports that this node was removed from the cluster.
     fn is_removed(&self, _by: NodeId, _why: &str) {}
 }
 
-/// Why something was not sent: nobody else has it.
+/// Why a message was not sent. It certainly did not reach the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
-    /// Not a node that is known here.
     #[error("the node is not known")]
     Unknown,
     #[error("too much waits for the node already")]
     Full,
-    /// There is no connection, and the last attempt to get one failed.
+    /// There is no connection, and the last dial failed.
     #[error("the node cannot be reached")]
     Down,
-    /// Longer than anything that is said.
     #[error("it is longer than a message may be")]
     TooLarge,
-    /// This node stops, or the other one was forgotten.
+    /// This node is stopping, or the peer was forgotten.
     #[error("the connections to the node are closed")]
     Closed,
 }
 
-/// Why a question has no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error(transparent)]
     NotSent(#[from] NotSent),
-    /// The other node has too much to do; it did nothing.
+    /// The peer did not start the request.
     #[error("the node has too much to do")]
     Busy,
-    /// The connection ended; whether anything was done is not known.
+    /// The connection ended. The outcome is unknown.
     #[error("the connection ended before the answer")]
     Lost,
-    /// No answer in time; whether anything was done is not known.
+    /// The outcome is unknown.
     #[error("no answer in time")]
     TimedOut,
-    /// The other node failed over it; what was done is not known.
+    /// The peer's handler failed. The outcome is unknown.
     #[error("the node failed over the question")]
     Failed,
 }
 
-/// How it is with a lane to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaneState {
-    /// Called for the first time, or again at once after a connection that was good. What is to be said waits.
+    /// The first dial, or the immediate redial after a healthy connection ended. Messages are queued.
     Dialling,
     Up,
-    /// Not reached; called again and again. Nothing waits.
+    /// Dialling failed and is retried. Messages are refused.
     Down,
 }
 
-/// A lane to a peer, for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaneView {
     pub lane: Lane,
     pub state: LaneState,
-    /// Since when it is so.
+    /// When the lane entered `state`.
     pub since: Instant,
-    /// Where it is connected to.
+    /// The remote address while connected.
     pub address: Option<SocketAddr>,
     /// The peer has a connection to this node.
     pub inbound: bool,
-    /// Why there was no connection last, where there is none now.
+    /// The last failure while disconnected.
     pub why: Option<Trouble>,
 }
 
-/// A peer, for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkView {
     pub node: NodeId,
-    /// Where it is looked for.
     pub addresses: Vec<String>,
-    /// Its lanes in order.
+    /// In the order of [`Lane::ALL`].
     pub lanes: Vec<LaneView>,
-    /// When anything came from it last.
     pub last_heard: Option<Instant>,
 }
 
-/// This node among nodes. Copies are the same.
+/// A handle to the transport. Clones share its state.
 #[derive(Clone)]
 pub struct Peers(Arc<Shared>);
 
@@ -218,9 +203,9 @@ struct Shared {
     counters: Counters,
     peers: RwLock<Known>,
     cuts: Mutex<Cuts>,
-    /// Of a hundred messages so many are dropped (`Peers::lose`).
+    /// See [`Peers::lose`].
     lost_percent: AtomicU8,
-    /// Addresses that this node had: whoever is not where it was may have been given one of them.
+    /// This node's former addresses. A peer that moved may have been given one of them.
     left: Mutex<Vec<String>>,
     arrivals: Arrivals,
     guests: Arc<Semaphore>,
@@ -232,24 +217,21 @@ struct Shared {
 
 struct Peer {
     node: NodeId,
-    /// Somebody here said that it is a member; else it may speak on the control lane only.
+    /// Whether [`Peers::know`] declared it a member. Otherwise it may use only the control lane.
     named: AtomicBool,
     addresses: Mutex<Vec<String>>,
-    /// Where it answered last to who looked for somebody else.
+    /// An address hint from [`Peers::find`], or from a dial for another node that reached this peer.
     found: Mutex<Option<String>>,
     out: PerLane<OutLane>,
     inbound: PerLane<InLane>,
     gone: watch::Sender<bool>,
     incarnations: Incarnations,
-    /// Where the incarnation before the one that counts listened.
+    /// Where the previous incarnation listened.
     before: Mutex<Option<SocketAddr>>,
 }
 
 impl Peers {
-    /// Listens. Nobody is known yet. Needs tokio around it.
-    ///
-    /// # Errors
-    /// Where certificates are not what they should be, or the listener does not work.
+    /// Starts listening, with no known peers. Needs a tokio runtime.
     pub fn start(settings: Settings, identity: &PeerIdentity, inbox: Arc<dyn Inbox>) -> io::Result<Self> {
         let tls = PeerTls::new(identity).map_err(io::Error::other)?;
         settings.listener.set_nonblocking(true)?;
@@ -278,14 +260,13 @@ impl Peers {
         Ok(Self(shared))
     }
 
-    /// Where it listens.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.0.address
     }
 
-    /// Lets a node in and calls it at these addresses (`host:port`, the likeliest first), for ever. Again with other
-    /// addresses: it is looked for there from now on. False where this is the node itself, or there are too many.
+    /// Admits a node and keeps dialling it at `addresses` (`host:port`, the likeliest first). A later call replaces the
+    /// addresses. Returns false for this node itself, if there are too many peers, or while stopping.
     pub fn know(&self, node: NodeId, mut addresses: Vec<String>) -> bool {
         addresses.truncate(PEER_ADDRESSES_MAX);
         let shared = &self.0;
@@ -302,23 +283,23 @@ impl Peers {
         Shared::begin(shared, &mut peers, node, addresses, true).is_some()
     }
 
-    /// Somebody says that a node which is known is at this address (`host:port`): it is called there too.
+    /// Adds a hint (`host:port`) of where a known node is. It is dialled there first.
     pub fn find(&self, node: NodeId, address: String) {
         self.0.find(node, address);
     }
 
-    /// Where nodes that are not found are looked for at last: addresses that this one had and has no more.
+    /// Sets this node's former addresses, where unreachable peers are dialled as a last resort.
     pub fn left(&self, addresses: Vec<String>) {
         *self.0.left.lock() = addresses;
     }
 
-    /// Where this node's connections to another one end.
+    /// The remote address of this node's connections to `node`.
     #[must_use]
     pub fn reaches_at(&self, node: NodeId) -> Option<SocketAddr> {
         self.0.peer(node)?.listens_at()
     }
 
-    /// Lets a node in no more: its connections end, questions to it have no answer.
+    /// Stops admitting a node. Its connections close, and pending calls to it fail.
     pub fn forget(&self, node: NodeId) {
         let peer = self.0.peers.write().remove(&node);
         if let Some(peer) = peer {
@@ -328,16 +309,13 @@ impl Peers {
         }
     }
 
-    /// Who is known, in order.
+    /// Sorted by id.
     #[must_use]
     pub fn known(&self) -> Vec<NodeId> {
         self.0.peers.read().keys().copied().collect()
     }
 
-    /// Says something. Whether it is heard is not known.
-    ///
-    /// # Errors
-    /// [`NotSent`], at once.
+    /// Queues a message. Delivery is not confirmed.
     pub fn send(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<(), NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
         let dropped = peer.out.of(lane).say(body).inspect_err(|error| self.0.count_unsent(*error))?;
@@ -345,8 +323,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Asks something. The question is on its way when this returns; the future waits for the answer. Where that is
-    /// dropped, the question is forgotten, not taken back.
+    /// Queues a request before returning; the future only waits for the response. Dropping the future does not cancel
+    /// the request.
     pub fn call(
         &self,
         to: NodeId,
@@ -373,57 +351,54 @@ impl Peers {
         Ok(PendingCall::new(peer, lane, id, answer))
     }
 
-    /// All peers and how it is with them, in order.
+    /// Sorted by node id.
     #[must_use]
     pub fn links(&self) -> Vec<LinkView> {
         let peers = self.0.peers.read();
         peers.values().map(|peer| peer.view()).collect()
     }
 
-    /// How long the smallest question to a peer and its answer take, in the middle of the last ones; none where it is not
-    /// connected or was not for long.
+    /// The median of the recent round trips to a peer. `None` until the connection has enough samples.
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
         peers.get(&node)?.out.of(dial::TIMED).round_trip()
     }
 
-    /// The last pings to a peer.
     #[must_use]
     pub fn pings(&self, node: NodeId) -> round_trips::Pings {
         self.0.peers.read().get(&node).map(|peer| peer.out.of(dial::TIMED).pings()).unwrap_or_default()
     }
 
-    /// How long ago anything came from a peer, a sign of incarnation among it; none where nothing ever did.
+    /// Time since anything arrived from a peer, including pings. `None` if nothing ever did.
     #[must_use]
     pub fn heard_ago(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
         peers.get(&node)?.last_heard().map(|at| at.elapsed())
     }
 
-    /// Bytes that wait to be written, to all of them.
+    /// Bytes queued for all peers.
     #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         let peers = self.0.peers.read();
         peers.values().flat_map(|peer| Lane::ALL.map(|lane| peer.out.of(lane).waiting_bytes())).sum()
     }
 
-    /// Tells whenever a link comes or goes.
+    /// Changes whenever a connection opens or closes.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    /// What was counted since the start.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.0.counters
     }
 
-    /// For tests and drills: drops all that goes between this node and `node` (or all) on `lane` (or all), silently and
-    /// both ways, or stops doing so.
+    /// For tests and drills: starts or stops silently dropping the traffic with `node` on `lane`, in both directions.
+    /// `None` means all nodes or all lanes.
     pub fn cut(&self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
-        // The locks in the order of `know`.
+        // Same lock order as in `know`.
         let peers = self.0.peers.read();
         let mut cuts = self.0.cuts.lock();
         cuts.set(lane, node, cut);
@@ -434,12 +409,12 @@ impl Peers {
         }
     }
 
-    /// For tests and drills: drops so many of a hundred questions, answers and messages that come, each on its own.
+    /// For tests and drills: drops each incoming request, response and message with this probability.
     pub fn lose(&self, percent: u8) {
         self.0.lost_percent.store(percent.min(100), Ordering::Relaxed);
     }
 
-    /// Ends all: nobody is let in any more, what waits is written, questions being answered get a moment.
+    /// Stops accepting, flushes the queues, and briefly waits for running requests.
     pub async fn close(&self) {
         self.0.tasks.close().await;
         self.0.changed();
@@ -449,14 +424,14 @@ impl Peers {
 type Known = BTreeMap<NodeId, Arc<Peer>>;
 
 impl Shared {
-    /// Whether what has just come is dropped.
+    /// Whether to drop the frame that just arrived.
     fn loses(&self) -> bool {
         let percent = self.lost_percent.load(Ordering::Relaxed);
         // Without entropy nothing is lost.
         percent > 0 && rng::nonzero_u64().is_ok_and(|drawn| drawn % 100 < u64::from(percent))
     }
 
-    /// A node of which nobody here has heard, and that may speak nevertheless. None where there are too many.
+    /// Adds an unknown node that may use the control lane. `None` if there are too many peers.
     fn meet(self: &Arc<Self>, node: NodeId) -> Option<Arc<Peer>> {
         let mut peers = self.peers.write();
         match peers.get(&node) {
@@ -502,17 +477,18 @@ impl Shared {
         self.left.lock().clone()
     }
 
-    /// Whoever is called there has to prove who it is, so anybody may say so.
+    /// The hint need not be trusted, because the handshake verifies who is at that address.
     fn find(&self, node: NodeId, address: String) {
         let Some(peer) = self.peer(node) else { return };
         let before = peer.found.lock().replace(address);
-        // Once: two that are found while the other is called, and refuse, would have each other called without a pause.
+        // Only for the first hint. Otherwise two peers that refuse, each found while dialling the other, would trigger
+        // redials without a pause.
         if before.is_none() {
             peer.redial_lost();
         }
     }
 
-    /// Returns once there is no use for connections with this peer.
+    /// Returns when the peer is forgotten or the transport stops.
     async fn is_left_by(&self, peer: &Peer) {
         let mut gone = peer.gone.subscribe();
         tokio::select! {
@@ -551,7 +527,7 @@ impl Peer {
         self.addresses.lock().clone()
     }
 
-    /// Where it is looked for, the likeliest first.
+    /// The addresses to dial, the likeliest first.
     fn places(&self) -> Vec<String> {
         let found = self.found.lock().clone();
         let mut places = self.addresses();
@@ -559,12 +535,12 @@ impl Peer {
         found.into_iter().chain(places).collect()
     }
 
-    /// It is at this address: where it was found before says nothing any more.
+    /// Drops the address hint unless it is `now`, where the peer was just reached.
     fn forget_found(&self, now: &str) {
         self.found.lock().take_if(|found| *found != now);
     }
 
-    /// It is there: whatever lane waits to call it again does so now.
+    /// Makes every lane that is down redial at once.
     fn redial_lost(&self) {
         let all = Lane::ALL.into_iter().map(|lane| self.out.of(lane));
         all.filter(|out| out.seen().link == LaneState::Down).for_each(|out| out.redial.notify_one());

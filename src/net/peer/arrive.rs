@@ -26,16 +26,16 @@ use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
 
-/// Connections of which it is not yet known who they are, joining ones included until they have asked: a site that starts
-/// at once has four for each of its nodes. Past it the oldest of them makes room: an honest one needs milliseconds.
+/// Limit on unidentified connections, including guests until their request arrives. When a whole site starts at once,
+/// each node opens four. Beyond the limit an old one is evicted: an honest caller needs only milliseconds.
 pub(crate) const ARRIVALS_MAX: usize = 64;
 
-/// Where no connection can be accepted, as without file descriptors: how long until it is tried again.
+/// Pause after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) type Incoming = Stream<TlsStream<TcpStream>>;
 
-/// Connections of which it is not yet known who they are, the oldest first.
+/// The unidentified connections, oldest first.
 #[derive(Default)]
 pub(super) struct Arrivals(Mutex<Present>);
 
@@ -47,12 +47,12 @@ struct Present {
 
 struct Arriving {
     from: IpAddr,
-    /// How it is ended; nothing while it begins.
+    /// `None` until its task is spawned.
     end: Option<AbortHandle>,
 }
 
 impl Present {
-    /// The oldest of those who have the most: a flood crowds out itself.
+    /// The oldest connection of the address that has the most, so that a flood evicts its own connections.
     fn crowded_out(&self) -> Option<u64> {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
         self.running.values().for_each(|arriving| *counts.entry(arriving.from).or_default() += 1);
@@ -61,7 +61,7 @@ impl Present {
     }
 }
 
-/// One of them; given up where it is dropped.
+/// A slot in [`Arrivals`], released on drop.
 pub(super) struct ArrivalPermit {
     shared: Arc<Shared>,
     number: u64,
@@ -74,7 +74,7 @@ impl Arrivals {
 }
 
 impl ArrivalPermit {
-    /// Begins a task with a place of its own. Where there is none one makes room: it had more time than it needed.
+    /// Starts `task` with a slot, evicting another arrival if none is free.
     fn give(shared: &Arc<Shared>, from: IpAddr, task: impl FnOnce(Self) -> JoinHandle<()>) {
         let mut present = shared.arrivals.lock();
         if present.running.len() >= ARRIVALS_MAX
@@ -90,13 +90,13 @@ impl ArrivalPermit {
         present.running.insert(number, Arriving { from, end: None });
         drop(present);
         let running = task(Self { shared: Arc::clone(shared), number }).abort_handle();
-        // It may have gone again already.
+        // The task may have finished already.
         if let Some(known) = shared.arrivals.lock().running.get_mut(&number) {
             known.end = Some(running);
         }
     }
 
-    /// It is known who this is: nobody is crowded out any more.
+    /// Releases the slot, so that the connection cannot be evicted.
     pub(super) fn leave(self) {
         drop(self);
     }
@@ -108,7 +108,6 @@ impl Drop for ArrivalPermit {
     }
 }
 
-/// Takes connections.
 pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
@@ -163,18 +162,17 @@ async fn arrive(shared: Arc<Shared>, tcp: TcpStream, from: SocketAddr, place: Ar
     }
 }
 
-/// Who it turned out to be. There is nothing else to be.
 enum Caller {
     UnauthenticatedPeer(UnauthenticatedPeer),
     CrashSender(CrashSender),
     Peer(Admitted),
 }
 
-/// A connection with TLS around it, before its first words.
+/// A TLS connection before its Hello.
 pub(super) struct Arrival {
     pub(super) stream: Incoming,
     pub(super) from: SocketAddr,
-    /// Whom its certificate names, where it showed one.
+    /// The node named in the caller's certificate, if it presented one.
     pub(super) certified: Option<NodeId>,
 }
 
@@ -192,7 +190,7 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
     let mut arrival = Arrival { stream: Stream::new(stream), from, certified };
     match arrival.hear().await {
         Ok(hello) => arrival.judge(shared, hello).await,
-        // Written in a layout of another time: what is said back stays the same for ever.
+        // The caller uses another frame layout. It can still read the refusal, whose layout never changes.
         Err((Count::FrameUnknown, _)) => {
             let text = format!("a frame of layout {} is understood here", crate::wire::LAYOUT);
             arrival.refuse(shared, Count::FrameUnknown, Reason::Versions, text).await
@@ -206,7 +204,6 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
 }
 
 impl Arrival {
-    /// Its first words.
     async fn hear(&mut self) -> Result<Hello, (Count, Ended)> {
         let frame = self.stream.reader.next().await.map_err(|ended| match ended {
             Ended::Frame(error) => (Count::from(error), ended),
@@ -220,7 +217,7 @@ impl Arrival {
         Hello::decode(&frame.body).map_err(|error| (Count::from(error), Ended::Frame(error)))
     }
 
-    /// Who it is, what it speaks, what it wants: in this order.
+    /// Checks identity, versions and purpose, in that order.
     async fn judge(mut self, shared: &Arc<Shared>, hello: Hello) -> Option<Caller> {
         let (count, reason, text) = match self.find(shared, &hello) {
             Ok(found) => {
@@ -264,7 +261,7 @@ impl Arrival {
                 },
                 None => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
             },
-            // Says nothing of which incarnation is spoken with, and none is judged by it.
+            // A crash sender has no incarnation and does not affect which one is current.
             (Some(node), Purpose::CrashSender) => match shared.peer(node) {
                 Some(peer) if peer.out.of(Lane::Bulk).is_cut() => {
                     Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))

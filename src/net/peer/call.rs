@@ -14,7 +14,7 @@ pub(super) struct PendingCall {
     entry: Entry,
 }
 
-/// Its place among those that wait.
+/// Removes the call from its lane on drop.
 struct Entry {
     peer: Arc<Peer>,
     lane: Lane,
@@ -32,7 +32,7 @@ impl PendingCall {
             return Err(CallError::TimedOut);
         };
         self.entry.is_ended = true;
-        // Whoever ends a question says how.
+        // The lane sends a result for every call that it ends, so this is only a fallback.
         answer.unwrap_or(Err(CallError::Lost))
     }
 }

@@ -4,63 +4,55 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::wire::FrameError;
 
-/// Something that is counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Count {
-    /// Callers that did not speak our TLS.
     HandshakeFailed,
-    /// Callers whose certificate does not hold.
     BadCertificate,
-    /// Callers that were too slow to say who they are and what they want.
+    /// Callers that were too slow to identify themselves or to finish their single request.
     ArrivalTimedOut,
-    /// Callers that had to make room for others before they were known.
+    /// Unidentified callers evicted to make room for others.
     CrowdedOut,
-    /// Frames that came before the first words.
     BeforeHello,
-    /// Callers without a certificate that wanted more than to join.
+    /// Callers without a certificate that tried anything but joining.
     NotAuthenticated,
-    /// Callers of versions or features that do not go together with ours.
+    /// Callers with incompatible versions or features.
     VersionRefused,
-    /// Nodes that are not members here, or not any more.
+    /// Nodes that are not members according to this node.
     NotAdmitted,
-    /// Nodes with this node's number.
+    /// Callers with this node's id.
     SameNode,
-    /// Connections of a node of which a later incarnation is there.
+    /// Connections of a node that has a later incarnation running.
     EarlierIncarnation,
-    /// Dialled addresses where somebody else was.
+    /// Dials that reached another node.
     WrongNode,
     RefusedByPeer,
-    /// Frames longer than they may be.
     FrameTooLong,
-    /// Frames of another layout or kind.
+    /// Frames of an unknown layout or kind.
     FrameUnknown,
     FrameTruncated,
     FrameSpoilt,
-    /// Frames that had no business where they came.
+    /// Frames of a kind that is not allowed at that point.
     FrameUnexpected,
     GuestAnswered,
-    /// Guests that were not, because of too many.
+    /// Guests and crash senders refused because too many were being served.
     GuestBusy,
-    /// Questions refused because of too many.
+    /// Requests refused because too many were running.
     QuestionBusy,
-    /// Questions and messages whose handling failed.
     HandlerFailed,
-    /// Answers to questions that nobody waits for any more.
+    /// Responses whose caller had given up.
     AnswerLate,
-    /// Questions of ours that were not answered in time.
     CallTimedOut,
-    /// Frames of gossip dropped for newer ones.
+    /// Gossip frames dropped to make room for newer ones.
     GossipDropped,
-    /// Frames not taken because of a full queue.
     QueueFull,
-    /// Connections to peers that were made.
+    /// Outgoing connections established.
     Connected,
-    /// Connections from or to peers that were silent for too long.
+    /// Connections in either direction that were silent for too long.
     FellSilent,
 }
 
 impl Count {
-    /// All of them with their names in metrics, in order.
+    /// Every counter with its metric name, in declaration order.
     pub const ALL: [(Self, &'static str); 27] = [
         (Self::HandshakeFailed, "handshake_failed"),
         (Self::BadCertificate, "bad_certificate"),
@@ -104,7 +96,7 @@ impl From<FrameError> for Count {
     }
 }
 
-/// How often each happened since the start.
+/// Totals since the start.
 #[derive(Debug)]
 pub struct Counters([AtomicU64; Count::ALL.len()]);
 
@@ -125,13 +117,11 @@ impl Counters {
         }
     }
 
-    /// How often.
     #[must_use]
     pub fn get(&self, count: Count) -> u64 {
         self.0.get(count as usize).map_or(0, |counter| counter.load(Ordering::Relaxed))
     }
 
-    /// All by name.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
         Count::ALL.into_iter().map(|(count, name)| (name, self.get(count)))
     }

@@ -19,7 +19,6 @@ use crate::wire::{FrameError, Kind, Silence};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_CLOSE_TIMEOUT;
 
-/// A crash sender of an admitted node. All that can be done with it is [`CrashSender::serve`].
 pub(super) struct CrashSender {
     stream: Incoming,
     node: NodeId,
@@ -30,7 +29,7 @@ impl CrashSender {
         Self { stream, node }
     }
 
-    /// Takes its one question and answers it. Where there are too many of them it is told so before it has said it.
+    /// Answers the single request. If there are too many crash senders, replies busy without reading it.
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, place: ArrivalPermit) {
         let Ok(turn) = shared.crash_senders.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
@@ -38,7 +37,7 @@ impl CrashSender {
             return self.stream.close().await;
         };
         place.leave();
-        // It is known who speaks, and how many there are at once.
+        // Large frames are safe here: the caller is authenticated and concurrency is limited.
         self.stream.reader.trust();
         let frame = match self.stream.reader.next().await {
             Ok(frame) if frame.kind == Kind::Question => frame,
@@ -62,10 +61,7 @@ impl CrashSender {
     }
 }
 
-/// Asks the node at this address (`host:port`) one question in this node's name.
-///
-/// # Errors
-/// Why there is no answer, for people. Whether anything was done is not known then.
+/// Sends one request in this node's name to `address` (`host:port`). After an error the outcome is unknown.
 pub async fn ask(
     identity: &PeerIdentity,
     to: NodeId,
@@ -107,7 +103,7 @@ async fn ask_there(identity: &PeerIdentity, to: NodeId, address: &str, body: &[u
     Err(last)
 }
 
-/// The first words and the question. Where the first are not answered in kind, that is the answer to both.
+/// Sends the Hello and the request. If the reply to the Hello is not a Hello, returns that reply.
 async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream: &mut Stream<S>,
     body: &[u8],

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::wire::Lane;
 use ringfort_base::id::NodeId;
 
-/// Cut for all nodes, and for single ones.
+/// An entry in `nodes` overrides `all`.
 #[derive(Debug, Default)]
 pub(super) struct Cuts {
     all: Lanes,

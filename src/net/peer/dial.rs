@@ -1,4 +1,4 @@
-//! Calling a peer, one connection for each lane, for ever: at once, and after a failure with growing waits.
+//! Keeps one outgoing connection per lane to a peer, redialling with backoff after a failure.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,29 +23,26 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_SILENCE_MAX};
 use ringfort_base::{rng, time};
 
-/// The wait after the first call to a peer that failed; doubled with each, with jitter.
+/// The wait after the first failed dial. It doubles with each failure, with jitter.
 const PEER_REDIAL_FIRST: Duration = Duration::from_millis(50);
-/// The longest wait: a machine that comes back is found within this, for ever; four such calls a peer cost nothing.
+/// The longest wait, and so the time to notice that a machine is back. Four dials per peer at this rate are cheap.
 const PEER_REDIAL_MAX: Duration = Duration::from_secs(2);
-/// How long a connection to a peer may be silent before it is asked for a sign of incarnation.
+/// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_EVERY: Duration = Duration::from_millis(500);
 
-/// The lane whose round trips are timed: what goes over it is small, and nobody's disk is waited for.
+/// The lane whose round trips are timed. Its messages are small and never wait for a disk.
 pub(super) const TIMED: Lane = Lane::Gossip;
 
-/// Why a peer could not be reached.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
-    /// It has no address, or one that is none.
+    /// The peer has no address, or a malformed one.
     #[error("no address of it is known")]
     NoAddress,
-    /// Its name is not known.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// No connection, or not to it.
+    /// The TCP connection or the TLS handshake failed.
     #[error("{address}: {source}")]
     Connect { address: SocketAddr, source: io::Error },
-    /// Nothing came in time.
     #[error(
         "{address} does not answer{}{}",
         if *.nobody { ", and nobody on the network says that it is there" } else { "" },
@@ -53,31 +50,30 @@ pub(super) enum DialError {
     )]
     Timeout {
         address: String,
-        /// The network was asked who has that address, in vain.
+        /// The kernel's ARP request for the address got no reply.
         nobody: bool,
-        /// The interface that this machine sends by to there.
+        /// The local interface that routes to the address.
         by: Option<String>,
     },
-    /// Another node of the cluster has that address.
     #[error("node {there} is at {address}")]
     OtherNode { address: SocketAddr, there: NodeId },
-    /// Whoever took the connection said nothing in time.
+    /// TCP connected, but the handshake timed out.
     #[error("{0} takes connections and says nothing")]
     Mute(SocketAddr),
     #[error("it refuses: {}", .0.text)]
     Refused(Refusal),
-    /// The first words went wrong.
+    /// The exchange of Hellos failed.
     #[error(transparent)]
     Ended(#[from] Ended),
-    /// Somebody else with its number was started later.
+    /// Another machine with the same node id was started later.
     #[error("{0} is an earlier life of it")]
     EarlierIncarnation(SocketAddr),
-    /// A test or a drill says so.
+    /// Cut by a test or a drill.
     #[error("cut")]
     Cut,
 }
 
-/// Keeps a lane to a peer connected until there is no use for it.
+/// Keeps a lane connected until the peer is forgotten or the transport stops.
 pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
     let out = peer.out.of(lane);
     let mut backoff = Backoff::new(PEER_REDIAL_FIRST, PEER_REDIAL_MAX);
@@ -129,7 +125,7 @@ pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
 
 type Dialled = (Stream<TlsStream<TcpStream>>, Option<Incarnation>, SocketAddr);
 
-/// The first address of a peer where it is, and wants to speak.
+/// Connects to the first address at which the peer accepts.
 async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Dialled, DialError> {
     let out = peer.out.of(lane);
     if out.is_cut() {
@@ -143,13 +139,13 @@ async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Dialled, DialE
                 return Ok(dialled);
             }
             Err(error) => {
-                // Nobody waits for the further addresses of a node that is not at its first.
+                // Fail the queued calls at once, so that they do not wait for the remaining addresses.
                 out.lost(LaneState::Down, Trouble::from(&error));
                 last = error;
             }
         }
     }
-    // Perhaps it was given an address that this machine had.
+    // The peer may have been given a former address of this machine.
     for text in shared.left() {
         if let Ok(dialled) = dial_at(shared, peer, lane, &text).await {
             return Ok(dialled);
@@ -184,7 +180,7 @@ async fn within<T>(step: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout(PEER_DIAL_TIMEOUT, step).await.ok()
 }
 
-/// TLS and the first words.
+/// Performs the TLS handshake and exchanges Hellos.
 async fn introduce(
     shared: &Shared,
     peer: &Peer,
@@ -224,7 +220,7 @@ async fn introduce(
         }
     }
     let theirs = Hello::decode(&frame.body).map_err(Ended::Frame)?;
-    // It found a version in common, so there is one.
+    // The peer accepted the Hello, so there must be a common version.
     if theirs.purpose != hello.purpose || shared.versions.agree(&theirs.versions).is_err() {
         return Err(DialError::Ended(Ended::Frame(FrameError::Hello)));
     }
@@ -236,7 +232,7 @@ async fn introduce(
     Ok((stream, theirs.incarnation))
 }
 
-/// A connection's incarnation.
+/// Runs a connection until it ends.
 async fn converse(shared: &Shared, peer: &Peer, lane: Lane, stream: Stream<TlsStream<TcpStream>>) -> Ended {
     let out = peer.out.of(lane);
     let Stream { mut reader, mut writer } = stream;
@@ -260,7 +256,6 @@ async fn converse(shared: &Shared, peer: &Peer, lane: Lane, stream: Stream<TlsSt
     ended
 }
 
-/// Takes answers.
 async fn listen<S: tokio::io::AsyncRead>(shared: &Shared, out: &OutLane, reader: &mut Reader<S>) -> Ended {
     loop {
         let frame = match reader.next_heard(&out.heard).await {
@@ -298,7 +293,7 @@ fn take(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> 
     Ok(())
 }
 
-/// Asks for signs of incarnation, on a lane that is timed also where there are others; ends where none came for too long.
+/// Pings an idle lane, and a timed lane even if it has traffic. Returns when the peer has been silent for too long.
 async fn beat(out: &OutLane, timed: bool) {
     let mut silent = Duration::ZERO;
     while silent < PEER_SILENCE_MAX {

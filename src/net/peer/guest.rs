@@ -19,10 +19,9 @@ use crate::{resolve, tls};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{GUEST_FRAME_BYTES_MAX, PEER_CLOSE_TIMEOUT};
 
-/// Bytes of a guest's question and of its answer: a frame without its head.
+/// Limit on a guest's request and on its response: one frame without the header.
 pub const GUEST_BODY_BYTES_MAX: usize = GUEST_FRAME_BYTES_MAX - 32;
 
-/// A caller without a certificate. All that can be done with it is [`UnauthenticatedPeer::serve`].
 pub(super) struct UnauthenticatedPeer {
     stream: Incoming,
     from: SocketAddr,
@@ -33,7 +32,7 @@ impl UnauthenticatedPeer {
         Self { stream, from }
     }
 
-    /// Takes its one question and answers it.
+    /// Answers the single request.
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, place: ArrivalPermit) {
         let frame = match self.stream.reader.next().await {
             Ok(frame) if frame.kind == Kind::Question => frame,
@@ -59,7 +58,7 @@ impl UnauthenticatedPeer {
                 self.stream.say(Kind::Unanswered, frame.id, &Silence::Failed.encode()).await
             }
         };
-        // The next one's turn, whether this one goes or not.
+        // Release the permit first, because the guest may be slow to close.
         drop(turn);
         if said.is_ok() {
             let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
@@ -67,24 +66,24 @@ impl UnauthenticatedPeer {
     }
 }
 
-/// Why a question to join has no answer.
+/// Why a join request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
-    /// Not reached, or not a node of the cluster with that authority.
+    /// Also returned if the server is not a node of the expected cluster.
     #[error("{address}: {reason}")]
     Unreachable { address: String, reason: String },
     #[error("{address} refuses: {reason}")]
     Refused { address: String, reason: String },
-    /// It has too much to do; nothing was done.
+    /// Nothing was done.
     #[error("{address} has too much to do; try again")]
     Busy { address: String },
-    /// It failed over the question; what was done is not known.
+    /// The handler failed. The outcome is unknown.
     #[error("{address} failed over the question")]
     Failed { address: String },
 }
 
-/// Asks the node at this address (`host:port`) of the cluster whose authority's certificate has this SHA-256, without a
-/// certificate of one's own.
+/// Sends one request to `address` (`host:port`) without a client certificate. `authority_sha256` pins the certificate
+/// of the cluster's authority.
 pub async fn ask(
     address: &str,
     authority_sha256: [u8; 32],
@@ -96,16 +95,13 @@ pub async fn ask(
     tokio::time::timeout(within, asking).await.map_err(late)?
 }
 
-/// Which node of the cluster with that authority is at this address (`host:port`).
-///
-/// # Errors
-/// [`AskError::Unreachable`].
+/// Returns the id of the node at `address` (`host:port`), which must have a certificate from that authority.
 pub async fn identify(address: &str, authority_sha256: [u8; 32], within: Duration) -> Result<NodeId, AskError> {
     let failed = |reason: &str| AskError::Unreachable { address: address.to_owned(), reason: reason.to_owned() };
     let asking = async {
         let shaken = connect(address, authority_sha256).await?;
         let node = tls::node_of(&shaken);
-        // Who says nothing at all is counted as a stranger there.
+        // Without a Hello, the other node would count a failed handshake.
         let mut stream = Stream::new(shaken);
         if stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Join, incarnation: None }).await.is_ok() {
             let _anything = stream.reader.next().await;
@@ -133,7 +129,6 @@ async fn ask_there(text: &str, authority_sha256: [u8; 32], body: &[u8]) -> Resul
     }
 }
 
-/// A connection to a node of that cluster, with TLS around it.
 async fn connect(text: &str, authority_sha256: [u8; 32]) -> Result<TlsStream<TcpStream>, AskError> {
     let failed = |reason: String| AskError::Unreachable { address: text.to_owned(), reason };
     let place = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
@@ -154,7 +149,7 @@ async fn connect(text: &str, authority_sha256: [u8; 32]) -> Result<TlsStream<Tcp
     Err(last)
 }
 
-/// The first words and the question. Where the first are not answered in kind, that is the answer to both.
+/// Sends the Hello and the request. If the reply to the Hello is not a Hello, returns that reply.
 async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream: &mut Stream<S>,
     body: &[u8],

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use crate::wire::hello::Incarnation;
 
-/// The incarnation that counts; none before the first connection.
+/// A peer's current incarnation. `None` before the first connection.
 #[derive(Debug)]
 pub(super) struct Incarnations(watch::Sender<Option<Incarnation>>);
 
@@ -21,9 +21,9 @@ impl Incarnations {
         *self.0.borrow()
     }
 
-    /// Whether a connection of this incarnation may be. An incarnation that counts from now on ends the connections of the one before.
+    /// Whether to accept a connection of this incarnation. If it becomes current, the previous one's connections end.
     pub(super) fn admit(&self, incarnation: Option<Incarnation>, is_silent: impl FnOnce() -> bool) -> bool {
-        // Of a release that does not say.
+        // The peer's release does not send an incarnation.
         let Some(incarnation) = incarnation else { return true };
         let mut is_admitted = true;
         self.0.send_if_modified(|counts| {
@@ -37,7 +37,7 @@ impl Incarnations {
         is_admitted
     }
 
-    /// Returns once another incarnation counts than that of this connection.
+    /// Returns when `of` stops being the current incarnation.
     pub(super) async fn end(&self, of: Option<Incarnation>) {
         let Some(incarnation) = of else { return std::future::pending().await };
         let mut counts = self.0.subscribe();

@@ -17,13 +17,11 @@ use crate::peer::{CallError, LaneState, NotSent};
 use crate::wire::{Kind, Lane, Ready};
 use ringfort_base::time;
 
-/// Questions to one peer on one lane that wait for their answers: twice what the node lets in.
+/// Limit on pending calls per peer and lane: twice the number of requests that a node admits.
 pub(crate) const PEER_CALLS_MAX: usize = 2048;
 
-/// What becomes of a question.
 pub(super) type Answer = Result<Vec<u8>, CallError>;
 
-/// One thing for each lane.
 #[derive(Debug)]
 pub(super) struct PerLane<T> {
     gossip: T,
@@ -52,19 +50,17 @@ impl<T> PerLane<T> {
     }
 }
 
-/// A lane to a peer.
 #[derive(Debug)]
 pub(super) struct OutLane {
     state: Mutex<State>,
     next_id: AtomicU64,
-    /// For the writer.
+    /// Wakes the writer.
     wake: Notify,
-    /// It is worth calling again now.
+    /// Ends the backoff early.
     pub(super) redial: Notify,
-    /// When this lane's connection was heard.
     pub(super) heard: LastReceived,
     round_trips: Mutex<RoundTrips>,
-    /// Drop everything silently (`Peers::cut`).
+    /// Drops all traffic silently. See `Peers::cut`.
     pub(super) cut: AtomicBool,
 }
 
@@ -82,11 +78,10 @@ struct State {
 #[derive(Debug)]
 struct Pending {
     tell: oneshot::Sender<Answer>,
-    /// Where its frame begins in all bytes that ever waited here.
+    /// The offset of its frame in all bytes ever queued on this lane.
     at: u64,
 }
 
-/// What is to be seen of a lane.
 pub(super) struct LaneView {
     pub(super) link: LaneState,
     pub(super) since: Instant,
@@ -120,7 +115,7 @@ impl OutLane {
         self.state.lock()
     }
 
-    /// Says something. Returns how many older ones were dropped for it.
+    /// Queues a message. Returns how many older ones were dropped to make room.
     pub(super) fn say(&self, body: &[u8]) -> Result<usize, NotSent> {
         let frame = Ready::new(Kind::Message, 0, body).ok_or(NotSent::TooLarge)?;
         let mut state = self.state();
@@ -142,29 +137,28 @@ impl OutLane {
         Ok((id, answer, dropped))
     }
 
-    /// Asks for a sign of incarnation, unless something waits already. Whether it did.
+    /// Queues a ping if the queue is empty, and returns whether it did.
     pub(super) fn ping(&self) -> bool {
         let mut state = self.state();
         let ping = Ready::new(Kind::Ping, 0, b"").filter(|_| state.waiting.is_empty());
-        // A queue with nothing in it takes it.
+        // An empty queue always accepts a frame.
         ping.is_some_and(|ping| self.put(&mut state, &ping).is_ok())
     }
 
-    /// Asks for a sign of incarnation also where there are others, to see how long it takes.
+    /// Sends a ping to measure the round trip.
     pub(super) fn time_a_round_trip(&self) {
-        // Noted before it can be answered.
+        // Lock first, so that the pong cannot be handled before the ping is recorded.
         let mut round_trips = self.round_trips();
         if self.ping() {
             round_trips.ask(time::mono());
         }
     }
 
-    /// A sign of incarnation that was asked for came.
     pub(super) fn ponged(&self) {
         self.round_trips().answered(time::mono());
     }
 
-    /// How long the smallest question and its answer take, in the middle of the last ones.
+    /// The median of the recent round trips.
     pub(super) fn round_trip(&self) -> Option<Duration> {
         self.round_trips().middle()
     }
@@ -186,13 +180,12 @@ impl OutLane {
         Ok(put)
     }
 
-    /// Gives a question its end. False where nobody waits for it any more.
+    /// Completes a call. Returns false if its caller has given up.
     pub(super) fn end_call(&self, id: u64, answer: Answer) -> bool {
         let pending = self.state().calls.remove(&id);
         pending.is_some_and(|pending| pending.tell.send(answer).is_ok())
     }
 
-    /// Nobody waits for this question any more.
     pub(super) fn forget_call(&self, id: u64) {
         self.state().calls.remove(&id);
     }
@@ -203,20 +196,21 @@ impl OutLane {
         self.state().turn(LaneState::Up, Some(address), None);
     }
 
-    /// There is none any more: `link` says whether another one may be there at once.
+    /// Records that there is no connection, and fails everything queued or pending. `link` is `Dialling` if a redial
+    /// follows at once.
     pub(super) fn lost(&self, link: LaneState, why: Trouble) {
         let mut state = self.state();
         state.turn(link, None, Some(why));
         state.drop_all(NotSent::Down);
     }
 
-    /// There will be none any more. What waits may still be written.
+    /// Refuses new messages. Queued ones may still be written.
     pub(super) fn finish(&self) {
         self.state().done = true;
         self.wake.notify_one();
     }
 
-    /// Nothing is to be said any more.
+    /// Refuses new messages and drops the queued ones.
     pub(super) fn end(&self) {
         let mut state = self.state();
         state.done = true;
@@ -229,7 +223,6 @@ impl OutLane {
         LaneView { link: state.link, since: state.since, address: state.address, why: state.why.clone() }
     }
 
-    /// Bytes that wait to be written.
     pub(super) fn waiting_bytes(&self) -> usize {
         self.state().waiting.len()
     }
@@ -259,7 +252,7 @@ impl State {
         let untaken = self.waiting.clear();
         for (_, pending) in self.calls.drain() {
             let end = if pending.at >= untaken { CallError::NotSent(unsent) } else { CallError::Lost };
-            // Who asked may have gone.
+            // The caller may have given up.
             let _gone = pending.tell.send(Err(end));
         }
     }

@@ -4,28 +4,27 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The last round trips to a peer that are looked at, one each half second: a moment's jam is none.
+/// Samples for the median, one per half second. Enough to ignore brief congestion.
 const ROUND_TRIPS_KEPT: usize = 20;
-/// Pings of which it is kept whether they were late: those of a minute.
+/// Samples for counting late pings: one minute.
 const PINGS_KEPT: usize = 120;
-/// A ping is late where it takes this much longer than the fastest: TCP sends a lost packet again after 200 ms at the earliest.
+/// A ping is late if it takes this much longer than the fastest. TCP retransmits after 200 ms at the earliest.
 const PING_LATE: Duration = Duration::from_millis(180);
 
-/// The last pings to a peer. TCP hides a lost packet, but not the wait for it.
+/// Recent pings to a peer. TCP hides a lost packet, but not the delay that it causes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pings {
     pub answered: usize,
-    /// Of those; see [`PING_LATE`].
+    /// How many of the answered pings were late. See [`PING_LATE`].
     pub late: usize,
 }
 
-/// The last ones.
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips {
-    /// When those that have no answer yet were asked for: answers come in their order.
+    /// Send times of the unanswered pings. Pongs arrive in the same order.
     asked: VecDeque<Instant>,
     took: VecDeque<Duration>,
-    /// As `took`, but more of them, and over all connections: a link that loses packets also breaks.
+    /// Like `took`, but longer and kept across connections, because a lossy link also disconnects.
     history: VecDeque<Duration>,
 }
 
@@ -42,13 +41,13 @@ impl RoundTrips {
     }
 
     pub(super) fn ask(&mut self, now: Instant) {
-        // A connection without an answer for so long is ended before.
+        // A connection times out before this many pings are unanswered.
         if self.asked.len() < ROUND_TRIPS_KEPT {
             self.asked.push_back(now);
         }
     }
 
-    /// The answer to the oldest one came.
+    /// Records the pong for the oldest ping.
     pub(super) fn answered(&mut self, now: Instant) {
         let Some(asked) = self.asked.pop_front() else { return };
         if self.took.len() >= ROUND_TRIPS_KEPT {
@@ -61,7 +60,7 @@ impl RoundTrips {
         self.history.extend(self.took.back());
     }
 
-    /// The middle of the last ones; none before there are some.
+    /// The median. `None` until there are enough samples.
     pub(super) fn middle(&self) -> Option<Duration> {
         let mut sorted: Vec<Duration> = self.took.iter().copied().collect();
         sorted.sort_unstable();
@@ -107,7 +106,7 @@ mod tests {
         (0..ROUND_TRIPS_KEPT).for_each(|_| trip(&mut trips, 400));
         assert_eq!(trips.middle(), Some(Duration::from_millis(400)));
         assert_eq!(trips.took.len(), ROUND_TRIPS_KEPT);
-        // Several are under way where each takes longer than the time between two.
+        // Pings overlap when the round trip is longer than their interval.
         let mut slow = RoundTrips::default();
         let began = time::mono();
         let at = |ms: u64| began + Duration::from_millis(ms);

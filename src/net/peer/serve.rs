@@ -22,18 +22,18 @@ use crate::wire::{Frame, FrameError, Kind, Lane, Ready, Silence};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
 
-/// Questions of one peer on one lane that are being answered: as many as it may ask, and as many again that it gave up on.
+/// Limit on running requests per peer and lane: as many as it may have pending, and as many again that it abandoned.
 pub(crate) const PEER_QUESTIONS_MAX: usize = 4096;
-/// Bytes of those: more than the asking node lets in.
+/// Limit on the bytes of those requests: more than the sending node admits.
 const PEER_QUESTION_BYTES_MAX: usize = 96 * 1024 * 1024;
 
-/// What one peer says on one lane, over all of its connections.
+/// One incoming lane of a peer, across its connections.
 #[derive(Default)]
 pub(super) struct InLane {
-    /// Questions being answered, and their bytes.
+    /// Running requests and their bytes.
     running: AtomicUsize,
     running_bytes: AtomicUsize,
-    /// The newest connection. An older one ends: the peer has given it up.
+    /// The newest connection. An older one is closed, because the peer has abandoned it.
     connection: Mutex<Option<Arc<Connection>>>,
     pub(super) heard: LastReceived,
 }
@@ -47,7 +47,6 @@ impl InLane {
         self.connection().is_some()
     }
 
-    /// Where the newest connection comes from.
     pub(super) fn from(&self) -> Option<IpAddr> {
         self.connection().as_ref().map(|connection| connection.from)
     }
@@ -68,14 +67,14 @@ impl InLane {
     }
 }
 
-/// A connection on which answers go back.
+/// The response side of an incoming connection.
 struct Connection {
     from: IpAddr,
     waiting: Mutex<Waiting>,
     wake: Notify,
     running: AtomicUsize,
     is_closing: AtomicBool,
-    /// A newer one is there.
+    /// Notified when a newer connection replaces this one.
     replaced: Notify,
 }
 
@@ -95,7 +94,7 @@ impl Connection {
         self.waiting.lock()
     }
 
-    /// False where it is too long, or too much waits to be read by the peer.
+    /// Queues a frame. Returns false if it is too long or the queue is full.
     fn say(&self, kind: Kind, id: u64, body: &[u8]) -> bool {
         let Some(frame) = Ready::new(kind, id, body) else { return false };
         let mut waiting = self.waiting();
@@ -123,7 +122,7 @@ impl Queue for Arc<Connection> {
     }
 }
 
-/// A lane of a node that proved who it is and is known here.
+/// An incoming lane of an authenticated, admitted node.
 pub(super) struct Admitted {
     peer: Arc<Peer>,
     lane: Lane,
@@ -149,19 +148,18 @@ impl Admitted {
         }
         peer.inbound.of(lane).heard.now();
         shared.changed();
-        // Whoever calls can be called.
+        // The peer is evidently up, so redial it at once.
         if peer.out.of(lane).seen().link == LaneState::Down {
             peer.out.of(lane).redial.notify_one();
         }
         Self { peer, lane, incarnation, stream, connection }
     }
 
-    /// Takes what comes until the connection ends.
     pub(super) async fn serve(self, shared: &Arc<Shared>) {
         let Self { peer, lane, incarnation, stream, connection } = self;
         let ended = tokio::select! {
             ended = converse(shared, &peer, lane, stream, &connection) => ended,
-            // What it was asked is not to be answered any more: somebody else has its number.
+            // Another incarnation took over the node id, so this one gets no more responses.
             () = peer.incarnations.end(incarnation) => Ended::Replaced,
         };
         shared.count_end(&ended);
@@ -175,7 +173,7 @@ impl Admitted {
     }
 }
 
-/// A connection's incarnation.
+/// Runs a connection until it ends.
 async fn converse(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
@@ -206,7 +204,7 @@ async fn converse(
     ended
 }
 
-/// Ends where a peer gave no sign of incarnation for longer than it would itself put up with.
+/// Returns when the peer has been silent for twice as long as it would tolerate itself.
 async fn fall_silent(heard: &LastReceived) {
     let max = 2 * PEER_SILENCE_MAX;
     loop {
@@ -255,23 +253,23 @@ fn take(
             }
         }
         Kind::Question => match Answering::begin(shared, peer, lane, connection, id, body.len()) {
-            // What is in memory is answered at once; only what waits for something becomes a task.
+            // Poll once inline, and spawn a task only if the handler has to wait.
             Some(answering) => {
                 let mut running = Box::pin(answering.run(peer.node, body));
                 match catch_unwind(AssertUnwindSafe(|| running.as_mut().now_or_never())) {
-                    // It has said so itself.
+                    // `Answering` has already sent the response or reported the failure.
                     Ok(Some(())) | Err(_) => {}
                     Ok(None) => drop(task::spawn("answer to a peer", running)),
                 }
             }
             None => {
                 shared.counters.add(Count::QuestionBusy);
-                // Where this does not fit either, the asking node hears nothing and gives up in its own time.
+                // If the queue is full too, the caller times out.
                 let _full = connection.say(Kind::Unanswered, id, &Silence::Busy.encode());
             }
         },
         Kind::Ping => {
-            // As above: an unread queue is a dead connection.
+            // If the queue is full, the peer is not reading and the connection is dead.
             let _full = connection.say(Kind::Pong, 0, b"");
         }
         Kind::Hello | Kind::Refusal | Kind::Answer | Kind::Unanswered | Kind::Pong | Kind::Part => {
@@ -281,7 +279,7 @@ fn take(
     Ok(())
 }
 
-/// A question being answered; where that fails, the asking node is told.
+/// A running request. If it is dropped without a response, it reports a failure to the caller.
 struct Answering {
     shared: Arc<Shared>,
     peer: Arc<Peer>,

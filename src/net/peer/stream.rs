@@ -14,7 +14,7 @@ use crate::wire::hello::{Hello, Refusal};
 use crate::wire::{Frame, FrameError, Kind};
 use ringfort_base::time;
 
-/// Bytes read from a peer's connection at a time: one TLS record.
+/// Size of the read buffer: one TLS record.
 const PEER_READ_BYTES: usize = 16 * 1024;
 /// How long sent bytes may stay unacknowledged by the other kernel before the connection is given up.
 const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
@@ -22,38 +22,33 @@ const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ended {
-    /// The other side closed it.
     #[error("the other side closed the connection")]
     Closed,
-    /// The operating system, or TLS.
+    /// An error of the operating system or of TLS.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// What came is not what may come.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// Nothing came for too long.
     #[error("the other side was silent for too long")]
     Silent,
-    /// Another incarnation of the peer counts.
+    /// Another incarnation of the peer became current.
     #[error("another machine with the peer's number was started later")]
     Replaced,
-    /// This side has no use for it any more.
+    /// This side is closing it.
     #[error("it is not needed any more")]
     Unneeded,
 }
 
-/// Both directions.
 pub(super) struct Stream<S> {
     pub(super) reader: Reader<S>,
     pub(super) writer: WriteHalf<S>,
 }
 
-/// Frames as they come.
 pub(super) struct Reader<S> {
     from: ReadHalf<S>,
     decoder: Decoder,
     chunk: Box<[u8]>,
-    /// What of the chunk is not decoded yet.
+    /// `chunk[at..end]` is not decoded yet.
     at: usize,
     end: usize,
 }
@@ -71,20 +66,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         Ok(self.writer.flush().await?)
     }
 
-    /// Says the first words.
     pub(super) async fn greet(&mut self, hello: &Hello) -> Result<(), Ended> {
         self.say(Kind::Hello, 0, &hello.encode()).await
     }
 
-    /// Says no, politely, and ends the connection. Who has gone does not hear it.
+    /// Sends a refusal, if the caller is still connected, and closes the connection.
     pub(super) async fn refuse(mut self, refusal: &Refusal) {
         if self.say(Kind::Refusal, 0, &refusal.encode()).await.is_ok() {
             self.close().await;
         }
     }
 
-    /// Ends the connection in order: the other side reads all that was said. What it still sends is read for a moment,
-    /// because a closed socket with unread bytes takes back what it said.
+    /// Closes gracefully, so that the other side can read all that was sent. It briefly drains incoming bytes, because
+    /// closing a socket with unread bytes resets the connection and discards sent data.
     pub(super) async fn close(mut self) {
         let _gone = self.writer.shutdown().await;
         for _ in 0..4 {
@@ -96,12 +90,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 }
 
 impl<S: AsyncRead> Reader<S> {
-    /// The next frame. Nothing is lost where it is not waited for to the end.
+    /// Cancellation safe.
     pub(super) async fn next(&mut self) -> Result<Frame, Ended> {
         self.next_heard(&LastReceived::default()).await
     }
 
-    /// The next frame; notes when bytes came.
+    /// Like [`Self::next`], and records in `heard` when bytes arrive.
     pub(super) async fn next_heard(&mut self, heard: &LastReceived) -> Result<Frame, Ended> {
         loop {
             let mut rest = self.chunk.get(self.at..self.end).unwrap_or_default();
@@ -112,7 +106,7 @@ impl<S: AsyncRead> Reader<S> {
             }
             (self.at, self.end) = (0, 0);
             self.end = match self.from.read(&mut self.chunk).await {
-                // TLS tells a connection that was closed in order from one that was not. Frames say it themselves.
+                // TLS reports a close without `close_notify` as an error. The framing detects truncation itself.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
                 read => read?,
             };
@@ -124,17 +118,16 @@ impl<S: AsyncRead> Reader<S> {
         }
     }
 
-    /// It is known who speaks.
+    /// Allows large frames, once the sender is authenticated.
     pub(super) fn trust(&mut self) {
         self.decoder.trust();
     }
 }
 
-/// When something came last.
 #[derive(Debug)]
 pub(super) struct LastReceived {
     began: Instant,
-    /// 0 is never.
+    /// Microseconds since `began`. 0 means never.
     last_us: AtomicU64,
 }
 
@@ -162,17 +155,17 @@ impl LastReceived {
     }
 }
 
-/// What waits to be written to a connection.
+/// The send queue of a connection.
 pub(super) trait Queue {
-    /// Moves all that waits into `batch`; false where nothing does.
+    /// Moves all queued bytes into `batch`. Returns false if there are none.
     fn take(&self, batch: &mut Vec<u8>) -> bool;
-    /// Nothing more will come.
+    /// Whether nothing more will be queued.
     fn is_done(&self) -> bool;
-    /// Told when something waits that did not, and when it is done.
+    /// Notified when the queue stops being empty, and when it is done.
     fn wake(&self) -> &Notify;
 }
 
-/// Writes what waits, all of it at once, until the queue is done.
+/// Writes the queue in batches until it is done.
 pub(super) async fn write<S: AsyncWrite>(to: &mut WriteHalf<S>, queue: &impl Queue) -> Result<(), Ended> {
     let mut batch = Vec::new();
     loop {
@@ -183,13 +176,13 @@ pub(super) async fn write<S: AsyncWrite>(to: &mut WriteHalf<S>, queue: &impl Que
             return Ok(());
         } else {
             queue.wake().notified().await;
-            // Whoever is ready to say something says it now, and all of it goes in one piece.
+            // Let other ready tasks queue their frames, so that one write covers them all.
             tokio::task::yield_now().await;
         }
     }
 }
 
-/// Small frames go at once, and a link that takes nothing any more ends the connection.
+/// Disables Nagle's algorithm and limits how long sent bytes may stay unacknowledged.
 pub(super) fn tune(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let unacked_ms = u32::try_from(PEER_UNACKED_MAX.as_millis()).unwrap_or(u32::MAX);

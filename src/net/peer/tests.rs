@@ -1,4 +1,4 @@
-//! Tests of peers over loopback: nodes with certificates of an authority of the test's own.
+//! Tests the peer transport over loopback, with certificates from a test authority.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,10 +24,9 @@ mod links;
 mod strangers;
 mod talk;
 
-/// Long enough for a machine under load, never waited out where things work.
+/// Long enough for a loaded machine. A passing test never waits this long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// An authority.
 struct Authority {
     cluster: ClusterId,
     key: KeyPair,
@@ -60,7 +59,6 @@ impl Authority {
         self.node_with(node, |_| ())
     }
 
-    /// A certificate with something other than usual in it.
     fn node_with(&self, node: u64, change: impl FnOnce(&mut CertificateParams)) -> PeerIdentity {
         let node = NodeId(node);
         let mut params = CertificateParams::new(vec![certificate::peer_name(self.cluster, node)]).unwrap();
@@ -78,11 +76,11 @@ impl Authority {
     }
 }
 
-/// What came to a node; answers questions by what they say.
+/// Records what a node receives. The body of a request selects how it is answered.
 struct Tray {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
     twins: Mutex<Vec<DuplicateNode>>,
-    /// Questions that begin with `wait` take one of these.
+    /// Each request that begins with `wait` takes a permit.
     let_go: Semaphore,
     waiting: watch::Sender<usize>,
 }
@@ -128,7 +126,6 @@ impl Inbox for Tray {
     }
 }
 
-/// A node on loopback.
 struct Node {
     peers: Peers,
     inbox: Arc<Tray>,
@@ -163,7 +160,7 @@ impl Node {
         self.peers.call(other.id, lane, body, PATIENCE).await.unwrap()
     }
 
-    /// Waits until so many questions wait to be let go.
+    /// Waits until `times` requests have blocked on `let_go`.
     async fn asked(&self, times: usize) {
         eventually("the questions are there", || *self.inbox.waiting.borrow() == times).await;
     }
@@ -172,7 +169,6 @@ impl Node {
         self.peers.counters().get(count)
     }
 
-    /// The state of a lane to another node.
     fn link(&self, other: &Self, lane: Lane) -> Option<LaneState> {
         let links = self.peers.links();
         let link = links.iter().find(|link| link.node == other.id)?;
@@ -185,7 +181,6 @@ impl Node {
     }
 }
 
-/// Waits for a value.
 async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let waiting = async {
         let mut often = tokio::time::interval(Duration::from_millis(2));

@@ -5,30 +5,25 @@ use std::{fmt, io};
 use crate::peer::dial::DialError;
 use crate::tls;
 
-/// What a failed try says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Its machine answers that nothing listens there.
+    /// The machine is up, but nothing listens on the port.
     Refused,
-    /// Nobody has that address on the network, or there is no way to it.
+    /// No machine has that address, or there is no route to it.
     NobodyThere,
-    /// Nothing at all came back.
     NoAnswer,
-    /// A connection was made, and nothing was said on it.
+    /// TCP connected, but the handshake timed out.
     Mute,
     Stranger,
-    /// This machine gives no further connections.
+    /// This machine cannot open more connections.
     Here,
-    /// Its name is not known.
     NoSuchName,
     Other,
 }
 
-/// A failed try.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
     pub kind: Kind,
-    /// For people.
     pub text: String,
 }
 
@@ -39,7 +34,7 @@ impl fmt::Display for Trouble {
 }
 
 impl Trouble {
-    /// A connection that stood and ended so.
+    /// The end of an established connection.
     pub(super) fn ended(why: &impl fmt::Display) -> Self {
         Self { kind: Kind::Other, text: why.to_string() }
     }

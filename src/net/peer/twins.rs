@@ -11,16 +11,16 @@ use crate::wire::Lane;
 use crate::wire::hello::Incarnation;
 use ringfort_base::id::NodeId;
 
-/// Where a machine was met.
+/// Where a machine was seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Met {
     At(SocketAddr),
-    /// It called from there, by a port that says nothing.
+    /// The source of an incoming connection, whose port means nothing.
     From(IpAddr),
 }
 
 impl Met {
-    /// With the port at which it listens, where it is on the machine whose port is known.
+    /// Adds the listening port if `known` has the same IP address.
     fn or_at(self, known: Option<SocketAddr>) -> Self {
         match (self, known) {
             (Self::From(from), Some(known)) if known.ip().to_canonical() == from.to_canonical() => Self::At(known),
@@ -38,26 +38,26 @@ impl fmt::Display for Met {
     }
 }
 
-/// There are two of one node.
+/// Two machines claim one node id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DuplicateNode {
-    /// Of another node; one of them is refused here.
+    /// The id is a peer's, and this node refused one of the two.
     Refused {
         node: NodeId,
-        /// Where the refused one is.
+        /// The refused machine.
         there: Met,
-        /// Where the one is that is spoken with, as far as that is known.
+        /// The admitted machine, if its address is known.
         other: Option<Met>,
     },
-    /// Of this one: the other called here.
+    /// The id is this node's, and the other machine connected to it.
     Called { from: IpAddr },
-    /// Of this one: a peer speaks with the other.
+    /// The id is this node's, and a peer admitted the other machine instead.
     Fenced { by: NodeId, why: String },
 }
 
 impl Shared {
-    /// Whether this incarnation of a peer, which was met there, is the one to speak with; where not, there are two of it. In words
-    /// for the one that is refused.
+    /// Admits this incarnation of a peer, seen at `there`. Otherwise reports the duplicate and returns the text of the
+    /// refusal.
     pub(super) fn admit(&self, peer: &Peer, incarnation: Option<Incarnation>, there: Met) -> Result<(), String> {
         let listens = peer.listens_at();
         let counted = peer.incarnations.counts();
@@ -70,7 +70,7 @@ impl Shared {
         }
         let node = peer.node;
         let before = *peer.before();
-        // A connection to the earlier one may not have ended yet.
+        // A connection to the earlier incarnation may still be open.
         let listens = listens.filter(|listens| Some(*listens) != before).map(Met::At);
         let other = listens.or_else(|| peer.calls_from().map(Met::From));
         let place = other.map(|other| format!("at {other} and ")).unwrap_or_default();
@@ -80,17 +80,16 @@ impl Shared {
 }
 
 impl Peer {
-    /// Where the incarnation before the one that counts listened.
     fn before(&self) -> MutexGuard<'_, Option<SocketAddr>> {
         self.before.lock()
     }
 
-    /// Where this node's connections to it end.
+    /// The remote address of this node's connections to the peer.
     pub(super) fn listens_at(&self) -> Option<SocketAddr> {
         Lane::ALL.into_iter().find_map(|lane| self.out.of(lane).seen().address)
     }
 
-    /// Where its connections to this node come from.
+    /// The source address of the peer's connections to this node.
     fn calls_from(&self) -> Option<IpAddr> {
         Lane::ALL.into_iter().find_map(|lane| self.inbound.of(lane).from())
     }

@@ -4,42 +4,40 @@
 use crate::wire;
 use crate::wire::{Lane, Ready};
 
-/// Frames that wait for a peer on one lane: all that the node lets in, several times.
+/// Limit on queued frames per peer and lane: several times the number of requests that a node admits.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
-/// Bytes that wait for a peer on one lane: a second of a slow disk, or eight of the largest frames. What is longer is taken
-/// where nothing else waits.
+/// Limit on queued bytes per peer and lane: one second of a slow disk, or eight of the largest frames. An empty queue
+/// also accepts a longer message.
 const PEER_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Bytes that wait on the lane of gossip, whose frames are small and soon worthless.
+/// The limit for the gossip lane, whose frames are small and soon stale.
 const GOSSIP_QUEUE_BYTES_MAX: usize = 256 * 1024;
-/// Bytes of a queue's memory that are kept for the next time.
+/// The largest buffer that is kept for reuse.
 const PEER_QUEUE_BYTES_KEPT: usize = 128 * 1024;
 
 /// A bounded queue of frames.
 #[derive(Debug)]
 pub(super) struct Waiting {
     bytes: Vec<u8>,
-    /// Where the oldest frame begins: those before it were dropped.
+    /// The offset of the oldest frame. Frames before it were dropped.
     start: usize,
     frames: usize,
     bytes_max: usize,
     drops_oldest: bool,
-    /// Bytes put in since the beginning, and up to which of them were taken or dropped.
+    /// Running totals of the bytes pushed, and of those taken or dropped.
     pushed: u64,
     taken: u64,
 }
 
-/// The queue is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Full;
 
 impl Waiting {
-    /// For a lane of ours: gossip drops the oldest, the others refuse what is new.
+    /// When full, the gossip lane drops its oldest frames, and the other lanes refuse new ones.
     pub(super) fn to_peer(lane: Lane) -> Self {
         let drops_oldest = lane == Lane::Gossip;
         Self::new(if drops_oldest { GOSSIP_QUEUE_BYTES_MAX } else { PEER_QUEUE_BYTES_MAX }, drops_oldest)
     }
 
-    /// For answers.
     pub(super) fn answers() -> Self {
         Self::new(PEER_QUEUE_BYTES_MAX, false)
     }
@@ -48,11 +46,10 @@ impl Waiting {
         Self { bytes: Vec::new(), start: 0, frames: 0, bytes_max, drops_oldest, pushed: 0, taken: 0 }
     }
 
-    /// Puts a frame behind the others, or several that are one thing. Says where in all bytes ever put in it begins, and how
-    /// many older ones were dropped for it.
+    /// Appends a message. Returns its offset in all bytes ever pushed, and how many older frames were dropped for it.
     pub(super) fn push(&mut self, frame: &Ready<'_>) -> Result<(u64, usize), Full> {
         let mut dropped = 0;
-        // What goes in parts is dropped whole or not at all.
+        // Frames are dropped one by one, which would tear a message that has several.
         if self.drops_oldest && frame.is_long() {
             return Err(Full);
         }
@@ -64,7 +61,7 @@ impl Waiting {
             self.taken += oldest as u64;
             dropped += 1;
         }
-        // What was dropped is cut off once it is the larger part: each byte is moved at most once for it.
+        // Compact only when over half of the buffer is dropped frames, so that the cost of moving is amortized.
         if self.start > self.bytes.len() / 2 {
             self.bytes.drain(..self.start);
             self.start = 0;
@@ -81,7 +78,6 @@ impl Waiting {
             && (self.frames >= PEER_QUEUE_FRAMES_MAX || self.bytes.len() - self.start + len > self.bytes_max)
     }
 
-    /// Bytes that wait.
     pub(super) fn len(&self) -> usize {
         self.bytes.len() - self.start
     }
@@ -90,7 +86,7 @@ impl Waiting {
         self.frames == 0
     }
 
-    /// Moves all that waits into `batch`, whose memory is used for what comes next. False where nothing waits.
+    /// Moves all queued bytes into `batch` and reuses the old buffer of `batch`. Returns false if the queue is empty.
     pub(super) fn take(&mut self, batch: &mut Vec<u8>) -> bool {
         batch.clear();
         if self.frames == 0 {
@@ -105,7 +101,7 @@ impl Waiting {
         true
     }
 
-    /// Drops all that waits. A frame that began here or later was never taken.
+    /// Drops all queued frames. Returns the offset from which no frame was ever taken.
     pub(super) fn clear(&mut self) -> u64 {
         let untaken = self.taken;
         self.bytes = Vec::new();

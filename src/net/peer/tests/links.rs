@@ -1,4 +1,4 @@
-//! How connections come and go.
+//! Tests how connections open, close and recover.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ async fn a_node_is_found_at_an_address_that_this_one_had_and_where_somebody_says
     two.know(&one);
     three.know(&one);
     one.peers.left(vec![two.place()]);
-    // Its own: a call there reaches nobody else.
+    // `one` dials its own address for `two`, which must not count as a twin.
     assert!(one.peers.know(two.id, vec![one.place()]) && one.peers.know(three.id, Vec::new()));
     one.all_up(&two).await;
     assert_eq!((one.count(Count::SameNode), one.inbox.twins.lock().len()), (0, 0));
@@ -108,7 +108,7 @@ async fn a_cut_lane_is_silent_both_ways_and_others_are_not() {
     assert_eq!(two.peers.call(one.id, Lane::Control, b"ab", short).await, Err(CallError::TimedOut));
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(two.ask(&one, Lane::Gossip, b"ab").await, b"ba");
-    // A dead link is noticed by its silence, on either side of the cut.
+    // Both sides detect the cut by its silence.
     for (from, to) in [(&one, &two), (&two, &one)] {
         eventually("silence is noticed", || from.link(to, Lane::Control) == Some(LaneState::Down)).await;
         assert!(from.count(Count::FellSilent) > 0);
@@ -142,7 +142,7 @@ async fn a_node_known_while_all_is_cut_is_reached_after() {
 async fn a_connection_lives_through_quiet() {
     let (one, two) = pair().await;
     let before = one.peers.links()[0].last_heard.unwrap();
-    // More signs of incarnation than fit before silence would end it.
+    // Wait past the silence limit, so that only pings can have kept the connection open.
     let enough = before + ringfort_base::limits::PEER_SILENCE_MAX + crate::peer::dial::PEER_PING_EVERY;
     eventually("it is heard of", || one.peers.links()[0].last_heard.unwrap() > enough).await;
     assert_eq!((one.count(Count::Connected), one.count(Count::FellSilent)), (4, 0));
@@ -166,7 +166,7 @@ async fn a_stop_answers_what_it_was_asked() {
     assert!(tokio::net::TcpStream::connect(two.peers.address()).await.is_err());
 }
 
-/// Of two machines with one number the one that was started later is spoken with, by all alike, until it is silent.
+/// All peers choose the incarnation that started later, until it falls silent.
 #[tokio::test]
 async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     let authority = Authority::new();
@@ -180,7 +180,7 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     one.all_up(&two).await;
     two.all_up(&one).await;
 
-    // Started as often, from the same directory: either may win, but the same one everywhere.
+    // With equal start counts either may win, but every node must choose the same.
     let earlier = Node::start_with(&authority.node(2), incarnation(7, 4));
     earlier.know(&one);
     eventually("it is told of at both", || {
@@ -200,7 +200,7 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");
     earlier.peers.close().await;
 
-    // Started later: whatever the first one still has ends, both ways.
+    // A later start ends the first incarnation's connections in both directions.
     let asked = two.peers.call(one.id, Lane::Requests, b"wait", PATIENCE);
     one.asked(1).await;
     let later = Node::start_with(&authority.node(2), incarnation(8, 1));
@@ -217,7 +217,7 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     assert_eq!(later.ask(&one, Lane::Bulk, b"ab").await, b"ba");
     one.inbox.let_go.add_permits(1);
 
-    // Stopped: the first one is there again, and found.
+    // After the later one stops, the first is admitted again.
     later.peers.close().await;
     two.all_up(&one).await;
     assert!(one.peers.know(two.id, vec![two.place()]));

@@ -1,4 +1,4 @@
-//! Bytes and callers that must not get in: each is closed and counted, and the node goes on serving its peers.
+//! Tests invalid bytes and callers. Each is disconnected and counted, and the node keeps serving its peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::GUEST_FRAME_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 
-/// A caller that believes anybody.
+/// Accepts any server certificate.
 #[derive(Debug)]
 struct Believes;
 
@@ -91,7 +91,7 @@ async fn tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<Tcp
     TlsConnector::from(Arc::new(config)).connect(name, tcp).await
 }
 
-/// Says this and returns all that is said back until the end, which must come.
+/// Sends `bytes` and returns all that the node sends until it closes the connection.
 async fn say(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<u8> {
     let Ok(mut stream) = tls(node, client(identity)).await else { return Vec::new() };
     let _closed = stream.write_all(bytes).await;
@@ -99,7 +99,7 @@ async fn say(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<
     heard(&mut stream).await
 }
 
-/// All until the end, however that comes.
+/// Reads until the connection ends, cleanly or not.
 async fn heard(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let mut answer = Vec::new();
     let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
@@ -130,7 +130,7 @@ fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {
     wire::encode(kind, 1, body).unwrap()
 }
 
-/// It was counted, the peers did not notice.
+/// Checks that the event was counted and did not disturb the peers.
 async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
     eventually(&format!("{times} × {count:?}"), || one.count(count) == times).await;
     assert_eq!(two.ask(one, Lane::Requests, b"ab").await, b"ba");
@@ -161,7 +161,7 @@ async fn plain_bytes_end_in_the_handshake() {
         heard(&mut tcp).await;
         unharmed(&one, &two, Count::HandshakeFailed, times).await;
     }
-    // TLS, but meant for somebody else.
+    // TLS without the peer protocol's ALPN.
     let mut config = client(None);
     config.alpn_protocols.clear();
     let mut stream = tls(&one, config).await.unwrap();
@@ -212,13 +212,13 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
 #[tokio::test]
 async fn who_dials_a_node_takes_no_other_for_it() {
     let (one, two, authority, _third) = visited().await;
-    // Somebody who stole the third node's certificate sits where the fourth one is looked for.
+    // Node 1 listens where node 4 is dialled.
     assert!(two.peers.know(NodeId(4), vec![one.place()]));
     eventually("the wrong node is noticed", || two.count(Count::WrongNode) > 0).await;
     assert_eq!(two.peers.links().len(), 2);
     assert!(two.peers.links()[1].lanes.iter().all(|lane| lane.address.is_none()));
     assert_eq!(one.count(Count::SameNode), 0);
-    // What devices are shown, in the place of a peer.
+    // A server certificate, as devices see it, in place of a peer's.
     let server = authority.node_with(5, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
@@ -248,7 +248,7 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
         assert_eq!(refusal(&say(&one, None, &words).await).reason, Reason::Purpose);
         unharmed(&one, &two, Count::NotAuthenticated, times).await;
     }
-    // As a guest, but with other words than a question.
+    // A guest sends something other than a request.
     for (times, kind) in (5..).zip([Kind::Message, Kind::Ping, Kind::Answer, Kind::Hello]) {
         let said = frames(&say(&one, None, &[hello(Purpose::Join), frame(kind, b"ab")].concat()).await);
         assert_eq!(said.iter().map(|frame| frame.kind).collect::<Vec<_>>(), [Kind::Hello]);
@@ -296,12 +296,12 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
         say(&one, Some(&third), &[&after, bytes].concat()).await;
         unharmed(&one, &two, count, before + 4).await;
     }
-    // Longer than a stranger's, for who is known.
+    // Until its Hello, even a member is held to the guest's frame limit.
     let before = one.count(Count::FrameTooLong);
     say(&one, None, &too_long).await;
     say(&one, Some(&third), &too_long).await;
     unharmed(&one, &two, Count::FrameTooLong, before + 2).await;
-    // A frame that breaks off.
+    // A truncated frame.
     for len in [2, 5, 9, good.len() - 1] {
         let before = one.count(Count::FrameTruncated);
         let mut stream = tls(&one, client(Some(&third))).await.unwrap();
@@ -311,13 +311,13 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
         heard(&mut stream).await;
         unharmed(&one, &two, Count::FrameTruncated, before + 1).await;
     }
-    // Parts, of somebody who has not said who it is, or who is no node.
+    // Parts before the Hello, or from a guest.
     let part = [&[9, 0, 0, 0, 1, 9], [0; 7].as_slice()].concat();
     say(&one, None, &part).await;
     say(&one, Some(&third), &part).await;
     say(&one, None, &[hello(Purpose::Join), part].concat()).await;
     unharmed(&one, &two, Count::FrameUnexpected, 3).await;
-    // Whole frames that have no business on a lane.
+    // Valid frames of kinds that an incoming lane does not accept.
     for (times, kind) in (4..).zip([Kind::Hello, Kind::Refusal, Kind::Answer, Kind::Unanswered, Kind::Pong]) {
         say(&one, Some(&third), &[after.as_slice(), &frame(kind, b"ab")].concat()).await;
         unharmed(&one, &two, Count::FrameUnexpected, times).await;
@@ -346,12 +346,12 @@ async fn other_versions_are_refused_with_the_versions_named() {
         assert!(refusal.text.contains("4 to 5") || other.required != 0, "{}", refusal.text);
         unharmed(&one, &two, Count::VersionRefused, times).await;
     }
-    // A layout of frames that is not known either.
+    // An unknown frame layout.
     let mut later = hello(Purpose::Join);
     later[4] = 9;
     assert_eq!(refusal(&say(&one, Some(&third), &later).await).reason, Reason::Versions);
     unharmed(&one, &two, Count::FrameUnknown, 1).await;
-    // Who is refused says why.
+    // The refused node reports the reason.
     let late = Node::start_with(&authority.node(3), Settings { versions: versions(7, 8), ..bind() });
     late.know(&one);
     eventually("the reason is there", || {
@@ -430,7 +430,7 @@ async fn a_guest_asks_one_question() {
     assert_eq!(guest::ask(&place, authority.sha256(), b"n4", PATIENCE).await.unwrap(), b"welcome n4");
     assert_eq!(guest::identify(&place, authority.sha256(), PATIENCE).await.unwrap(), one.id);
     assert!(guest::identify(&place, Authority::new().sha256(), PATIENCE).await.is_err());
-    // Another authority than the invite's: the question does not leave.
+    // If the authority is not the invite's, the request is not sent.
     let strange = guest::ask(&place, Authority::new().sha256(), b"n4", PATIENCE).await;
     assert!(matches!(strange, Err(AskError::Unreachable { .. })), "{strange:?}");
     let words = [hello(Purpose::Join), frame(Kind::Question, b"n5"), frame(Kind::Question, b"n6")].concat();

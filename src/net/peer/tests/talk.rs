@@ -1,4 +1,4 @@
-//! What nodes that know each other say.
+//! Tests messages and requests between nodes that know each other.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,7 +39,7 @@ async fn each_of_ten_thousand_answers_finds_its_question() {
         let two = &two;
         async move {
             for number in 0..100_u32 {
-                // Every other one is answered out of turn.
+                // Every second request is answered out of order.
                 let word = if number % 2 == 0 { "late" } else { "now" };
                 let body = format!("{word} {asker} {number} {}", "x".repeat((asker * number) as usize % 3000));
                 let mirrored: Vec<u8> = body.bytes().rev().collect();
@@ -109,7 +109,7 @@ async fn a_peer_that_asks_more_than_can_be_answered_is_told_so() {
     let (one, two) = pair().await;
     let mut asked = 0;
     while asked < PEER_QUESTIONS_MAX {
-        // Given up at once, being answered all the same.
+        // The calls are dropped at once, but the peer still runs them.
         let calls = (0..PEER_CALLS_MAX).map(|_| one.peers.call(two.id, Lane::Requests, b"wait", PATIENCE));
         drop(calls.collect::<Vec<_>>());
         asked += PEER_CALLS_MAX;
@@ -124,7 +124,7 @@ async fn a_peer_that_asks_more_than_can_be_answered_is_told_so() {
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");
 }
 
-/// Nothing of this awaits, so nothing is written meanwhile.
+/// The test does not await while it fills the queues, so the writer cannot drain them.
 #[tokio::test]
 async fn a_full_queue_refuses_at_once_and_gossip_drops_its_oldest() {
     let (one, two) = pair().await;
