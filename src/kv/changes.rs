@@ -18,7 +18,7 @@ use ringfort_store::partition::feeds::Polled;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 
 impl Keys {
-    /// The keys that became durable here behind a position. None where this node cannot say.
+    /// The keys that became durable on this node after the cursor. `None` if this node cannot answer the poll.
     async fn changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
         let poll = || self.0.store.feeds().poll(bucket, poller, after).filter(|_| self.0.cluster.is_serving());
         let mut polled = poll()?;
@@ -47,7 +47,7 @@ impl Keys {
             .map_or(Response::Refused(Why::NotYet), |page| Response::Changes(Box::new(page)))
     }
 
-    /// Polls any node, also this one.
+    /// Polls any node, including this one.
     pub async fn changes_at(&self, node: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
         if node == self.me() {
             return self.changes(node, bucket, after).await;

@@ -1,5 +1,5 @@
-//! Requests of devices, over the owners of a key: the cores of `proto::kv::quorum` and `proto::kv::forward`, driven by
-//! tasks. Here is what they have in common; [`write`] mints, [`read`] reads, [`forward`] hands a write to an owner.
+//! Coordinates client requests across the owners of a key, by driving the cores of `proto::kv::quorum` and
+//! `proto::kv::forward`. This file has what [`write`], [`read`] and [`forward`] share.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -21,27 +21,26 @@ pub mod read;
 pub mod timer;
 pub mod write;
 
-/// A write as it was asked for.
 #[derive(Debug, Clone)]
 pub struct WriteRequest {
     pub key: IndexKey,
     pub update: Update,
-    /// `?w=`, checked.
+    /// `?w=`, already validated.
     pub w: Option<u8>,
-    /// By the clock of the cores.
+    /// On the steady clock.
     pub deadline_ms: u64,
     /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
     pub(crate) may_repeat: bool,
 }
 
 impl WriteRequest {
-    /// With the whole time that a request may take.
+    /// A request whose deadline is the full [`OPERATION_BUDGET`].
     pub fn new(key: IndexKey, update: Update, w: Option<u8>) -> Self {
         Self { key, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET), may_repeat: true }
     }
 }
 
-/// A write that is on enough disks.
+/// A write that is durable on a quorum.
 #[derive(Debug, Clone)]
 pub struct Done {
     pub context: Context,
@@ -49,7 +48,7 @@ pub struct Done {
     pub acked_by: Vec<NodeId>,
 }
 
-/// What a write to this place needs, with more owners where the client wants more.
+/// The quorums that a write to this key needs, raised to `w` if the client asks for more.
 fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
     let known = view.bucket(key.bucket())?;
     let raised = |quorum: Quorum| {
@@ -59,12 +58,12 @@ fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>
     Some(view.assignment(key.partition()).writes(known.numbers).map(rule).map(raised).collect())
 }
 
-/// The bucket went in between.
+/// The error for a bucket that was removed during the request.
 pub fn bucket_gone(key: &IndexKey) -> NodeError {
     NodeError::NoSuchBucket { name: format!("number {}", key.bucket().0) }
 }
 
-/// How a write ended, for the node that forwarded it.
+/// The result of a write, as reported to the node that forwarded it.
 pub fn ended(result: Result<Done, NodeError>) -> Ended {
     match result {
         Ok(Done { context, stamp, acked_by }) => Ended::Ok { context, stamp, acked_by },

@@ -22,7 +22,7 @@ use ringfort_proto::log::progress::Progress;
 use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::error::NodeError;
 
-/// How long the balance reaches back.
+/// How long progress records, and so the balance of a sink, are kept.
 const PROGRESS_TTL_MS: u64 = 62 * 86_400_000;
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub struct Entries {
     full: RwLock<BTreeSet<BucketId>>,
 }
 
-/// An entry that travels with its write.
+/// A log entry that is sent together with its write.
 #[derive(Clone)]
 pub(crate) struct Logged {
     pub to: (BucketId, Addressees),
@@ -67,20 +67,20 @@ impl Keys {
         Logged { to, key: id.index_key(), object: Arc::new(Object { context, siblings, ops: Vec::new() }) }
     }
 
-    /// Writes an entry that goes with no value, for these sinks of a bucket. Returns when enough owners hold it.
+    /// Writes a log entry without a value write, for these sinks of a bucket. Returns when a quorum holds it.
     pub async fn log_for(&self, to: (BucketId, Addressees), bucket: BucketId, change: Change) -> Result<(), NodeError> {
         let id = self.next_entry(to, ring::partition_of(bucket, &change.key.0), change.logged_ms);
         self.write_to_log(id.index_key(), change.encode(), None, Context::new()).await
     }
 
-    /// The same for all sinks of a bucket, if it has any.
+    /// [`Self::log_for`] for all sinks of a bucket, if it has any.
     pub async fn log_entry(&self, view: &View, bucket: BucketId, change: Change) -> Result<(), NodeError> {
         let Some(to) = view.log_of(bucket) else { return Ok(()) };
         self.check_log_room(to.0)?;
         self.log_for(to, bucket, change).await
     }
 
-    /// Writes a progress that includes the siblings in `replaced`.
+    /// Writes a progress record that includes the siblings in `replaced`.
     pub async fn save_progress(
         &self,
         segment: Segment,

@@ -1,6 +1,6 @@
-//! The key-value service stores values in buckets. [`Keys`] is its handle: `requests` takes reads and writes, `mint` makes
-//! each new version, and the `coordinator` asks the owners of a key. `replica` answers as an owner,
-//! and `strong` has the linearizable keys.
+//! The key-value service, which stores values in buckets. [`Keys`] is its handle: `requests` takes reads and writes,
+//! `mint` creates each new version, and `coordinator` asks the owners of a key. `replica` answers as an owner, and
+//! `strong` implements linearizable keys.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub mod requests;
 pub mod row_write;
 pub mod strong;
 
-/// Reads, writes and lists keys anywhere in the cluster. Its clones are the same service.
+/// Reads, writes and lists keys anywhere in the cluster. Clones share their state.
 #[derive(Clone)]
 pub struct Keys(Arc<Inner>);
 
@@ -97,7 +97,7 @@ impl Keys {
         self.0.store.progress().purge(bucket);
     }
 
-    /// A question about a partition, as this view sees it.
+    /// Encodes a request about a partition, with this view's epoch and the partition's current floor.
     pub fn question(&self, view: &View, partition: PartitionId, left_ms: u64, request: Request) -> Vec<u8> {
         self.0.cluster.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
     }

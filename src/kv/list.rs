@@ -1,6 +1,6 @@
-//! Lists: the keys of a bucket in byte order or against it, over all partitions, page by page. A page is complete or an
-//! error; it may be short or empty, and says where to go on. [`here`] walks what this node holds, [`walk`] merges what enough
-//! owners hold.
+//! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte order. A page has no
+//! gaps, or the request fails. It may be short or empty, and says where to resume. [`here`] scans this node's data, and
+//! [`walk`] merges the scans of a quorum.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub mod here;
 pub mod joined;
 pub mod walk;
 
-/// Bytes of a value that a list shows beside its key.
+/// The largest value that a list shows beside its key.
 const SHORT_BYTES_MAX: usize = 4096;
 
 /// A page that has skipped deleted and expired keys for so long ends early, before common clients give up.
@@ -29,37 +29,31 @@ const SKIPPING_MS_MAX: u64 = 3000;
 /// A page with values ends with the one that takes it past this size.
 pub const PAGE_VALUE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// A key in a list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listed {
     pub key: Vec<u8>,
-    /// Bytes of its value, of all siblings together.
+    /// The total bytes of all siblings.
     pub size: u64,
-    /// Wall milliseconds of the last write.
+    /// Wall-clock time of the last write.
     pub at_ms: u64,
 }
 
-/// A page of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    /// In the order of the way.
     pub keys: Vec<Listed>,
-    /// Where to go on, if more may follow: the last key, or a dead one behind it.
+    /// Where to resume, if more may follow: the last key, or a deleted or expired key after it.
     pub next: Option<Vec<u8>>,
 }
 
-/// Which keys.
 #[derive(Debug, Clone)]
 pub struct Range {
-    /// Only keys that begin so.
     pub prefix: Vec<u8>,
-    /// Only keys beyond this one on the way: greater ones forward, smaller ones back.
+    /// Exclusive start: a forward list has only greater keys, a backward list only smaller ones.
     pub after: Vec<u8>,
-    /// In which order.
     pub way: Way,
 }
 
-/// Keys from one on, and before another, whichever way they are walked.
+/// `from` is inclusive and `before` exclusive, in either direction.
 #[derive(Debug, Clone, Default)]
 pub struct Bounds {
     pub from: Option<Vec<u8>>,
@@ -71,10 +65,10 @@ pub struct Bounds {
 pub struct Found {
     /// Each with its values, if they were asked for.
     pub rows: Vec<(Listed, Option<Arc<Object>>)>,
-    /// Where to go on, if more may follow.
+    /// Where to resume, if more may follow.
     pub next: Option<Vec<u8>>,
     limit: usize,
-    /// None: it holds no values.
+    /// `None` for a page without values.
     value_bytes: Option<u64>,
 }
 
@@ -106,13 +100,12 @@ enum Taken {
 }
 
 impl Keys {
-    /// A page of a bucket's keys.
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
         let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
         self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
     }
 
-    /// The same with the value of each key that has a single short one.
+    /// [`Self::list`] with the value of each key that has a single short one.
     pub async fn list_values(
         &self,
         bucket: &str,
@@ -123,7 +116,8 @@ impl Keys {
         self.list_bucket(bucket, range, limit, Depth::Whole).await
     }
 
-    /// Shows whole objects in order, deleted ones too, until `visit` returns false. `step` are fetched at a time.
+    /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches `step` objects at
+    /// first, and more in later rounds.
     pub async fn visit_objects(
         &self,
         bucket: BucketId,
@@ -198,7 +192,7 @@ impl Keys {
         Ok(found)
     }
 
-    /// Reads values in key order for a few seconds, and keeps those that pass a test. Returns also how many it has read.
+    /// Reads values in key order for a few seconds, and keeps those that pass `test`. Also returns how many it read.
     pub async fn scan(
         &self,
         bucket: &str,
@@ -221,7 +215,8 @@ impl Keys {
         Ok((found, read))
     }
 
-    /// Offers each live key before `end` to `take`, until that is full or skipping has taken too long. Returns where to go on.
+    /// Offers each live key before `end` to `take`, until the page is full or skipping takes too long. Returns where to
+    /// resume.
     async fn walk_page(
         &self,
         bucket: BucketId,
@@ -237,7 +232,7 @@ impl Keys {
         let mut has_skipped = false;
         let mut passed = None;
         let mut taken = None;
-        // One more than are shown says whether there are more.
+        // One extra row shows whether more follow.
         let mut walk = Joined::new(self, bucket, range, depth, limit + 1, turn);
         loop {
             match walk.ready() {
@@ -259,7 +254,7 @@ impl Keys {
                         walk.widen();
                     }
                     match walk.fill(until_ms).await {
-                        // The page is complete up to there.
+                        // The page is complete up to that key.
                         Err(NodeError::TooSlow { .. }) if passed.is_some() => return Ok(passed),
                         filled => filled?,
                     }

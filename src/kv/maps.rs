@@ -22,7 +22,7 @@ use super::requests::{ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::error::NodeError;
 
-/// How long a read waits for a quorum where it can do without one.
+/// How long a read waits for a quorum that it does not strictly need.
 pub(super) const OPTIONAL_QUORUM_MS: u64 = 500;
 
 fn unfit(why: String) -> NodeError {
@@ -111,7 +111,8 @@ impl Keys {
         }
     }
 
-    /// Reads a record with its strong fields. Without a majority it has only the others, and names these.
+    /// Reads a record with its strong fields. Without a majority, it returns only the merged fields and names the
+    /// strong ones as unavailable.
     pub(super) async fn get_record(
         &self,
         view: &View,
@@ -141,7 +142,8 @@ impl Keys {
         rule.owners.iter().filter(|owner| self.0.cluster.is_up(**owner)).count() < rule.need
     }
 
-    /// A read that may miss a write anyway goes on with one owner, so that a minority can read what it writes.
+    /// Reads from a bucket whose reads may miss a write anyway. Falls back to one owner, so that a minority can read
+    /// what it writes.
     pub(super) async fn read_weak_record(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
         if !self.lacks_read_quorum(key) {
             match self.read_object(key, Level::default(), now_ms() + OPTIONAL_QUORUM_MS).await {
@@ -152,8 +154,8 @@ impl Keys {
         self.read_one(key, now_ms() + time::millis(OPERATION_BUDGET)).await
     }
 
-    /// Meets every acknowledged write, also in a bucket whose own reads may miss one. It asks all live owners if the first
-    /// answer lacks one of these writes, because a log entry can be taken before its write has reached a quorum.
+    /// Sees every acknowledged write, even in a bucket whose normal reads may miss one. It asks all live owners if the
+    /// first answer lacks one of `writes`, because a log entry can be taken before its write has reached a quorum.
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,

@@ -1,5 +1,5 @@
-//! The one place where a new version of a key is made. Writes of a lone node, coordinated writes, their second rounds and
-//! the rows of imports all come through [`Keys::mint`].
+//! Creates every new version of a key. Single-node writes, coordinated writes, their second rounds and imported rows
+//! all go through [`Keys::mint`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,17 +25,16 @@ use ringfort_store::partition::{Decision, Next, Pending};
 #[derive(Clone, Copy)]
 pub enum Rule<'a> {
     Always,
-    /// Not if the stored object passes this test.
+    /// Skip the update if the stored object passes this test.
     Unless(&'a dyn Fn(&Object) -> bool),
-    /// Once more, above a higher stamp that another owner holds. `repeats` is the version that the first round found, if
-    /// that round was itself a retry.
+    /// Apply it again, above a higher stamp that another owner holds. `repeats` is the version that the first round
+    /// found, if that round was itself a retry.
     Above {
         stamp: Stamp,
         repeats: Option<Dot>,
     },
 }
 
-/// The version of a key that an update has made.
 pub struct Version {
     /// The whole object with this version in it.
     pub object: Arc<Object>,
@@ -72,7 +71,7 @@ fn replaced(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
     gone.map(|sibling| (sibling.stamp, sibling.dot)).collect()
 }
 
-/// An update in this node's journal, or on its way there.
+/// An update that is in this node's journal or queued for it.
 pub(super) struct Minted {
     /// None if the [`Rule`] left the key as it is.
     pub version: Option<Version>,
@@ -109,7 +108,7 @@ impl Keys {
                 }
             };
             match (outcome, room) {
-                // Only now: a retry of what is stored already is answered also on a full disk.
+                // Room is checked this late so that a retry of a stored write succeeds even on a full disk.
                 (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
                 (Outcome::Applied { object, context, stamp }, Ok(())) => {
                     let object = Arc::new(object);
@@ -143,17 +142,17 @@ impl Keys {
         rule: Rule<'_>,
         log: Option<BucketId>,
     ) -> Result<(), NodeError> {
-        // A write whose first round is stored goes on.
+        // A write whose first round is stored must continue.
         if matches!(rule, Rule::Above { .. }) {
             return Ok(());
         }
         log.map_or(Ok(()), |log| self.check_log_room(log))?;
-        // These two free space.
+        // Deletes and progress records free space.
         let is_progress = entry::is_log(key.bucket()) && key.user_key().first() == Some(&entry::PROGRESS);
         if update.action == Action::Delete || is_progress { Ok(()) } else { self.0.disk.check_space() }
     }
 
-    /// A repeat that was not answered here gets an entry too: its value may have come here by repair, without one.
+    /// A retry that this node has not answered gets a log entry too: its value may have arrived by repair, without one.
     fn decide(
         &self,
         key: &IndexKey,
@@ -174,7 +173,7 @@ impl Keys {
         Decision::Log(entry, object, Ok(Some(version)))
     }
 
-    /// Gives a version a new entry, for sinks that came after it was minted.
+    /// Gives a version a new log entry, for sinks that were added after it was created.
     pub(super) fn log_again(
         &self,
         to: (BucketId, Addressees),
@@ -204,7 +203,7 @@ impl Keys {
     }
 }
 
-/// Which operations are remembered now.
+/// The time by which stored operation ids expire, and whether this process has only just started.
 pub fn memory() -> Memory {
     let (now_ms, lived_ms) = time::steady_ms();
     Memory { now_ms, just_begun: lived_ms < time::millis(MEMORY_GRACE) }

@@ -7,10 +7,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Keys {
-    /// Removes a bucket and all its data. An unfinished restore of that bucket is given up.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`] and others.
+    /// Removes a bucket and all its data, and cancels an unfinished restore of it.
     pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         match self.0.control.bucket_view(name).await {
             Ok(bucket) => {

@@ -19,7 +19,7 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::{Pending, StoreError};
 
-/// A merge on its way to this node's disk.
+/// A merge that is not yet known to be durable.
 struct Merging {
     key: IndexKey,
     kind: Kind,
@@ -41,7 +41,7 @@ impl Replica {
         Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), keys, store: runtime.store.clone() }
     }
 
-    /// What this node holds durably at a place.
+    /// A summary of what this node holds durably for a key.
     pub fn holding(&self, key: &IndexKey) -> Holding {
         let object = match self.store.read(key) {
             Ok(Some(object)) => object,
@@ -54,7 +54,8 @@ impl Replica {
         Holding::Object { digest: object.fingerprint(), size, values }
     }
 
-    /// What is held, for people: owners only, so that what is left of a partition given up is not taken for a copy.
+    /// Reports [`Self::holding`] for diagnostics. Only an owner answers, so that the remains of a partition that has
+    /// moved are not mistaken for a replica.
     pub fn show(&self, view: &View, key: &WireKey) -> Response {
         let Some(key) = key.get() else { return Response::Refused(Why::NotYet) };
         let Some(Known { numbers, .. }) = view.bucket(key.bucket()) else { return Response::Refused(Why::NotYet) };
@@ -64,15 +65,15 @@ impl Replica {
         Response::Where(self.holding(&key))
     }
 
-    /// What is durable at a place.
+    /// The durable object of a key.
     pub fn held(&self, key: &WireKey) -> Result<(IndexKey, Option<Arc<Object>>), Why> {
         let key = key.get().ok_or(Why::NotYet)?;
-        // What is damaged here is not served; others have it.
+        // Other owners can serve an object that is damaged here.
         let object = self.store.read(&key).map_err(|_damaged| Why::NotYet)?;
         Ok((key, object))
     }
 
-    /// Merges objects that were sent at this time of the sender's steady clock, and returns when all are durable.
+    /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<Merged> {
         let clocks = (sent_ms, now_ms());
         let mut all: Vec<_> = merges.into_iter().map(|merge| self.start_merge(view, &merge, clocks)).collect();
@@ -90,8 +91,8 @@ impl Replica {
             Ok((key.partition(), epoch, top))
         };
         let all: Vec<_> = all.into_iter().map(|one| one.and_then(held)).collect();
-        // Meanwhile this node may have adopted a newer layout, and given the partition's new owners all that it had. The
-        // object is not among that, and must not count under the old rules.
+        // Meanwhile this node may have adopted a newer layout and handed the partition to its new owners without this
+        // object. The merge must then not count under the old rules.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let outcome = |one| match one {
@@ -118,9 +119,9 @@ impl Replica {
         }
     }
 
-    /// Does a write in another node's place: only an owner may, and a forward is never forwarded.
+    /// Coordinates a write that another node forwarded. Only an owner may, and it never forwards the write again.
     pub fn take_forward(&self, from: NodeId, view: &View, forwarded: Forwarded, deadline_ms: u64) -> Response {
-        // It may have waited while this process stood still: whoever sent it has gone on to another owner.
+        // The request may have waited while this process was paused, and its sender has then tried another owner.
         if pulse::just_stood_still() {
             return Response::Refused(Why::NotYet);
         }

@@ -1,5 +1,6 @@
-//! Reads and writes of one key: turns options into an update, applies it to the key's partition, returns a receipt.
-//! A key that only this node owns is written and read here; one with several owners by [`coordinator`](super::coordinator).
+//! Reads and writes of one key: turns options into an update, applies it to the key's partition, and returns a receipt.
+//! A key that only this node owns is handled here. [`coordinator`](super::coordinator) handles keys with several
+//! owners.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,17 +32,13 @@ use ringfort_proto::kv::strong::operation::{self, Operation};
 use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::error::NodeError;
 
-/// Makes operation ids that nobody else makes: a random start and a count.
+/// Generates unique operation ids from a random start and a counter.
 pub struct OpIds {
     start: u128,
     count: AtomicU64,
 }
 
 impl OpIds {
-    /// A new series.
-    ///
-    /// # Errors
-    /// Where there is no entropy.
     pub fn new() -> std::io::Result<Self> {
         Ok(Self { start: rng::u128()?, count: AtomicU64::new(0) })
     }
@@ -51,10 +48,9 @@ impl OpIds {
     }
 }
 
-/// How long a receipt waits for the number of values that stand side by side.
+/// How long a receipt waits for the number of siblings.
 const COUNT_BUDGET: Duration = Duration::from_millis(100);
 
-/// How a client wants a write done.
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
     /// `Ringfort-Context`.
@@ -63,7 +59,7 @@ pub struct WriteOptions {
     pub if_absent: bool,
     /// `If-Match`.
     pub if_match: Option<Vec<String>>,
-    /// `Idempotency-Key`, with whatever tells one caller's keys from another's.
+    /// `Idempotency-Key`, combined with the caller's identity so that the keys of different callers do not collide.
     pub idempotency: Option<Vec<u8>>,
     /// `?ttl=`.
     pub ttl_ms: Option<u64>,
@@ -71,18 +67,17 @@ pub struct WriteOptions {
     pub w: Option<u8>,
 }
 
-/// From how many owners a client wants to hear.
+/// How many owners must answer a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// One, the nearest that is synced: fast, and perhaps stale.
+    /// The nearest synced owner: fast, but possibly stale.
     Local,
-    /// As many as the bucket says.
+    /// The bucket's R.
     #[default]
     Quorum,
     All,
 }
 
-/// How a client wants a read done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadOptions {
     /// `?r=`.
@@ -96,43 +91,40 @@ pub struct ReadOptions {
 pub struct Receipt {
     /// Always `ok`.
     pub outcome: &'static str,
-    /// For the next write by whoever saw this one only.
+    /// The context for a following write by a client that has seen only this one.
     pub context: String,
-    /// Owners on whose disk it is.
+    /// The owners that have the write on disk.
     pub acked_by: Vec<NodeId>,
     pub owners: Vec<NodeId>,
-    /// It is synced, not only written.
+    /// The write is synced to disk, not only written.
     pub synced: bool,
     pub at: String,
-    /// How many values stand side by side now, where others wrote at the same moment.
+    /// The number of siblings, if concurrent writes have left more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<usize>,
-    /// A later read may miss it, by the bucket's own numbers.
+    /// The bucket's R and W allow a later read to miss this write.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub weak: bool,
-    /// Of the value that was stored in a strong bucket, for the next condition.
+    /// The ETag of the value stored in a strong bucket, for the next conditional write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
 }
 
-/// One value of a read.
+/// The result of a read.
 #[derive(Debug, Clone)]
 pub struct Value {
     pub object: Arc<Object>,
     /// `Ringfort-Context`.
     pub context: String,
-    /// The wall clock the read went by.
+    /// The wall-clock time that the read uses for expiry.
     pub now_ms: u64,
-    /// The strong fields of a record that this read does not give.
+    /// The strong fields of a record that are missing from this read.
     pub unavailable: Vec<String>,
 }
 
-/// Where a key lies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyOwners {
-    /// The slice of the ring.
     pub partition: PartitionId,
-    /// The nodes that keep it.
     pub owners: Vec<NodeId>,
 }
 
@@ -205,7 +197,7 @@ impl Keys {
         })
     }
 
-    /// Writes a strong key. Returns also the ETag of the new value.
+    /// Writes a strong key. Also returns the ETag of the new value.
     pub async fn write_strong(&self, key: &IndexKey, update: Update) -> Result<(Done, String), NodeError> {
         let Update { action, condition, op, keyed, .. } = update;
         match action {
@@ -222,19 +214,19 @@ impl Keys {
         Ok((Done { context, stamp, acked_by: accepted_by }, operation::etag(dot)))
     }
 
-    /// Reads a strong key, in the form that other kinds have.
+    /// Reads a strong key, and returns it as an object like those of other bucket kinds.
     pub(super) async fn read_strong(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
         Ok(self.0.strong.read(key).await?.map(|value| Arc::new(cell::plain(value))))
     }
 
-    /// Stores a value in a bucket that no request can name.
+    /// Stores a value in an internal bucket, which clients cannot address.
     pub async fn put_internal(&self, view: &View, bucket: &Bucket, key: &Key, action: Action) -> Result<(), NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         let update = self.update_of(bucket, &index_key, action, WriteOptions::default())?;
         self.write(view, WriteRequest::new(index_key, update, None)).await.map(drop)
     }
 
-    /// Replaces some siblings of a key in a bucket that no request can name.
+    /// Replaces some siblings of a key in an internal bucket.
     pub async fn replace_internal(
         &self,
         bucket: &str,
@@ -253,7 +245,7 @@ impl Keys {
             .map(drop)
     }
 
-    /// Reads a value of a bucket that no request can name.
+    /// Reads a value from an internal bucket.
     pub async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
         let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
         let object = self.read_key(&IndexKey::new(id, key), None).await?;
@@ -261,9 +253,9 @@ impl Keys {
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
     }
 
-    /// What a read quorum holds of a place, perhaps together with one certain owner.
+    /// Reads a key from a read quorum, which includes the owner `including` if one is given.
     pub async fn read_key(&self, key: &IndexKey, including: Option<NodeId>) -> Result<Option<Arc<Object>>, NodeError> {
-        // It needs no certain owner: a linearizable read settles whatever any owner has accepted before.
+        // `including` is not needed: a linearizable read settles whatever any owner has accepted before.
         if self.is_strong(key) {
             return Box::pin(self.read_strong(key)).await;
         }
@@ -273,14 +265,14 @@ impl Keys {
         self.read_object(key, Level { including, ..Level::default() }, now_ms() + time::millis(OPERATION_BUDGET)).await
     }
 
-    /// How many values the nearest owner has of a key, where there are several.
+    /// The number of siblings on the nearest owner, if there are several.
     async fn count_siblings(&self, key: &IndexKey, deadline_ms: u64) -> Option<usize> {
-        // The write is done: nobody waits long for a count.
+        // The write is done, so the count is not worth a long wait.
         let object = timeout(COUNT_BUDGET, self.read_one(key, deadline_ms)).await.ok()?.ok()??;
         Some(object.live(time::wall_ms()).count()).filter(|count| *count > 1)
     }
 
-    /// Writes here, over the owners, or at one of them.
+    /// Writes locally, coordinates the write, or forwards it to an owner.
     pub(crate) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
         let key = &wanted.key;
         let assignment = view.assignment(key.partition());
@@ -301,7 +293,7 @@ impl Keys {
             if let Some(pending) = pending {
                 pending.durable().await?;
             }
-            // Others may have come to own it meanwhile: then it is theirs as well, as an operation that is known here.
+            // If other nodes became owners meanwhile, the write continues below as a retry, which replicates it.
             if self.view().assignment(key.partition()).epoch == assignment.epoch {
                 return Ok(Done { context, stamp, acked_by: vec![me] });
             }
@@ -318,21 +310,20 @@ impl Keys {
             self.coordinate(wanted).await
         };
         match written {
-            // It is on this disk already: nobody can say any more that nothing was changed.
+            // A write that is already on this disk must not be reported as having changed nothing.
             Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => written,
             Err(_) if stored_here => Err(NodeError::OutcomeUnknown { acked_by: vec![me] }),
             Err(_) => written,
         }
     }
 
-    /// Whether this node is among the owners of a place.
     pub fn owns(&self, key: &IndexKey) -> bool {
         let view = self.view();
         let known = view.bucket(key.bucket());
         known.is_some_and(|known| view.assignment(key.partition()).is_owner(self.me(), known.numbers))
     }
 
-    /// Whether this node is the only one that has to do with a partition.
+    /// Whether this node is the partition's only owner, is synced and serving, and no move is planned.
     pub fn is_alone(&self, assignment: &Assignment) -> bool {
         let me = self.me();
         assignment.next.is_none()
@@ -341,18 +332,16 @@ impl Keys {
             && self.0.cluster.is_serving()
     }
 
-    /// What names exactly the live values of a key, for [`Keys::put_unchanged`]; empty where there is none.
+    /// A tag that identifies the live values of a key, for [`Keys::put_unchanged`]. Empty if there are none.
     #[must_use]
     pub fn state_of(value: Option<&Value>) -> String {
         let some = value.filter(|value| value.object.live(value.now_ms).next().is_some());
         some.map(|value| value.object.etag(value.now_ms)).unwrap_or_default()
     }
 
-    /// Stores or deletes where the key's live values are still those of `state`, as a person saw them. In an lww or map bucket,
-    /// which keeps no condition, it is looked at just before: of two at the same moment the later one stays.
-    ///
-    /// # Errors
-    /// [`NodeError`]; [`Refusal::ConditionFailed`] where somebody else changed them.
+    /// Stores or deletes only if the key's live values still match `state`, which a user saw. Otherwise it fails with
+    /// [`Refusal::ConditionFailed`]. An `lww` or `map` bucket has no conditional writes, so it is checked just before
+    /// the write, and the later of two concurrent writes wins.
     pub async fn put_unchanged(
         &self,
         bucket: &str,
@@ -402,7 +391,8 @@ impl Keys {
         Ok(Update { kind: bucket.definition.kind, action, basis, condition, op, keyed, op_until_ms })
     }
 
-    /// Reads what enough owners hold durably of a key; `None` where there is no live value.
+    /// Reads the durable object of a key from enough owners. `None` if they hold none. The object may have no live
+    /// value.
     pub async fn get(&self, bucket: &str, key: &Key, options: ReadOptions) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
@@ -412,7 +402,7 @@ impl Keys {
         self.get_from(&view, bucket, key, options).await
     }
 
-    /// The same without the strong fields of a record, which a watch does not see.
+    /// [`Self::get`] without the strong fields of a record, which a watch does not see.
     pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with(bucket).await?;
         self.get_from(&view, view.named(bucket)?, key, ReadOptions::default()).await
@@ -450,11 +440,11 @@ impl Keys {
         Ok(object.map(|object| self.value_of(&index_key, object)))
     }
 
-    /// Whether a key held this object at some moment at or after the one at which it held `known`.
+    /// Whether `object` is the same state of the key as `known`, or a later one.
     pub fn is_not_older(&self, key: &IndexKey, object: &Object, known: Option<&Object>) -> bool {
         match known {
             Some(known) if object.context.includes(&known.context) => true,
-            // A strong key that is absent tells nothing of its past.
+            // An absent strong key has no history to compare with.
             None => !self.is_strong(key),
             Some(known) => self.is_strong(key) && object.top().map(|top| top.0) > known.top().map(|top| top.0),
         }
@@ -473,10 +463,6 @@ impl Keys {
         Value { object, context, now_ms: time::wall_ms(), unavailable }
     }
 
-    /// Where a key lies.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`].
     pub fn key_owners(&self, bucket: &str, key: &Key) -> Result<KeyOwners, NodeError> {
         let view = self.view();
         let bucket = view.named(bucket)?;
@@ -485,20 +471,19 @@ impl Keys {
     }
 }
 
-/// Those that keep a key.
 fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
     view.assignment(key.partition()).write_owners(bucket.numbers).collect()
 }
 
-/// `?w=` and `?r=` may only raise.
+/// `?w=` and `?r=` may only raise the bucket's number.
 fn check_raised(field: &'static str, asked: Option<u8>, least: u8, most: u8, owners: usize) -> Result<(), NodeError> {
     match asked {
         Some(asked) if asked < least || asked > most => Err(NodeError::OutOfRange {
             field,
             reason: format!("{asked} is not within {least} to {most}; it may only raise the bucket's number"),
         }),
-        // With fewer nodes than N all of them are owners and the bucket's numbers become their majority; a number
-        // above the bucket's is meant literally.
+        // With fewer than N nodes, all are owners and the bucket's number shrinks to their majority. A number above the
+        // bucket's is taken literally.
         Some(asked) if asked > least && usize::from(asked) > owners => {
             Err(NodeError::NoQuorum { wanted: asked, owners: u8::try_from(owners).unwrap_or(u8::MAX) })
         }

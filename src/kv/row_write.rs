@@ -26,16 +26,16 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::Pending;
 
-/// What a row counts beside its value.
+/// The bytes that a row counts for, in addition to its value.
 const IMPORT_ROW_WEIGHT: usize = 1024;
-/// The same for a row that sends messages of its own: 512 of those leave room for the calls of devices.
+/// The same for a row that sends its own messages. A limit of 512 such rows leaves room for client requests.
 const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
-/// Between two tries to write a row of an import.
+/// The pause between two tries to write a row.
 const ROW_PAUSE: Duration = Duration::from_millis(200);
-/// An expiry that a row names reaches the disk so much later, and is still the same.
+/// Expiry times this close count as equal, because a row's TTL starts only when the row is written.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
-/// How long a row that only a merge can produce is tried. It may have dozens of MiB.
+/// How long to retry a row that can only be written as a merge. It may have dozens of MiB.
 const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
 
 /// What a row did to its key.
@@ -50,7 +50,7 @@ pub enum Effect {
 #[derive(Clone, Copy)]
 struct Comparison {
     effect: Effect,
-    /// Also an unchanged row is written if it gets another expiry.
+    /// An unchanged row is still written if its expiry differs.
     must_write: bool,
 }
 
@@ -78,33 +78,33 @@ impl Comparison {
     }
 }
 
-/// Whether a row has to be written.
+/// The row's effect if it is known to need a write, or else the rule for comparing it with the owners' value.
 #[derive(Clone, Copy)]
 enum Need {
     Known(Effect),
     AskOwners(ExistingRow),
 }
 
-/// The strong fields of a record, and their place.
+/// The strong fields of a record, and their key in the internal bucket.
 struct StrongFields {
     key: IndexKey,
     patch: Patch,
 }
 
-/// A row on its way to the disks.
+/// A row that is being written.
 pub enum RowWrite {
     /// Nothing to wait for.
     Stored(Effect),
     /// This node was the only owner in that epoch.
     Alone { effect: Effect, pending: Pending, epoch: u64, wanted: WriteRequest },
-    /// It is in a batch for the other owners.
+    /// The row is in a write batch for the other owners.
     Batched { effect: Effect, pending: PendingWrite, wanted: WriteRequest },
-    /// A task reads, forwards or repeats it.
+    /// A task reads, forwards or retries the row.
     InTask(oneshot::Receiver<Result<Effect, NodeError>>),
 }
 
 impl RowWrite {
-    /// What it counts towards the bytes that an import has under way.
+    /// What the row counts towards an import's bytes in flight.
     pub fn weight(&self, action: &Action) -> usize {
         let value = if let Action::Put { body, .. } = action { body.0.len() } else { 0 };
         // Even the largest rows share a sync with some others.
@@ -112,7 +112,7 @@ impl RowWrite {
             + if matches!(self, Self::InTask(_)) { IMPORT_TASK_WEIGHT } else { IMPORT_ROW_WEIGHT }
     }
 
-    /// Waits for its batch, and starts another try where that failed. Blocks.
+    /// Blocks until the row's batch ends, and starts a retry after a transient failure.
     pub fn after_first_try(self, kv: &Keys) -> Result<Self, NodeError> {
         let Self::Batched { effect, pending, wanted } = self else { return Ok(self) };
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
@@ -121,7 +121,7 @@ impl RowWrite {
         }
     }
 
-    /// Returns when it is on enough disks. Blocks.
+    /// Blocks until the row is durable on a quorum.
     pub fn durable_blocking(self, kv: &Keys) -> Result<Effect, NodeError> {
         match self {
             Self::Stored(effect) => Ok(effect),
@@ -140,14 +140,14 @@ impl RowWrite {
 }
 
 impl Keys {
-    /// Waits a while for the index to take a step.
+    /// Waits up to `a_while` for the index to advance.
     pub fn wait_for_index(&self, a_while: Duration) {
         let progress = self.0.store.progress();
-        // Late or failed: the caller looks again, with a deadline of its own.
+        // On a timeout or failure the caller checks again, with its own deadline.
         let _late = progress.wait_for(progress.applied() + 1, time::mono() + a_while);
     }
 
-    /// Stores one row of an import: what is there now is replaced, or left where it is the same already.
+    /// Starts to write one row of an import. `existing` decides what happens to a current value.
     pub fn put_row(
         &self,
         bucket: &Bucket,
@@ -199,15 +199,15 @@ impl Keys {
         }
     }
 
-    /// As [`Self::put_row`], over several owners.
+    /// [`Self::put_row`] for a key with several owners.
     fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
-        // A row that replaces and differs here is written whatever others hold; they need not be asked.
+        // A replacing row that differs from the local value is written whatever the others hold, so skip the read.
         let here =
             (existing == ExistingRow::Replace && self.owns(&wanted.key)).then(|| self.0.store.newest(&wanted.key));
         let compared =
             here.and_then(Result::ok).map(|here| Comparison::of(here.as_deref(), &wanted.update.action, existing));
         let known = compared.filter(|it| it.must_write).map(|it| it.effect);
-        // In a bucket of siblings a write first reads what it replaces.
+        // Only `lww` can skip the task: in a `siblings` bucket a write first reads what it replaces.
         if let Some(effect) = known
             && wanted.update.kind == Kind::Lww
             && self.0.cluster.is_serving()
@@ -233,7 +233,7 @@ impl Keys {
         })
     }
 
-    /// Restores a key whose values are more or larger than a write may leave.
+    /// Restores a key that has more or larger values than an ordinary write allows.
     pub fn put_merged_row(
         &self,
         bucket: &Bucket,
@@ -282,7 +282,7 @@ impl Keys {
         Ok((!patch.edits.is_empty()).then_some(StrongFields { key, patch }))
     }
 
-    /// Strong fields that the row does not have stay. `effect` is that of the merged fields.
+    /// Keeps strong fields that the row does not have. `effect` is the effect on the merged fields.
     async fn write_strong_fields(
         &self,
         fields: Option<StrongFields>,
@@ -314,7 +314,7 @@ impl Keys {
                 comparison.effect
             }
         };
-        // The time counts from here, as the importer may come late to a row that failed. The operation stays the same.
+        // The budget starts here, because the importer may reach a failed row late. The operation id stays the same.
         let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
         let update = Update { op_until_ms: Some(until_ms), ..wanted.update.clone() };
         loop {
@@ -347,10 +347,10 @@ fn is_transient(error: &NodeError) -> bool {
 /// What an import does with a key that has a value already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingRow {
-    /// Replaces it, unless it is the same and ends at the same time.
+    /// Replaces it, unless the value and its expiry are the same.
     Replace,
-    /// Leaves it: the import goes on after an interruption, and what others changed meanwhile stays.
+    /// Keeps it. An import that resumes after an interruption preserves what others changed meanwhile.
     Keep,
-    /// Leaves it and puts the new one beside it, unless it is there: these were concurrent values elsewhere.
+    /// Adds the new value as a sibling, unless it is already there. The values were concurrent at their source.
     Beside,
 }

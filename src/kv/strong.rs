@@ -1,5 +1,6 @@
-//! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has requests on this node has a
-//! [`queue`], which proposes them. The [`batcher`] takes the questions of all keys to their owners, where the [`acceptor`] answers.
+//! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has requests on this node
+//! has a [`queue`], which proposes them. The [`batcher`] sends the messages of all keys to their owners, where the
+//! [`acceptor`] answers.
 
 mod acceptor;
 mod batcher;
@@ -43,20 +44,20 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_store::partition::open::DiskStore;
 
-/// How long a request waits for a majority that is out of reach.
+/// How long a request waits for an unreachable majority.
 const NO_MAJORITY_MS: u64 = 1500;
-/// How long it waits for one that is slow. A node that has handed it over waits a little longer.
+/// How long a request waits for a slow majority. A node that has handed the request over waits a little longer.
 const SLOW_MAJORITY_MS: u64 = (OPERATION_BUDGET.as_secs() - 1) * 1000;
 /// Bytes of large values that a node proposes at a time. With more, the rounds of all of them would time out together.
 const LARGE_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 const LARGE_BYTES_MIN: usize = 16 * 1024;
-/// How long a node hands the requests of a key over at once, after it has met a rival there.
+/// How long a node hands over a key's requests immediately, after it has met a competing proposer.
 const CONTENDED_MS: u64 = 1000;
-/// A node from which nothing came for this long is out of reach. Connections ping twice as often.
+/// A node that has sent nothing for this long is unreachable. Connections ping twice as often.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
-/// How often a request that waits long checks that it waits for nodes within reach.
+/// How often a waiting request checks that the nodes it waits for are reachable.
 const CHECK_EVERY_MS: u64 = 250;
-/// A doubt is mostly a write under way. A read waits this long for its end, because a proposal would defeat it.
+/// A doubtful read usually means a write in progress. The read waits this long, because a proposal would preempt it.
 const DOUBT_PAUSE: Duration = Duration::from_millis(2);
 
 pub struct Strong {
@@ -93,7 +94,7 @@ pub struct Written {
     pub(crate) accepted_by: Vec<NodeId>,
 }
 
-/// Who must answer for a key, and in which epoch; none if its bucket is gone.
+/// The quorum rules and epoch of a key. `None` if its bucket is gone.
 fn rules_of(view: &View, key: &IndexKey) -> Option<(Rules, u64)> {
     let numbers = view.bucket(key.bucket())?.numbers;
     let assignment = view.assignment(key.partition());
@@ -155,7 +156,7 @@ impl Strong {
         }
     }
 
-    /// Waits in line with other large values. It leaves a third of the request's time for the proposal.
+    /// Queues behind other large values, but leaves a third of the request's time for the proposal.
     async fn room(&self, key: &IndexKey, bytes: usize, began_ms: u64) -> Result<SemaphorePermit<'_>, NodeError> {
         let mut turn = pin!(self.large.acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0)));
         loop {
@@ -210,7 +211,7 @@ impl Strong {
         Ok(Verdict::Doubt)
     }
 
-    /// Has an operation go through a proposal, here or at the key's first owner.
+    /// Runs an operation through a proposal, on this node or on the key's first owner.
     async fn decide(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -243,7 +244,7 @@ impl Strong {
         let reached = rules.reads.owners.iter().filter(|owner| self.reaches(**owner)).count();
         match self.store.read(key) {
             Err(damaged) if rules.reads.owners == [self.cluster.who.node] => damaged.into(),
-            // Owners within reach may have refused, so it is not known which of them are to blame.
+            // Reachable owners may have refused, so it is not known which of them failed.
             Ok(_) | Err(_) => NodeError::TooFewOwners { answered: reached.min(need.saturating_sub(1)), need },
         }
     }
@@ -291,7 +292,7 @@ impl Strong {
         Response::Decided(Box::new(decided))
     }
 
-    /// Answers questions that another node sent at this time of its steady clock.
+    /// Answers another node's questions. `sent_ms` is on the sender's steady clock.
     pub async fn answer(&self, mut questions: Vec<Question>, sent_ms: u64) -> Response {
         for question in &mut questions {
             if let Step::Accept(proposal) = &mut question.step {
@@ -314,7 +315,7 @@ impl Strong {
         })
     }
 
-    /// Another node that proposes for a contended key; none if this one does.
+    /// The node that proposes for a contended key. `None` if this node does.
     fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let (rules, _) = rules_of(&self.control.view(), key)?;
         let peer_status = self.cluster.peer_status();

@@ -17,7 +17,7 @@ use ringfort_runtime::cluster::view::{Lane, View, now_ms};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 
-/// Of objects in one message. A larger object goes alone.
+/// Limit for the objects in one message. A larger object gets its own message.
 const MESSAGE_BYTES: usize = 128 * 1024;
 
 pub struct Foreign {
@@ -28,8 +28,8 @@ pub struct Foreign {
 }
 
 impl Keys {
-    /// Whether each object is durable on a quorum. One that is not met a purge or a new layout, and must be read again.
-    /// An error says that too few owners take it.
+    /// Returns for each object whether it is durable on a quorum. `false` means that a purge or a new layout
+    /// intervened, and the caller must read the object again. An error means that too few owners accepted it.
     pub async fn absorb(&self, view: &View, all: &[Foreign]) -> Vec<Result<bool, NodeError>> {
         let rules: Vec<_> = all.iter().map(|one| write_rules(view, &one.key, None).unwrap_or_default()).collect();
         let mut shares: BTreeMap<NodeId, Vec<(usize, &Foreign)>> = BTreeMap::new();

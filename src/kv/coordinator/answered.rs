@@ -1,5 +1,5 @@
-//! Answers to named writes of `lww` buckets. A repeated request gets the answer of the first one, though another write may have
-//! replaced its value since: what is stored does not tell whether the first one was ever answered.
+//! Remembers the answers to `lww` writes that have an `Idempotency-Key`. A retry gets the first answer, even if another
+//! write has replaced the value since. The stored object does not show whether the first try was answered.
 
 use std::collections::VecDeque;
 
@@ -8,15 +8,14 @@ use parking_lot::Mutex;
 use crate::coordinator::Done;
 use ringfort_base::id::{BucketId, OpId};
 
-/// Answers to writes with an `Idempotency-Key` that a node keeps in memory: some 1 MiB.
+/// The answers take about 1 MiB of memory at this limit.
 const ANSWERS_KEPT_MAX: usize = 4096;
 
-/// The latest answers of this node, the oldest first. A bucket that is created again has the same operation ids.
+/// Oldest first. The key includes the bucket id, because a recreated bucket has the same operation ids.
 #[derive(Default)]
 pub(crate) struct Answered(Mutex<VecDeque<((BucketId, OpId), Done)>>);
 
 impl Answered {
-    /// Keeps an answer. The oldest one goes where there are too many.
     pub(super) fn keep(&self, op: (BucketId, OpId), done: Done) {
         let mut answers = self.0.lock();
         if answers.len() >= ANSWERS_KEPT_MAX {
@@ -25,7 +24,6 @@ impl Answered {
         answers.push_back((op, done));
     }
 
-    /// The answer to an operation.
     pub fn find(&self, op: (BucketId, OpId)) -> Option<Done> {
         let answers = self.0.lock();
         answers.iter().rev().find(|(known, _)| *known == op).map(|(_, done)| done.clone())

@@ -21,7 +21,7 @@ use ringfort_store::partition::Pending;
 const WRITE_BATCH_BYTES: usize = 128 * 1024;
 
 impl Keys {
-    /// Drives a write to its end, also past its answer and when its client has gone.
+    /// Drives a write to completion, even after it has been answered or its client has disconnected.
     pub(super) fn replicate(&self, run: Run) {
         let Some(claim) = self.0.batcher.push(run) else { return };
         let kv = self.clone();
@@ -41,11 +41,11 @@ struct Batch {
     sends_singly: bool,
 }
 
-/// Objects that go to the same owners.
+/// Objects for the same set of owners.
 struct Message {
     to: Owners,
     merges: Vec<Merge>,
-    /// Index, epoch and round of each write, and the positions of its merges: perhaps a log entry, and then its value.
+    /// Index, epoch and round of each write, and the positions of its merges: an optional log entry, then the value.
     writes: Vec<(usize, u64, u32, Range<usize>)>,
     bytes: usize,
 }
@@ -73,7 +73,7 @@ impl Batch {
     }
 
     fn handle(&mut self, events: Vec<(usize, Event)>) {
-        // The view comes first: no answer counts under rules that this node knows to be over.
+        // Refresh the view first, so that no answer counts under an epoch that this node knows has ended.
         let view = self.kv.view();
         let now_ms = now_ms();
         self.writes.iter_mut().for_each(|run| run.refresh(&self.kv, &view));
@@ -85,7 +85,6 @@ impl Batch {
         }
     }
 
-    /// Starts what the writes need next.
     fn perform(&mut self) {
         let mut messages = Vec::new();
         let mut syncs = Vec::new();
@@ -162,7 +161,7 @@ fn pack(
     }
 }
 
-/// What an answer to `count` merges says of one of them; `None` where the owner could not read the message.
+/// The outcome of the `nth` of `count` merges. `None` if the owner could not read the message.
 fn outcome(answer: &ResponseFrame, nth: usize, count: usize) -> Option<Merged> {
     match (&answer.response, count) {
         (Response::Merged(all), _) => Some(all.get(nth).copied().unwrap_or(Merged::Refused)),
@@ -195,7 +194,7 @@ mod tests {
     use ringfort_proto::kv::object::Object;
     use ringfort_proto::message::{Sealed, WireKey};
 
-    /// The writes in each message, where a message has room for so many merges.
+    /// The writes in each message, if a message holds `room` merges.
     fn packed(room: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
         let key = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
         let merge =

@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Batches of writes that a node starts without delay. The next one waits for one of them, and grows meanwhile.
 const WRITE_BATCHES_AT_ONCE: usize = 2;
-/// How long it waits at most: a slow or distant owner must not hold up other writes.
+/// The longest wait for a turn, so that a slow or distant owner does not hold up other writes.
 const WRITE_BATCH_WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// `None` once the batch has started.
@@ -20,7 +20,7 @@ pub(crate) struct Batcher<T> {
     turns: Arc<Semaphore>,
 }
 
-/// The duty to start a batch.
+/// Its holder must start the batch.
 pub struct Claim<T> {
     open: Arc<Open<T>>,
     turns: Arc<Semaphore>,
@@ -53,7 +53,7 @@ impl<T> Batcher<T> {
 impl<T> Claim<T> {
     pub async fn start(self) -> (Vec<T>, Turn) {
         let turn = tokio::time::timeout(WRITE_BATCH_WAIT_MAX, self.turns.acquire_owned()).await;
-        // Requests that have arrived already join in.
+        // Let requests that have already arrived join the batch.
         tokio::task::yield_now().await;
         (self.open.lock().take().unwrap_or_default(), turn.ok().and_then(Result::ok))
     }

@@ -1,4 +1,4 @@
-//! A write that this node may not mint, handed to an owner.
+//! Forwards a write to an owner when this node may not create the version itself.
 
 use std::time::Duration;
 
@@ -17,18 +17,15 @@ use ringfort_runtime::cluster::Forwarding;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, Waiting, now_ms};
 use ringfort_runtime::error::NodeError;
 
-/// What one owner after the other led to.
+/// The result of trying the owners in turn.
 enum Round {
     Over(Result<Done, NodeError>),
-    /// All refused because their views are ahead: this far.
+    /// The owners refused because their views are newer. Holds the highest view index.
     Behind(u64),
 }
 
 impl Keys {
-    /// Has an owner write.
-    ///
-    /// # Errors
-    /// [`NodeError`], as the owner says it.
+    /// Has an owner coordinate the write, and returns that owner's result.
     pub(crate) async fn forward(&self, wanted: &WriteRequest) -> Result<Done, NodeError> {
         loop {
             let view = self.view();
@@ -64,7 +61,7 @@ struct Run<'r> {
     failure: Option<Failure>,
 }
 
-/// What every owner would say ends it; trouble of its own is another owner's chance.
+/// A failure that every owner would report ends the write. After a failure local to one owner, the next one is tried.
 fn input_of(failure: &Failure) -> forward::Input {
     match failure {
         Failure::Refused(_) | Failure::TooLarge { .. } => forward::Input::Failed,

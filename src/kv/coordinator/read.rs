@@ -1,5 +1,5 @@
-//! A read over the owners of a key. The task that serves the request drives it up to the answer; what is left, the repair
-//! of owners that are behind, goes on without it.
+//! Coordinates a read across the owners of a key. The request's task drives it until the answer. Read repair then
+//! continues in a separate task.
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// How many owners a client wants to hear.
+/// How many owners must answer a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Level {
-    /// `?r=`, checked.
+    /// `?r=`, already validated.
     pub r: Option<u8>,
     pub all: bool,
     /// An owner whose copy the answer must include.
@@ -33,10 +33,7 @@ pub struct Level {
 }
 
 impl Keys {
-    /// What enough owners hold, merged.
-    ///
-    /// # Errors
-    /// [`NodeError::TooFewOwners`] and others.
+    /// Reads a quorum of owners and merges their objects.
     pub(crate) async fn read_object(
         &self,
         key: &IndexKey,
@@ -55,10 +52,7 @@ impl Keys {
         }
     }
 
-    /// What one synced owner holds, the nearest that answers.
-    ///
-    /// # Errors
-    /// [`NodeError::TooFewOwners`] and others.
+    /// Reads from the nearest synced owner that answers.
     pub(crate) async fn read_one(&self, key: &IndexKey, deadline_ms: u64) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
         let known = view.bucket(key.bucket()).ok_or_else(|| bucket_gone(key))?;
@@ -85,7 +79,7 @@ impl Keys {
 
 enum OwnerAnswer {
     Owner(NodeId, read::Input),
-    /// An owner's view has come so far, and by it the read is of an older epoch.
+    /// The read's epoch is outdated for this owner. Holds the index of the owner's view.
     Stale(NodeId, u64),
 }
 
@@ -96,12 +90,12 @@ struct Run {
     deadline_ms: u64,
     known: Known,
     view: Arc<View>,
-    /// The partition's floor before anybody was asked.
+    /// The partition's floor before any owner was asked.
     floor: u64,
     core: Read,
-    /// All owners were asked and the client still waits: whoever answers now is among the fastest.
+    /// All owners were asked and the client still waits, so an owner that answers is among the fastest.
     is_race: bool,
-    /// How far the view of an owner has come that refused it.
+    /// The highest view index of an owner that refused the read as stale.
     ahead: u64,
     waits: FuturesUnordered<Waiting<OwnerAnswer>>,
     timer: Timer,
@@ -145,7 +139,6 @@ impl Run {
         })
     }
 
-    /// Up to the answer.
     async fn answer(&mut self) -> Result<read::Answer, NodeError> {
         loop {
             while let Some(effect) = self.core.poll_effect() {
@@ -157,7 +150,7 @@ impl Run {
                     read::Effect::WriteBack { to, object, round } => self.write_back(to, &object, round),
                 }
             }
-            // A core without an answer waits for something.
+            // A core that has not answered always has a timeout.
             let Some(until_ms) = self.core.poll_timeout() else { return Err(NodeError::NotSettled) };
             self.wait(until_ms).await;
         }
@@ -238,7 +231,7 @@ impl Run {
         let input = if now.assignment(partition).epoch != self.view.assignment(partition).epoch {
             read::Input::Stale
         } else if self.kv.0.cluster.is_serving() {
-            // A damaged object is not served; others have it.
+            // Other owners can serve an object that is damaged here.
             self.kv.0.store.read(&self.key).map_or(read::Input::Refused, say)
         } else {
             read::Input::Refused
@@ -258,7 +251,7 @@ impl Run {
                 Err(StoreError::BelowFloor) => return OwnerAnswer::Stale(me, kv.view().index),
                 Err(_) => false,
             };
-            // As for any other owner: what came too late for the partition's new owners does not count.
+            // As on any other owner, a merge that came too late for the partition's new owners does not count.
             let now = kv.view();
             if now.assignment(partition).epoch != epoch {
                 return OwnerAnswer::Stale(me, now.index);
@@ -288,7 +281,7 @@ impl Run {
                 },
                 Response::Refused(Why::Stale) => return OwnerAnswer::Stale(to, answer.view),
                 Response::Refused(Why::BelowFloor) => {
-                    // Read once more, from the same rules.
+                    // Read again under the same rules.
                     kv.0.store.raise_floor(key.partition(), answer.floor);
                     return OwnerAnswer::Stale(to, answer.view);
                 }

@@ -1,4 +1,4 @@
-//! One timer for all waits of a request: it is set anew only where the time has changed, which is rare.
+//! One timer for all waits of a request. It is reset only when the deadline changes, which is rare.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use ringfort_runtime::cluster::view::now_ms;
 pub struct Timer(Option<(u64, Pin<Box<Sleep>>)>);
 
 impl Timer {
-    /// Ends at this time of the cores' clock.
+    /// `until_ms` is on the steady clock.
     pub fn until(&mut self, until_ms: u64) -> Pin<&mut Sleep> {
         let rest = Duration::from_millis(until_ms.saturating_sub(now_ms()));
         let (set_ms, sleep) = self.0.get_or_insert_with(|| (until_ms, Box::pin(tokio::time::sleep(rest))));

@@ -22,20 +22,16 @@ use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Pending, StoreError};
 
-/// The answer to a write that is under way.
 pub(crate) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
 
 impl Keys {
-    /// Writes as an owner.
-    ///
-    /// # Errors
-    /// [`NodeError`]; [`NodeError::OutcomeUnknown`] where too few owners said in time that they hold it.
+    /// Writes as an owner. Fails with [`NodeError::OutcomeUnknown`] if too few owners acknowledge in time.
     pub(crate) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
         self.bring_what_was_seen(&wanted).await?;
         self.start_write(wanted)?.await.unwrap_or(Err(NodeError::Unknown))
     }
 
-    /// Mints the version and starts to replicate it. This node must hold what the write replaces.
+    /// Creates the version and starts to replicate it. This node must hold what the write replaces.
     pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
         let view = self.view();
         let floor = self.0.store.floor(wanted.key.partition());
@@ -52,10 +48,10 @@ impl Keys {
         Ok(told)
     }
 
-    /// What is to be replaced has to be here first: what the client has seen, which might be here under another dot, or what
-    /// the cluster has now where the client names no read. In an `lww` bucket the stamp decides; but whether a named
-    /// operation was done before is only known for certain with the others. And a condition is judged by what enough owners
-    /// hold.
+    /// Fetches what the write replaces: the versions that the client has read, which this node may hold under another
+    /// dot, or the cluster's current versions if the client sent no context. An `lww` write needs neither, because the
+    /// stamp decides. It still reads if it has an idempotency key, since only a quorum knows whether the operation has
+    /// already run. A condition is always checked against a quorum.
     async fn bring_what_was_seen(&self, wanted: &WriteRequest) -> Result<(), NodeError> {
         let key = &wanted.key;
         let update = &wanted.update;
@@ -75,7 +71,7 @@ impl Keys {
         if !is_needed && !is_wanted {
             return Ok(());
         }
-        // Where a write to a map needs as many owners as a read, a minority refuses it here, before it has any effect.
+        // If a map has W >= R, a minority refuses the write at this read, before it has any effect.
         let numbers =
             self.view().bucket(key.bucket()).filter(|known| known.kind == Kind::Map).map(|known| known.numbers.now);
         let (is_needed, deadline_ms) = match numbers {
@@ -87,14 +83,14 @@ impl Keys {
         loop {
             let floor = self.0.store.floor(key.partition());
             let found = match Box::pin(self.read_object(key, Level::default(), deadline_ms)).await {
-                // A bucket may need fewer owners for a write than for a read. What is not known here stays beside the new value.
+                // A bucket may have W < R. Versions that this node lacks then stay as siblings of the new value.
                 Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(()),
                 Err(NodeError::NotSettled) if !is_needed && numbers.is_some() => return Ok(()),
                 found => found?,
             };
             let Some(object) = found else { return Ok(()) };
             match self.0.store.merge(key, &object, wanted.update.kind, floor) {
-                // It was purged meanwhile, perhaps.
+                // The object may have been purged meanwhile.
                 Err(StoreError::BelowFloor) => {}
                 merged => return Ok(merged.map(|_durable_with_the_write| ())?),
             }
@@ -115,10 +111,10 @@ pub(super) enum Step {
     Sync {
         pending: Option<Pending>,
         round: u32,
-        /// How many entries the write has got for new sinks.
+        /// How many extra log entries the write has made for new sinks.
         nth: u32,
     },
-    /// An owner is ahead: wait until this node's view has come as far.
+    /// An owner has a newer view. Wait until this node's view reaches that index.
     Reach { view: u64, until_ms: u64 },
 }
 
@@ -130,38 +126,38 @@ pub(super) enum Event {
         nth: u32,
         is_durable: bool,
     },
-    /// An owner answers what was sent in that epoch and round.
+    /// An owner's answer to what was sent in this epoch and round.
     Owner {
         from: NodeId,
         epoch: u64,
         round: u32,
-        /// How far its view has come.
+        /// The index of the owner's view.
         view: u64,
-        /// `None`: it could not read the message.
+        /// `None` if the owner could not read the message.
         merged: Option<Merged>,
     },
     Timer,
 }
 
-/// One write under way.
+/// One write in progress.
 pub struct Run {
     wanted: WriteRequest,
     core: Write,
-    /// The view whose rules are counted: what is asked speaks of its epoch.
+    /// The view whose quorum rules apply. Requests carry its epoch.
     view: Arc<View>,
-    /// What was minted, of which all that is sent has heard.
+    /// The new version. Every message includes it.
     version: Version,
-    /// The partition's floor before the object was read that is sent.
+    /// The partition's floor from before the outgoing object was read.
     floor: u64,
-    /// How far the view of an owner has come that refused it.
+    /// The highest view index of an owner that refused the write as stale.
     ahead: u64,
     /// The [`Step::Sync`] of the newest version, until the batch takes it.
     sync: Option<Step>,
     /// See [`Step::Sync`].
     syncs: u32,
-    /// An owner that needs the object once more, as it stands here now.
+    /// An owner that must be sent this node's current object again.
     again: Option<NodeId>,
-    /// The pauses of the process before the write began.
+    /// How often the process had paused before the write began.
     pauses: u64,
     tell: Option<oneshot::Sender<Result<Done, NodeError>>>,
 }
@@ -236,7 +232,6 @@ impl Run {
         kv.0.store.read(&self.wanted.key).ok().flatten().is_some_and(|object| object.context.covers(self.version.dot))
     }
 
-    /// The one whose rules are counted.
     fn epoch(&self) -> u64 {
         self.view.assignment(self.wanted.key.partition()).epoch
     }
@@ -244,7 +239,7 @@ impl Run {
     /// Performs the core's effects, and passes on those that wait for something.
     pub(super) fn perform(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
         self.perform_effects(kv, out);
-        // Only now: reading again moves the floor, which must fit each object that is sent.
+        // This comes after the effects, because reading again moves the floor, which must match each object sent.
         if let Some(to) = self.again.take() {
             match self.read_again(kv) {
                 Some(object) => out(self.send(Owners::from_slice(&[to]), &object, self.core.round())),
@@ -310,8 +305,8 @@ impl Run {
         }
     }
 
-    /// What stands here now, with this write in it, or what came after it; and the floor before it was read. None where the
-    /// own journal has refused the write.
+    /// Reads the current object, which contains this write or a later one, and notes the floor from before the read.
+    /// `None` if this node's journal has refused the write.
     fn read_again(&mut self, kv: &Keys) -> Option<Arc<Object>> {
         let store = &kv.0.store;
         let key = &self.wanted.key;
@@ -320,8 +315,9 @@ impl Run {
         newest.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// A higher stamp stands elsewhere, perhaps of a write that ended before this one began: this one is minted above it. Not
-    /// where nobody waits for it any more: its client may have written again since.
+    /// Creates the version again, above a higher stamp that another owner holds. That stamp may belong to a write that
+    /// ended before this one began. Gives up if the client has stopped waiting, because it may have written again
+    /// since.
     fn remint(&mut self, kv: &Keys, above: Stamp) {
         let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::standstills() != self.pauses
@@ -360,15 +356,16 @@ impl Run {
         }
     }
 
-    /// Begins again under the rules of a newer epoch. No effect may be waiting: it would go out with the new epoch and floor.
+    /// Restarts under the rules of a newer epoch. No effect may be pending: it would be sent with the new epoch and
+    /// floor.
     pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
         if view.assignment(self.wanted.key.partition()).epoch != self.epoch()
             && let Some(rules) = write_rules(view, &self.wanted.key, self.wanted.w)
         {
             self.view = Arc::clone(view);
             self.fit_entry(kv);
-            // New owners know no floor of before: they get what was read in their epoch. What the own journal refused
-            // nobody is sent any more.
+            // New owners do not know the earlier floor, so they get an object read in their epoch. A write that this
+            // node's journal refused is not sent again.
             if let Some(object) = self.read_again(kv) {
                 self.core.restart(rules, object, now_ms());
             }

@@ -19,12 +19,13 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// Bytes of rows in one answer to another node: a quarter of a frame, so that they hold up little on a lane. A row that is larger goes alone.
+/// Bytes of rows in one answer to another node: a quarter of a frame, so that it blocks a lane only briefly. A larger
+/// row is sent alone.
 const ROWS_BYTES: usize = 512 * 1024;
-/// Bytes of the values that wait for their turn. A value beyond its share is read again when that has come.
+/// Budget for values that are read ahead. A value larger than its share is read again when its turn comes.
 const AHEAD_BYTES: usize = 4 * 1024 * 1024;
 
-/// What is walked.
+/// What to scan.
 #[derive(Debug, Clone)]
 pub struct Part {
     pub bucket: BucketId,
@@ -34,13 +35,12 @@ pub struct Part {
     pub depth: Depth,
 }
 
-/// The next entries.
 pub struct Gathered {
     pub entries: Vec<Entry>,
     pub more: bool,
 }
 
-/// Walks this node's part of a list.
+/// Scans this node's part of a list.
 pub struct Here {
     kv: Keys,
     part: Part,
@@ -49,14 +49,14 @@ pub struct Here {
     sources: Vec<Source>,
     heap: BinaryHeap<Head>,
     opened: bool,
-    /// Did not fit into the last answer.
+    /// An entry that did not fit into the last answer.
     held: Option<Entry>,
     /// Partitions that cannot be read, and why the first of them cannot.
     pub lost: Partitions,
     pub why: Option<NodeError>,
 }
 
-/// The next key of a partition; the greatest head is the next one of all.
+/// The next key of a partition. The greatest `Head` is the next key of the whole scan.
 #[derive(PartialEq, Eq)]
 struct Head {
     key: Vec<u8>,
@@ -81,14 +81,13 @@ impl PartialOrd for Head {
 
 struct Source {
     partition: PartitionId,
-    /// Each with whether it is as deep as was asked.
+    /// The flag is true if the entry already has the requested depth.
     ready: VecDeque<(Entry, bool)>,
     after: Vec<u8>,
     more: bool,
 }
 
 impl Here {
-    /// Stands before the first key.
     pub fn new(kv: &Keys, part: Part) -> Self {
         let after = &part.range.after;
         let source = |partition| Source { partition, ready: VecDeque::new(), after: after.clone(), more: true };
@@ -105,10 +104,10 @@ impl Here {
         }
     }
 
-    /// The next entries, as many as asked for and as are worth one answer. Blocks, before the first until the index has
-    /// everything acked so far. Where a partition turns out to be lost, what is gathered does not count.
+    /// Returns up to `limit` entries that fit into one answer. Blocks, and the first call waits until the index has
+    /// every acknowledged write. The caller must discard the result if `lost` is not empty.
     pub fn gather(&mut self, limit: usize) -> Gathered {
-        // Twice the even share: few partitions are asked a second time.
+        // Twice the even share, so that few partitions need a second fetch.
         self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
         self.open();
         let mut entries = Vec::new();
@@ -143,7 +142,7 @@ impl Here {
         }
     }
 
-    /// The next entry; `None` also where one cannot be read.
+    /// `None` at the end, and also if an entry cannot be read.
     fn next(&mut self) -> Option<Entry> {
         loop {
             let Head { at, .. } = self.heap.pop()?;
@@ -154,7 +153,7 @@ impl Here {
             }
             match self.kv.0.store.read(&brief.key) {
                 Ok(Some(object)) => return Some(Entry::whole(brief.key, object.as_ref().clone())),
-                // Given up: the partition has moved, which is noticed behind this.
+                // The key is gone because the partition has moved. The caller detects that afterwards.
                 Ok(None) => {}
                 Err(why) => {
                     self.lose(at, why);
@@ -225,16 +224,16 @@ impl Source {
     }
 }
 
-/// Whether one of these partitions has changed since that version of the layout: what was read meanwhile may be a part.
+/// Whether one of these partitions has changed since that layout version. If so, a scan may be incomplete.
 pub fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
     partitions.iter().any(|partition| view.assignment(partition).epoch > version)
 }
 
 impl Keys {
-    /// Tells another node what this one holds.
+    /// Answers another node's request for rows.
     pub async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
         let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
-        // Longer ones are cut by whoever asks: every partition gets a copy of them.
+        // The requester truncates longer ones. The limit matters because every partition gets a copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return Response::Refused(Why::NotYet);
         }
@@ -254,7 +253,7 @@ impl Keys {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ROWS_MAX);
         let mut here = Here::new(self, part);
         let told = worker::block("telling rows", move || {
-            // Held here: a node that gives up does not end the work.
+            // The closure holds the permit, because the scan continues if the requester gives up.
             let _turn = turn;
             let Gathered { entries, more } = here.gather(limit);
             if here.lost.is_empty() {
@@ -264,7 +263,7 @@ impl Keys {
             Ok(Response::Rows { rows: Vec::new(), more: false, without: here.lost })
         });
         let told = told.await.unwrap_or(Response::Refused(Why::NotYet));
-        // What others own by now, or what nobody wants any more, may have gone under the scan.
+        // A partition that has moved, or a bucket that was removed, may have been deleted during the scan.
         let view = self.view();
         if has_moved(&view, version, partitions) {
             return Response::Refused(Why::Stale);

@@ -22,14 +22,14 @@ pub struct Joined {
     order: Order,
 }
 
-/// Rows that a walk in any order takes in key order. A small bucket needs one round that way, and 256 the other.
+/// Rows that an unordered walk still takes in key order. A small bucket then needs one round instead of 256.
 const ORDERED_ROWS: usize = 4000;
 
 enum Order {
     Keys,
-    /// By key for so many more rows.
+    /// Key order for this many more rows.
     KeysFor(usize),
-    /// The partition that is walked, and the key behind which each begins.
+    /// The current partition, and the key after which each partition starts.
     Partition(PartitionId, Vec<u8>),
 }
 
@@ -69,8 +69,8 @@ impl Joined {
         Self { main: side(bucket, depth), strong, way: range.way, order: Order::Keys }
     }
 
-    /// Lets a large bucket come one partition after the other. In key order, each step seeks in all 256 for a few rows each.
-    /// A record and its strong fields lie in different partitions, so they stay in key order.
+    /// Walks a large bucket one partition at a time. In key order, each step seeks in all 256 for a few rows each. A
+    /// record and its strong fields lie in different partitions, so such buckets stay in key order.
     pub fn in_any_order(self) -> Self {
         Self { order: Order::KeysFor(ORDERED_ROWS), ..self }
     }
@@ -95,7 +95,7 @@ impl Joined {
         Ready::Wanting
     }
 
-    /// As [`Walk::ready`]. The place of an entry tells only its key.
+    /// Like [`Walk::ready`]. Only the user key of an entry's index key is meaningful.
     pub fn ready(&mut self) -> Ready {
         let Some((strong, names)) = self.strong.as_deref_mut() else { return self.ready_alone() };
         if !self.main.peek() || !strong.peek() {

@@ -26,18 +26,18 @@ use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms, rule};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// How often one step of a list begins again because the layout has moved on: each time it has come as far as the owner
-/// that refused.
+/// How often one step of a list restarts because of a newer layout. Before each restart, this node's view catches up
+/// with the owner that refused.
 const ROWS_STALE_MAX: usize = 8;
 /// Doubtful rows of a strong bucket that are read at a time. Each may bring a large value.
 const DOUBTS_AT_ONCE: usize = 64;
 
-/// Walks what enough owners hold of a bucket, dead and alive, in one order of keys.
+/// Walks a bucket in key order over a read quorum, including deleted and expired keys.
 pub struct Walk {
     kv: Keys,
     bucket: BucketId,
     partitions: Partitions,
-    /// From behind the last key that was complete.
+    /// Starts after the last complete key.
     range: Range,
     depth: Depth,
     /// Entries wanted at a time.
@@ -45,15 +45,15 @@ pub struct Walk {
     run: Option<Run>,
     /// The next rows of a strong bucket, with their doubts resolved.
     settled: VecDeque<Entry>,
-    /// What nodes could not tell.
+    /// The partitions that each node could not list.
     without: BTreeMap<NodeId, Partitions>,
-    /// Why this node could not.
+    /// The reason, if this node could not list some.
     why: Option<NodeError>,
-    /// Kept by whatever works for this, also for a client that went away.
+    /// Shared with the scans, which keep it even after the client has disconnected.
     turn: Arc<Permit>,
 }
 
-/// A walk by one view of the layout, over certain owners.
+/// A walk under one view, over a fixed set of owners.
 struct Run {
     view: Arc<View>,
     kind: Kind,
@@ -61,26 +61,23 @@ struct Run {
     here: Option<Box<Here>>,
 }
 
-/// What comes next.
 pub enum Ready {
     Entry(Box<Entry>),
-    /// First [`Walk::fill`].
+    /// Call [`Walk::fill`] first.
     Wanting,
     End,
 }
 
-/// What an owner told.
 enum OwnerRows {
     /// Its next rows, and whether more follow.
     Rows(Vec<Entry>, bool),
-    /// Nothing of these; for this node, with the reason.
+    /// The owner cannot list these partitions. The error is set only for this node.
     Without(Partitions, Option<NodeError>),
-    /// It knows a layout that has come so far.
+    /// The owner has a newer layout. Holds the index of its view.
     Stale(u64),
 }
 
 impl Walk {
-    /// Stands before the first key of the range.
     pub fn new(kv: &Keys, bucket: BucketId, mut range: Range, depth: Depth, limit: usize, turn: Arc<Permit>) -> Self {
         cut(&mut range); // The merge of two records needs their items.
         let depth =
@@ -107,20 +104,20 @@ impl Walk {
         self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
     }
 
-    /// Goes on in one partition alone, behind this key.
+    /// Continues in a single partition, after this key.
     pub(crate) fn move_to(&mut self, partition: PartitionId, after: Vec<u8>) {
         (self.partitions, self.range.after, self.run) = (Partitions::from_iter([partition]), after, None);
         self.settled.clear();
     }
 
-    /// The last key that was complete, or where it began.
+    /// The last complete key, or the start of the range.
     pub fn behind(&self) -> &[u8] {
         &self.range.after
     }
 
-    /// What comes next, without waiting for anything.
+    /// The next entry, without waiting.
     pub fn ready(&mut self) -> Ready {
-        // No key is as long: nothing begins so.
+        // No key can have such a long prefix.
         if self.range.prefix.len() > KEY_BYTES_MAX {
             return Ready::End;
         }
@@ -136,12 +133,10 @@ impl Walk {
         }
     }
 
-    /// Hears from all whose rows are needed next.
-    ///
-    /// # Errors
-    /// [`NodeError::TooFewOwners`] where some partition has too few owners that answer, [`NodeError::TooSlow`].
+    /// Fetches rows from every owner whose rows are needed next. Fails with [`NodeError::TooFewOwners`] if a partition
+    /// has no quorum, and with [`NodeError::TooSlow`] at the deadline.
     pub async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
-        // Those who could not answer long ago may be back.
+        // Owners that failed in an earlier step may have recovered.
         let mut forgivable = !self.without.is_empty();
         let mut stale = 0;
         while now_ms() < until_ms && stale <= ROWS_STALE_MAX {
@@ -164,7 +159,7 @@ impl Walk {
                     self.settled = Box::pin(self.settle(&mut run)).await?.into();
                 }
                 self.run = Some(run);
-                // Otherwise what was read may be what is left of it.
+                // If the bucket was removed, the rows may be only its remains.
                 return self.kv.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
             }
             if let Some(ahead) = ahead {
@@ -198,7 +193,7 @@ impl Walk {
         Ok(entries)
     }
 
-    /// By the present view, with those that are not known to be of no use.
+    /// Plans a run under the current view, without the owners that are known to have failed.
     fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
         let view = self.kv.view();
         let me = self.kv.me();
@@ -280,7 +275,7 @@ impl Walk {
         after: &[u8],
         until_ms: u64,
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
-        // Its share, and some more: they are not spread evenly, and some are dead.
+        // The owner's share plus a margin, because keys are spread unevenly and some are deleted.
         let share = self.limit * partitions.len() * 5 / (self.partitions.len() * 4) + 16;
         let request = RowsRequest {
             partitions,
@@ -319,7 +314,7 @@ impl Walk {
         }
     }
 
-    /// Whether the walk can go on with what an owner told.
+    /// Takes an owner's answer. Returns whether the run can continue.
     fn took(&mut self, run: &mut Run, from: NodeId, heard: OwnerRows, ahead: &mut Option<u64>) -> bool {
         match heard {
             OwnerRows::Rows(entries, more) => {
@@ -342,7 +337,7 @@ impl Walk {
         }
     }
 
-    /// Where this node is the only owner, what is wrong here says more.
+    /// If this node is the only owner, its own error is more useful.
     fn too_few(&mut self, TooFew { there, need }: TooFew) -> NodeError {
         let why = self.why.take().filter(|_| (there, need) == (0, 1));
         why.unwrap_or(NodeError::TooFewOwners { answered: there, need })
@@ -353,7 +348,7 @@ impl Walk {
     }
 }
 
-/// No key is longer than a key can be, so what lies beyond a longer one lies beyond its beginning, or is that.
+/// Shortens an `after` that is longer than any key, so that the range still selects the same keys.
 fn cut(range: &mut Range) {
     if range.after.len() > KEY_BYTES_MAX {
         range.after.truncate(KEY_BYTES_MAX);
@@ -363,8 +358,8 @@ fn cut(range: &mut Range) {
     }
 }
 
-/// All owners: this node, those that answer, those that were silent. Of those that answer it begins with another one
-/// each time, so that not all lists are made by the same.
+/// Groups the owners in order of preference: this node, responsive nodes, silent nodes. The responsive ones are rotated
+/// at random to spread the load of lists.
 pub fn classes(kv: &Keys, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
     let owners: BTreeSet<NodeId> = rules.iter().flat_map(|(_, rule)| rule.owners.iter().copied()).collect();
     let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());

@@ -1,4 +1,4 @@
-//! Answers proposers and readers as an owner of strong keys. Questions of this node take the same way as those of others.
+//! Answers proposers and readers as an owner of strong keys. Local and remote questions take the same path.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::{Decision, Pending, StoreError};
 
-/// Of the cells in one answer. Further questions fail, and are asked again.
+/// Limit for the cells in one answer. Further questions fail and are retried.
 const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 pub(super) struct Acceptor {
@@ -44,7 +44,7 @@ impl Acceptor {
         if is_late || !was_serving || !self.cluster.is_serving() { Err(NodeError::Busy) } else { Ok(held) }
     }
 
-    /// Returns when all promises and proposals that it answers for are durable.
+    /// Returns once every promise and acceptance in the answers is durable.
     pub(super) async fn answer(&self, questions: Vec<Question>) -> Vec<Answer> {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
@@ -66,7 +66,7 @@ impl Acceptor {
                 *vote = Err(Answer::Failed);
             }
         }
-        // Meanwhile this node may have given a partition's new owners all that it had, without this vote.
+        // Meanwhile this node may have handed a partition to its new owners without this vote.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let end = |vote: Result<Vote, Answer>| match vote {

@@ -1,5 +1,5 @@
-//! Takes the questions about strong keys to their owners. Those that are asked at the same moment share one message to each
-//! owner, and one sync there. Reads travel apart, so that they wait for no sync.
+//! Sends the questions about strong keys to their owners. Concurrent questions share one message to each owner, and one
+//! sync there. Reads are batched separately, so that they never wait for a sync.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::cluster::view::{Lane, Waiting, now_ms};
 use ringfort_runtime::worker;
 
-/// Of the questions in one message. A larger one goes alone.
+/// Limit for the questions in one message. A larger question gets its own message.
 const MESSAGE_BYTES: usize = 128 * 1024;
 
 pub(super) struct Letter {
@@ -47,16 +47,16 @@ pub(super) enum Heard {
     Accepted,
     Rejected(Stamp),
     Failed,
-    /// No answer came, which may be a matter of load.
+    /// No answer came, possibly because of load.
     Silent,
-    /// With the index of the owner's view.
+    /// `view` is the index of the owner's view.
     Outdated {
         view: u64,
         floor: u64,
     },
 }
 
-/// An owner's answers to one message; none if it gave none.
+/// An owner's answers to one message. `answers` is empty if it did not reply.
 struct Answers {
     from: NodeId,
     /// The positions of the letters in their batch.
@@ -77,7 +77,7 @@ impl VoteBatcher {
         Self { acceptor, looks: Batcher::default(), votes: Batcher::default() }
     }
 
-    /// Each owner's reply follows, at the latest after [`ANSWER_BUDGET`].
+    /// Each owner's [`Reply`] arrives on `letter.back` within [`ANSWER_BUDGET`].
     pub(super) fn send(&self, letter: Letter) {
         let batcher = if matches!(letter.question.step, Step::Look { .. }) { &self.looks } else { &self.votes };
         let Some(claim) = batcher.push(letter) else { return };
@@ -113,7 +113,7 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
         }
     }
     while let Some(Answers { from, letters: positions, answers, view, steady_ms }) = waits.next().await {
-        // The first answer of another owner mostly completes the majority. Until then the next batch grows.
+        // The first remote answer usually completes the majority. Until then the next batch grows.
         if from != me && steady_ms.is_some() {
             drop(turn.take());
         }

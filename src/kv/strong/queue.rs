@@ -27,7 +27,7 @@ use ringfort_runtime::worker;
 
 /// Requests that wait for one key. Further ones are refused.
 const WAITING_MAX: usize = 4096;
-/// The shortest rest between two proposals that only read.
+/// The shortest pause between two read-only proposals.
 const REST_MS: u64 = 5;
 
 pub(super) enum Mail {
@@ -38,7 +38,7 @@ pub(super) enum Mail {
 pub(super) struct Push {
     pub(super) ticket: Ticket,
     pub(super) request: Request,
-    /// It is not handed over.
+    /// The request must not be handed over.
     pub(super) stays: bool,
 }
 
@@ -83,9 +83,9 @@ struct Queue {
     basis: Basis,
     /// The core waits for a start.
     is_due: bool,
-    /// Reads alone start no proposal before then. Else the reads of a busy key would keep each other in doubt for ever.
+    /// No read-only proposal starts before this time. Otherwise the reads of a busy key would keep each other in doubt.
     rests_until_ms: u64,
-    /// Among the requests that wait.
+    /// How many of the waiting requests are writes.
     writes: usize,
     was_crowded: bool,
     /// Owners whose last answer was a failure.
@@ -167,7 +167,7 @@ impl Queue {
         }
     }
 
-    /// Whether it has ended. Requests are sent under the same lock, so none is left behind.
+    /// Removes the queue if its mailbox is empty. Requests are sent under the same lock, so none is lost.
     fn close(&self) -> bool {
         let mut queues = self.strong.queues.lock();
         let is_idle = self.mailbox.is_empty();
@@ -184,7 +184,7 @@ impl Queue {
                 let Push { ticket, request, stays } = *push;
                 self.was_crowded |= self.core.waiting() > 0;
                 self.writes += usize::from(ticket.writes);
-                // A request that comes back from a silent owner gets the time for some tries here.
+                // A request that returns from a silent owner still gets time for a few tries here.
                 let deadline_ms = (ticket.began_ms + NO_MAJORITY_MS).max(now_ms() + CHECK_EVERY_MS);
                 if !stays && self.strong.is_contended(&self.key) {
                     self.hand_over(ticket, request, deadline_ms);
@@ -194,7 +194,7 @@ impl Queue {
             }
             Mail::Reply(reply) => self.hear(reply),
         }
-        // At once: a rival must be noted before the next request is taken in.
+        // A competing proposer must be noted before the next request is taken.
         self.perform();
     }
 
