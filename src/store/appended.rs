@@ -11,16 +11,13 @@ const NAME: &str = "appended";
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"appended until";
 
-/// Without a readable file, the node goes by its clock.
+/// Returns 0 if the file is unreadable, so the node uses its clock.
 #[must_use]
 pub fn read(dir: &Path) -> u64 {
     fs::read(dir.join(NAME)).ok().and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok()).unwrap_or_default()
 }
 
-/// Returns when the file is durable. Blocks on the disk.
-///
-/// # Errors
-/// Of the operating system; the old file is still there then.
+/// Replaces the file atomically and durably. Blocks.
 pub fn write(dir: &Path, until_ms: u64) -> io::Result<()> {
     data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, &until_ms))
 }

@@ -8,14 +8,11 @@ use crate::data_dir;
 use ringfort_base::codec;
 use ringfort_proto::cluster::clock::Clock;
 
-/// The file.
 const NAME: &str = "clock";
-/// Its format.
 const VERSION: u8 = 1;
-/// Told apart from other sealed bytes.
 const CONTEXT: &[u8] = b"clock";
 
-/// Reads it from a directory. A file that is damaged counts as none: less is believed then, and nothing lost.
+/// A damaged file counts as missing. The node then trusts its clock less, but loses no data.
 pub fn read(dir: &Path) -> io::Result<Option<Clock>> {
     match fs::read(dir.join(NAME)) {
         Ok(bytes) => Ok(codec::unseal(VERSION, CONTEXT, &bytes).ok()),
@@ -24,10 +21,7 @@ pub fn read(dir: &Path) -> io::Result<Option<Clock>> {
     }
 }
 
-/// Writes it; returns when that is durable. Blocks on the disk.
-///
-/// # Errors
-/// Of the operating system; what was written before is still there then.
+/// Replaces the file atomically and durably. Blocks.
 pub fn write(dir: &Path, clock: &Clock) -> io::Result<()> {
     data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, clock))
 }

@@ -14,9 +14,9 @@ use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::crash::{CrashId, Report, Short};
 
-/// Reports of one node that are kept on each machine that has them: the story of a bad week.
+/// Reports per node that each machine keeps: enough for a bad week.
 pub const CRASHES_PER_NODE_MAX: usize = 50;
-/// Nodes of which reports are kept: all that there may be at once, and as many that are gone.
+/// Nodes whose reports are kept: the largest cluster, plus as many removed nodes.
 const CRASH_NODES_MAX: usize = 128;
 
 const REPORT: &str = "json";
@@ -28,19 +28,17 @@ pub struct Crashes {
     dir: PathBuf,
 }
 
-/// What is there.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Listing {
     /// Reports, oldest first.
     pub reports: Vec<Short>,
-    /// Names of files that are no report any more.
+    /// Names of files that cannot be read as reports.
     pub damaged: Vec<String>,
-    /// There was no time for all of them: the oldest ones are missing.
+    /// The deadline passed, so the oldest reports are missing.
     pub cut: bool,
 }
 
 impl Crashes {
-    /// Those of a data directory. Nothing is touched yet.
     #[must_use]
     pub fn of(data: &Path) -> Self {
         Self { dir: data.join("crashes") }
@@ -50,10 +48,8 @@ impl Crashes {
         self.dir.join(format!("{}.{extension}", id.as_str()))
     }
 
-    /// Keeps a report; what is there already stays. Older ones of that node make room.
-    ///
-    /// # Errors
-    /// Of the operating system; `QuotaExceeded` where there are reports of too many nodes. Nothing is kept then.
+    /// Stores a report unless it exists, removing the node's oldest ones to make room. Fails with `QuotaExceeded` if
+    /// there are reports of too many nodes.
     pub fn keep(&self, report: &Report) -> io::Result<()> {
         let path = self.path(&report.id, REPORT);
         if path.exists() {
@@ -85,33 +81,29 @@ impl Crashes {
         Ok(())
     }
 
-    /// Bytes of the reports of a node.
     #[must_use]
     pub fn bytes_of(&self, node: NodeId) -> u64 {
         let theirs = self.names(REPORT).unwrap_or_default().into_iter().filter(|id| id.node() == node);
         theirs.filter_map(|id| fs::metadata(self.path(&id, REPORT)).ok()).map(|metadata| metadata.len()).sum()
     }
 
-    /// Notes that others are still to be given it.
+    /// Marks a report as still to be sent to peers.
     pub fn to_deliver(&self, id: &CrashId) -> io::Result<()> {
         data_dir::write_whole(&self.path(id, TODO), b"")
     }
 
-    /// They were. Where that cannot be noted they are given it once more, which changes nothing.
+    /// If the mark cannot be removed, the report is sent again, which is harmless.
     pub fn delivered(&self, id: &CrashId) {
         let _missing = fs::remove_file(self.path(id, TODO));
     }
 
-    /// What is to be delivered, oldest first.
+    /// Oldest first.
     #[must_use]
     pub fn undelivered(&self) -> Vec<CrashId> {
         self.names(TODO).unwrap_or_default()
     }
 
-    /// A report as it lies there; `None` where it is not there.
-    ///
-    /// # Errors
-    /// Of the operating system, and `InvalidData` where it is no report any more.
+    /// Fails with `InvalidData` if the file is damaged.
     pub fn read(&self, id: &CrashId) -> io::Result<Option<Report>> {
         let file = match fs::File::open(self.path(id, REPORT)) {
             Ok(file) => file,
@@ -124,12 +116,11 @@ impl Crashes {
         Ok(Some(report))
     }
 
-    /// All that is there.
     pub fn list(&self) -> io::Result<Listing> {
         self.find(&|_any| true, None)
     }
 
-    /// Those that are taken, looked through from the newest on until there is no time any more.
+    /// The reports that `takes` accepts, searched from the newest until the deadline.
     pub fn find(&self, takes: &dyn Fn(&Report) -> bool, deadline: Option<Instant>) -> io::Result<Listing> {
         let mut listing = Listing::default();
         for id in self.names(REPORT)?.into_iter().rev() {
@@ -139,7 +130,7 @@ impl Crashes {
             }
             match self.read(&id) {
                 Ok(Some(report)) if takes(&report) => listing.reports.push(report.short()),
-                // Not meant, or another one made room meanwhile.
+                // Filtered out, or removed by another process.
                 Ok(_) => {}
                 Err(_damaged) => listing.damaged.push(format!("{}.{REPORT}", id.as_str())),
             }

@@ -5,22 +5,21 @@ use parking_lot::Mutex;
 use crate::partition::StoreError;
 use ringfort_base::id::PartitionId;
 
-/// What was met since the start.
+/// The damage found since the start.
 #[derive(Debug, Default)]
 pub struct Damage {
     met: Mutex<Met>,
 }
 
-/// How often, and where last.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Met {
     pub times: u64,
-    /// The partition of the last one, and what does not fit.
+    /// The partition and description of the latest damage.
     pub last: Option<(PartitionId, String)>,
 }
 
 impl Damage {
-    /// Counts a failure if it is damage.
+    /// Ignores errors other than `Corrupt`.
     pub(super) fn note(&self, partition: PartitionId, error: &StoreError) {
         if let StoreError::Corrupt { detail } = error {
             let mut met = self.met.lock();
@@ -29,7 +28,6 @@ impl Damage {
         }
     }
 
-    /// What was met.
     #[must_use]
     pub fn met(&self) -> Met {
         self.met.lock().clone()

@@ -9,12 +9,10 @@ use rustix::fs::{Access, FlockOperation, Mode, OFlags};
 
 use ringfort_base::rng;
 
-/// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error("{path} is in use by another ringfort process; nothing was changed; stop that one first")]
     InUse { path: PathBuf },
-    /// Someone else's directory.
     #[error(
         "{path} belongs to user {owner}, not to user {me} who runs this; nothing was changed; run as its owner, or \
          with a directory of your own in --data"
@@ -22,7 +20,6 @@ pub enum DataDirError {
     NotOurs { path: PathBuf, owner: u32, me: u32 },
     #[error("{path}: {source}; nothing was changed")]
     Io {
-        /// The file or directory.
         path: PathBuf,
         source: io::Error,
     },
@@ -37,13 +34,13 @@ pub struct DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // Only a hint is lost where that fails.
+        // A failure only leaves a stale hint for `is_torn_copy`.
         let _kept = self.lock.set_len(0);
     }
 }
 
-/// Whether this directory was copied while a node ran in it: its lock names another file than itself. Some of its files are
-/// then of one moment and some of another.
+/// Whether this directory was copied while a node ran in it, so that its files are from different moments. The lock
+/// file of such a copy holds an inode number other than its own.
 #[must_use]
 pub fn is_torn_copy(dir: &Path) -> bool {
     let path = dir.join("LOCK");
@@ -54,11 +51,11 @@ pub fn is_torn_copy(dir: &Path) -> bool {
 const SUBDIRS: [&str; 8] = ["identity", "journal", "control", "index", "blackbox", "crashes", "bundles", "slots"];
 
 impl DataDir {
-    /// Makes what is missing, closes it to others, and takes the lock.
+    /// Creates missing directories, restricts their permissions and takes the lock.
     ///
-    /// What another user's process wrote here, the owner's could not read; and whoever owns the directory can put other files
-    /// in the place of the node's. So it has to be the owner's, or root's who can do that anyway: Kubernetes mounts volumes
-    /// as root's and lets a group write. That cannot be changed by who is not its owner; what is in it is closed to others.
+    /// The directory must belong to this user: another owner could not read what the node writes, and could replace its
+    /// files. Root may own it too, because root can do that anyway and Kubernetes mounts volumes as root's with group
+    /// write access. The node cannot change the mode of such a directory, so it restricts the subdirectories.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io = |path: &Path| {
             let path = path.to_owned();
@@ -82,13 +79,11 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), lock })
     }
 
-    /// The directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// One of the directories in it.
     #[must_use]
     pub fn sub(&self, name: &str) -> PathBuf {
         debug_assert!(SUBDIRS.contains(&name));
@@ -112,11 +107,8 @@ pub fn claim(dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Keeps root out of a data directory if another user owns it, a part of its layout or a release in it. That user could
-/// choose what root runs and where root writes. Changes nothing, and lets all other users pass.
-///
-/// # Errors
-/// [`DataDirError::NotOurs`].
+/// Fails with `NotOurs` if this process is root and another user owns the data directory, a part of its layout or a
+/// release in it. That user could choose what root runs and where root writes. Changes nothing.
 pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -124,7 +116,7 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
     let slots = fs::read_dir(dir.join("slots")).into_iter().flatten().flatten().map(|entry| entry.path());
     let layout = SUBDIRS.iter().chain(&["LOCK"]).map(|name| dir.join(name));
     let releases = slots.flat_map(|slot| [slot.join("ringfort"), slot]);
-    // Without a slash at its end, which would hide a link.
+    // Strip a trailing slash, which would hide a symbolic link.
     for path in [dir.components().collect::<PathBuf>()].into_iter().chain(layout).chain(releases) {
         let link_and_target = [fs::symlink_metadata(&path), fs::metadata(&path)];
         if let Some(foreign) = link_and_target.into_iter().flatten().find(|metadata| metadata.uid() != 0) {
@@ -134,7 +126,7 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Whether it is root's, and a group that this process is in may write there, but not everybody.
+/// Whether root owns the directory and this process may write to it, but not every user may.
 fn is_lent(dir: &Path, metadata: &fs::Metadata) -> bool {
     let asked = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
     let is_open = rustix::fs::access(dir, asked).is_ok();
@@ -164,14 +156,14 @@ pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
     }
 }
 
-/// Options that never follow a symbolic link in the place of the file, and never wait for a pipe there.
+/// Options that do not follow a symbolic link or block on a pipe.
 fn no_link() -> fs::OpenOptions {
     let mut options = fs::OpenOptions::new();
     options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed());
     options
 }
 
-/// What keeps this process from reading and writing a data directory, in words. Only looks.
+/// Describes what keeps this process from using a data directory. Changes nothing.
 #[must_use]
 pub fn troubles(dir: &Path) -> Vec<String> {
     let me = rustix::process::geteuid().as_raw();
@@ -196,29 +188,26 @@ pub fn troubles(dir: &Path) -> Vec<String> {
     troubles
 }
 
-/// A file without a name in this directory: its room is free again when the last who has it open closes it, also by a crash.
+/// Creates an anonymous file in `dir`. Its space is freed when it is closed, even by a crash.
 pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
     if let Ok(file) = rustix::fs::open(dir, flags, mode) {
         return Ok(file.into());
     }
-    // Some file systems know only files with names.
+    // Some file systems lack `O_TMPFILE`.
     let path = dir.join(format!("upload-{:032x}", rng::u128()?));
     let file = fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     fs::remove_file(&path)?;
     Ok(file)
 }
 
-/// Makes a directory, closed to others, and those above it that are missing.
+/// Creates a directory and its missing parents with mode 0700.
 pub fn make(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Keeps a file or directory under a name beside it that is not taken. Returns that name.
-///
-/// # Errors
-/// Of the operating system; it is where it was.
+/// Renames a file or directory to an unused `.lost-N` name, and returns that name.
 pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let name = |n: u32| path.with_extension(format!("lost-{n}"));
@@ -228,10 +217,7 @@ pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
-/// Writes a file whole: new name, synced, renamed, directory synced. Readable by its owner only.
-///
-/// # Errors
-/// Of the operating system; the old content is still there then.
+/// Replaces a file atomically and durably, with mode 0600.
 pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;

@@ -1,50 +1,36 @@
-//! One directory of files as the journal sees it. The real one is [`FsDisk`]; tests put faults, crashes and whole
-//! simulated machines behind the same trait.
+//! The journal's view of a directory. [`FsDisk`] is the real one. Tests implement the same trait with faults, crashes
+//! and simulated machines.
 
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::{fs, io};
 
-/// A directory of files.
 pub trait Disk: Send + Sync + 'static {
-    /// A file of it.
     type File: DiskFile;
-    /// Names of all files, sorted.
-    ///
-    /// # Errors
-    /// Of the operating system; so for every method here.
+    /// The names of all files, sorted.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Makes a new file; an error where it exists. The name is durable only after [`Disk::sync_dir`].
+    /// Fails if the file exists. The name is durable only after [`Disk::sync_dir`].
     fn create(&self, name: &str) -> io::Result<Self::File>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
     /// Renames, replacing what was there. Durable only after [`Disk::sync_dir`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes creations, renames and removals durable.
     fn sync_dir(&self) -> io::Result<()>;
 }
 
-/// A file.
 pub trait DiskFile: Send + 'static {
-    /// Its length in bytes.
-    ///
-    /// # Errors
-    /// Of the operating system; so for every method here.
     fn size(&self) -> io::Result<u64>;
     /// Reads up to `bytes.len()` bytes; 0 at the end.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Writes some of the bytes and says how many.
+    /// May write only some of the bytes. Returns how many.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
-    /// Makes what was written durable. After an error nothing is known about it: never retry.
+    /// Makes written data durable. After an error its state is unknown, so never retry.
     fn sync_data(&self) -> io::Result<()>;
 }
 
-/// Writes all of the bytes, over short writes.
-///
-/// # Errors
-/// The first error; `WriteZero` where nothing can be written. Some bytes may be in the file then.
+/// Retries short writes. After an error some of the bytes may be in the file.
 pub fn write_all_at<F: DiskFile>(file: &F, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
     while !bytes.is_empty() {
         match file.write_at(bytes, offset) {
@@ -60,10 +46,7 @@ pub fn write_all_at<F: DiskFile>(file: &F, mut bytes: &[u8], mut offset: u64) ->
     Ok(())
 }
 
-/// Reads exactly `len` bytes.
-///
-/// # Errors
-/// `UnexpectedEof` where the file is shorter; any error of the disk.
+/// Fails with `UnexpectedEof` if the file is too short.
 pub fn read_exact_at<F: DiskFile>(file: &F, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     let mut done = 0;
@@ -78,14 +61,13 @@ pub fn read_exact_at<F: DiskFile>(file: &F, offset: u64, len: usize) -> io::Resu
     Ok(bytes)
 }
 
-/// A directory of the real file system.
 #[derive(Debug, Clone)]
 pub struct FsDisk {
     dir: PathBuf,
 }
 
 impl FsDisk {
-    /// The directory, which must exist.
+    /// The directory must exist.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self { dir }

@@ -1,5 +1,5 @@
-//! The file `documents` of the data directory: up to which time this node has changed over to staged versions. With it, a
-//! node that is cut off does not go back to an older version when its clock does.
+//! The file `documents` of the data directory records the time up to which this node has switched to staged versions.
+//! It keeps an isolated node from serving an older version when its clock goes back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -20,16 +20,13 @@ pub struct Served {
     pub from_ms: u64,
 }
 
-/// Without a readable file, the node goes by the cluster's seal and its clock.
+/// Without a readable file, the node uses the cluster's seal and its clock.
 #[must_use]
 pub fn read(dir: &Path) -> Served {
     fs::read(dir.join(NAME)).ok().and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok()).unwrap_or_default()
 }
 
-/// Returns when the file is durable. Blocks on the disk.
-///
-/// # Errors
-/// Of the operating system; the old file is still there then.
+/// Replaces the file atomically and durably. Blocks.
 pub fn write(dir: &Path, served: Served) -> io::Result<()> {
     data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, &served))
 }

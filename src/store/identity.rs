@@ -1,9 +1,10 @@
-//! Who this node is: cluster, node id, and the cluster's certificate authority, made at birth.
+//! The node's identity: cluster id, node id and the cluster's certificate authority, all set at the first start.
 //!
-//! Files in `identity/`: `node.json` (who), `ca.pem` and `ca.key` (the authority), `node.pem` and `node.key` (this node's
-//! certificate among nodes, issued by it, see [`peer`]), `server.pem` (what it shows to everyone else, see [`server`]),
-//! `operators` (who may sign in where nothing else runs, see [`operators`]). All 0600. `node.json` says whether the birth
-//! was finished: until then journals may be made, afterwards a missing one is a loss and is refused.
+//! The files in `identity/` have mode 0600: `node.json` (the ids), `ca.pem` and `ca.key` (the authority), `node.pem`
+//! and `node.key` (the certificate for other nodes, see [`peer`]), `server.pem` (the certificate for clients, see
+//! [`server`]) and `operators` (logins for the rescue console, see [`operators`]). `born` in `node.json` records that
+//! the first start finished. Until then journals may be created. Afterwards a missing journal means data loss, and the
+//! node refuses to start.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -26,28 +27,23 @@ pub mod peer;
 pub mod removed;
 pub mod server;
 
-/// Who a node is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Its name for people.
     pub name: String,
     pub born: bool,
-    /// It came into a cluster that was there.
+    /// The node joined an existing cluster.
     pub joined: bool,
 }
 
-/// Why an identity cannot be read or made. Nothing was changed that counts.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    /// The file is not what was written.
     #[error("{path} does not say who this node is: {reason}; restore it from a backup")]
     Damaged {
         path: PathBuf,
-        /// What does not fit.
         reason: String,
     },
     #[error(
@@ -56,15 +52,13 @@ pub enum IdentityError {
         release::own()
     )]
     Newer { needs: String },
-    /// Making keys or certificates failed.
     #[error("the cluster's certificate authority could not be made or used: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// A key or certificate is not taken.
     #[error(transparent)]
     File(#[from] FileError),
 }
 
-/// `node.json`: text, so that support can read it aloud.
+/// `node.json`. It is text so that it can be read out during a support call.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NodeFile {
@@ -84,7 +78,7 @@ struct NodeFile {
 #[serde(untagged)]
 enum Version {
     Number(u8),
-    /// With a format level. Releases before 0.3.0 know no levels: they stop at this text, and print it.
+    /// Used when there is a format level. Releases before 0.3.0 have no levels: they stop at this text and print it.
     Notice(String),
 }
 
@@ -97,13 +91,13 @@ struct Marked {
 
 const VERSION: u8 = 1;
 
-/// The control group marks the file while the start may be confirming it.
+/// The control group may call [`mark`] while startup calls [`confirm`].
 static WRITING: Mutex<()> = Mutex::new(());
 
 const AUTHORITY_FILE: &str = "ca.pem";
 const AUTHORITY_KEY_FILE: &str = "ca.key";
 
-/// Reads who this node is; `None` where it was never born.
+/// Returns `None` if the directory has no identity yet.
 pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     let path = dir.join("node.json");
     let text = match fs::read(&path) {
@@ -129,10 +123,8 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     Ok(Some(Identity { cluster: ClusterId(cluster), node: NodeId(node), name, born, joined }))
 }
 
-/// Begins the first node of a new cluster: ids, authority, certificate. [`confirm`] ends it.
-///
-/// # Errors
-/// [`IdentityError`]; the next attempt begins anew.
+/// Creates the ids, authority and certificate of a new cluster's first node. [`confirm`] completes it. After an error
+/// the next attempt starts over.
 pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
     let io = |path: &Path| {
         let path = path.to_owned();
@@ -148,20 +140,18 @@ pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
     Ok(identity)
 }
 
-/// What a node is given that joins a cluster, as PEM text.
+/// The credentials of a joining node, as PEM text.
 #[derive(Debug, Clone)]
 pub struct IssuedIdentity {
     pub authority: String,
-    /// Its key: any node may let others in.
+    /// Every node has this key, because any node may admit others.
     pub authority_key: Redacted<String>,
     pub certificate: String,
     pub key: Redacted<String>,
 }
 
-/// Begins a node of a cluster that is there. [`confirm`] ends it.
-///
-/// # Errors
-/// [`IdentityError`]; the next attempt begins anew.
+/// Stores the identity of a node that joins a cluster. [`confirm`] completes it. After an error the next attempt starts
+/// over.
 pub fn join(
     dir: &Path,
     cluster: ClusterId,
@@ -184,17 +174,14 @@ pub fn join(
     Ok(identity)
 }
 
-/// What a node that joins is given by this one.
+/// Issues the credentials for a joining node.
 pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdentity, IdentityError> {
     let peer::PeerFiles { authority, certificate, key } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
     Ok(IssuedIdentity { authority, authority_key, certificate, key })
 }
 
-/// Notes that the node's journals are made.
-///
-/// # Errors
-/// [`IdentityError`]; the birth goes on at the next start.
+/// Records that the node's journals exist. After an error the next start resumes the initialization.
 pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     write(dir, &Identity { born: true, ..identity.clone() })
 }
@@ -205,10 +192,8 @@ pub fn level(dir: &Path) -> Level {
     marked(dir).and_then(|marked| marked.format).map_or(Level::BASE, |format| format.level)
 }
 
-/// Notes a format level before any of its bytes are stored, so that an older program does not take them for damage.
-///
-/// # Errors
-/// [`IdentityError`]; [`IdentityError::Newer`] where this program is itself below the level.
+/// Records a format level before any data of that level is stored, so that an older release does not mistake it for
+/// damage. Fails with `Newer` if this release is itself below the level.
 pub fn mark(dir: &Path, format: &Format) -> Result<(), IdentityError> {
     let _alone = WRITING.lock();
     if let Some(identity) = read(dir)?.filter(|_| level(dir) < format.level) {
@@ -261,8 +246,8 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
     ])
 }
 
-/// What the authority's certificate says. It never ends by itself, whatever the clock said at birth: trust in it ends when
-/// it is taken out of the clients. The same text at every issue, so that issuer and authority fit.
+/// The authority's certificate does not expire, whatever the clock showed at creation: trust ends when clients remove
+/// it. The parameters must be the same on every call, so that issued certificates match the authority.
 fn authority_params(cluster: ClusterId) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, format!("Ringfort cluster {cluster}"));
@@ -271,7 +256,6 @@ fn authority_params(cluster: ClusterId) -> Result<CertificateParams, rcgen::Erro
     Ok(ca)
 }
 
-/// The authority with its key, to issue by.
 fn authority(dir: &Path, cluster: ClusterId) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     let path = dir.join(AUTHORITY_KEY_FILE);
     let key = read_text(&path, Privacy::Secret)?;
@@ -284,7 +268,7 @@ fn read_text(path: &Path, privacy: Privacy) -> Result<String, IdentityError> {
         .map_err(|error| IdentityError::Damaged { path: path.to_owned(), reason: error.to_string() })
 }
 
-/// Closes keys that strangers could read, as after a careless copy. Returns those that were open.
+/// Sets mode 0600 on files that other users could access, as after a careless copy. Returns those files.
 pub fn close_to_others(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
     let io = |path: &Path| {
         let path = path.to_owned();

@@ -1,13 +1,14 @@
-//! The journal: the durable truth of a node. Append-only, preallocated segments of hash-chained commit groups; one
-//! group in flight; a group is acked after the fdatasync that covers it.
+//! The journal is a node's durable source of truth: append-only, preallocated segments of hash-chained commit groups.
+//! One group is in flight at a time, and it is acked after the fdatasync that covers it. The caller defines what
+//! records mean.
 //!
-//! - [`format`]: bytes of segments and groups.   - [`superblock`]: who this journal is and what is proven elsewhere.
-//! - [`log`]: append, sync, rotate, purge.       - [`recovery`]: from files to a log, or a refusal.
-//! - [`writer`]: the one thread that owns a log and serves all writers.
-//! - [`needed`]: which segments the next open needs.
-//! - [`salvage`]: what `doctor --accept-loss` can still read from a corrupt journal.
-//!
-//! What the records mean is the caller's business.
+//! - [`format`]: the byte layout of segments and groups.
+//! - [`superblock`]: the journal's owner and the checkpoint (the "proven" position) where replay starts.
+//! - [`log`]: append, sync, rotate, purge.
+//! - [`recovery`]: opens a log from its files, or refuses them.
+//! - [`writer`]: the thread that owns a log and serves all writers.
+//! - [`needed`]: the segments that the next open needs.
+//! - [`salvage`]: reads a corrupt journal for `doctor --accept-loss`.
 
 pub mod format;
 pub mod log;
@@ -23,7 +24,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-/// A place between two groups.
+/// A position between two groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The segment's number, from 1.
@@ -36,29 +37,26 @@ pub struct Position {
     pub chain: [u8; 16],
 }
 
-/// Why a journal does not open or write. Each variant says whether anything changed.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// Reading, or a write before the journal was in use, failed. Nothing was changed that matters.
+    /// A read failed, or a write before the journal was in use. No stored data changed.
     #[error("the journal failed while {doing}: {source}")]
     Io { doing: &'static str, source: io::Error },
-    /// A write or sync of the open journal failed: what of it is on disk is unknown. The process must end.
+    /// A write or sync failed, so the state of the disk is unknown. The process must exit.
     #[error("the journal could not be made durable: {source}; what of the last group is on disk is unknown")]
     Poisoned { source: io::Error },
-    /// No room for a write. What was asked for did not happen, and may be asked for again.
+    /// The write did not happen and may be retried.
     #[error("the disk has no room for the journal: {source}; nothing was stored")]
     NoSpace { source: io::Error },
-    /// What is on disk is not what was made durable. Nothing was changed.
+    /// The files differ from what was synced. Nothing was changed.
     #[error("the journal is corrupt in {place}: {reason}; nothing was changed")]
     Corrupt {
         place: String,
-        /// What does not fit.
         reason: String,
     },
 }
 
 impl JournalError {
-    /// For `map_err`.
     pub fn io(doing: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { doing, source }
     }
@@ -68,34 +66,31 @@ impl JournalError {
     }
 }
 
-/// What opening found and mended.
+/// What recovery found and repaired.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     pub groups: u64,
     pub records: u64,
-    /// The last whole group's number: so far the journal was durable.
+    /// The number of the last complete group.
     pub last: u64,
-    /// An unfinished last group that was cut off, as after any power cut in mid-write.
+    /// An unfinished last group that was cut off. This is normal after a power cut during a write.
     pub cut: Option<Cut>,
-    /// Things mended that no power cut explains, in words.
+    /// Descriptions of repairs that a power cut does not explain.
     pub mended: Vec<String>,
 }
 
-/// The unfinished last group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cut {
     pub group: u64,
     /// Bytes zeroed.
     pub bytes: u64,
-    /// Records it announced, where its header is readable. None of them was ever acked.
+    /// The record count, if the header is readable. None of these records was acked.
     pub records: Option<u32>,
 }
 
-/// Sizes of a journal.
+/// Segment sizes in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
-    /// Bytes of the first segment.
     pub first_segment: u64,
-    /// Bytes of every later one.
     pub segment: u64,
 }

@@ -1,16 +1,16 @@
-//! A log: lines in bounded segments in a directory of their own, with an index of time, level and marks for each block of
-//! them. One owner appends ([`Writer`]); anyone reads ([`Reader`]), also another process, also while no writer is there.
-//! What a line says is its caller's affair; the log asks it for a [`Mark`] only.
+//! A log of lines in bounded segments, with an index of time, level and marks for each block of lines. One [`Writer`]
+//! appends. A [`Reader`] works from any process, with or without a writer. The caller defines what lines mean and
+//! supplies a [`Mark`] for each.
 //!
-//! A line's position is the number of bytes of all lines ever written before it. Segments are named by the position of
-//! their first line, so positions stay what they are when the oldest segment goes.
+//! A line's position is the total size of all lines ever written before it. Segments are named by the position of their
+//! first line, so positions stay valid when the oldest segment is removed.
 //!
 //! ```text
 //! 00000000000000000000.log   lines, each ended by a newline          00000000000000000000.idx   entries (block.rs)
 //! ```
 //!
-//! Nothing here is the truth about data: a line that was torn by a crash is cut off, one that cannot be read is counted and
-//! skipped, an index that is missing or damaged is made anew.
+//! The log is best effort: a line torn by a crash is cut off, an unreadable line is counted and skipped, and a missing
+//! or damaged index is rebuilt.
 
 use std::fs::File;
 use std::io::Write;
@@ -29,36 +29,32 @@ mod tests;
 use block::Block;
 use read::Reader;
 
-/// What a log knows of a line.
+/// The indexed properties of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Mark {
     /// Orders lines in time.
     pub stamp: u64,
-    /// 0 is the most important; at most 7 are told apart.
+    /// 0 is the most important. The index treats levels above 7 as 7.
     pub level: u8,
-    /// Bits of what can be looked for: a block without all bits of a search is not read.
+    /// Searchable bits. A search skips a block that lacks one of its bits.
     pub marks: u128,
 }
 
 /// Reads a line's mark; `None` for a line that is damaged.
 pub type ReadMark = fn(&[u8]) -> Option<Mark>;
 
-/// How large a log becomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// Bytes of a segment.
     pub segment_bytes: u64,
-    /// Bytes of all segments together.
     pub total_bytes: u64,
 }
 
-/// The one who appends.
 #[derive(Debug)]
 pub struct Writer {
     dir: PathBuf,
     bounds: Bounds,
     read: ReadMark,
-    /// Position of the first line of the segment that is written to.
+    /// The position of the current segment's first line.
     base: u64,
     log: File,
     index: File,
@@ -69,7 +65,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Opens a log, or begins one. Cuts off a torn last line; makes what is missing of the index.
+    /// Opens or creates a log. Cuts off a torn last line and completes the index.
     pub fn open(dir: &Path, bounds: Bounds, read: ReadMark) -> io::Result<Self> {
         data_dir::make(dir)?;
         let bases = read::bases(dir)?;
@@ -83,11 +79,8 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Adds a line. It is read by others after [`Self::flush`]. Returns its position.
-    ///
-    /// # Errors
-    /// `InvalidInput` for a line that is too long, empty, or has a newline in it; else of the operating system: the lines
-    /// since the last flush may be lost.
+    /// Adds a line and returns its position. Readers see it after [`Self::flush`]. Fails with `InvalidInput` if the
+    /// line is too long, empty or contains a newline. After another error the lines since the last flush may be lost.
     pub fn append(&mut self, mark: &Mark, line: &[u8]) -> io::Result<u64> {
         if line.is_empty() || line.len() > LOG_LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -106,21 +99,17 @@ impl Writer {
         Ok(at)
     }
 
-    /// Lets others read what was appended.
-    ///
-    /// # Errors
-    /// Of the operating system; what waited is dropped then.
+    /// Makes appended lines visible to readers. An error drops the buffered lines.
     pub fn flush(&mut self) -> io::Result<()> {
         if self.waiting.is_empty() {
             return Ok(());
         }
         let done = self.log.write_all(&self.waiting);
         self.waiting.clear();
-        // A part of a line may be in the file, and the block counts what is not.
+        // The file may hold a partial line, and the block counts lines that were not written.
         done.or_else(|error| self.recover().and(Err(error)))
     }
 
-    /// Makes what was flushed survive a power cut.
     pub fn sync(&mut self) -> io::Result<()> {
         self.flush()?;
         self.log.sync_data()
@@ -132,7 +121,6 @@ impl Writer {
         self.base + self.segment_bytes()
     }
 
-    /// Somebody who reads this log.
     #[must_use]
     pub fn reader(&self) -> Reader {
         Reader::new(self.dir.clone(), self.read)
@@ -173,7 +161,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Goes on behind the last whole line that is in the file.
+    /// Resumes after the last complete line in the file.
     fn recover(&mut self) -> io::Result<()> {
         let (log, index, open) = reopen(&self.dir, self.base, self.read)?;
         (self.log, self.index, self.open) = (log, index, open);
@@ -187,7 +175,8 @@ impl Drop for Writer {
     }
 }
 
-/// Opens a segment for appending: its torn line is cut off, its index made whole. The last block stays open.
+/// Opens a segment for appending, cuts off a torn line and completes its index. A last block that is less than half
+/// full stays open.
 fn reopen(dir: &Path, base: u64, read: ReadMark) -> io::Result<(File, File, Block)> {
     let log = options().read(true).open(log_path(dir, base))?;
     let mut blocks = read::blocks(dir, base, &log, read)?;
@@ -203,7 +192,7 @@ fn reopen(dir: &Path, base: u64, read: ReadMark) -> io::Result<(File, File, Bloc
     Ok((log, index, open.unwrap_or_else(|| Block::at(end))))
 }
 
-/// Makes the index of a segment that is full, where it is not whole.
+/// Rebuilds the index of a full segment if it is incomplete.
 fn complete(dir: &Path, base: u64, read: ReadMark) -> io::Result<()> {
     let log = File::open(log_path(dir, base))?;
     let known = read::known_blocks(dir, base, log.metadata()?.len());

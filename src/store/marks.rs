@@ -19,43 +19,38 @@ use ringfort_base::codec;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::object::Stamp;
 
-/// The file.
 pub const NAME: &str = "marks";
-/// Being written.
+/// The temporary name during a write.
 const NEXT: &str = "marks.next";
-/// Its format.
 const VERSION: u8 = 2;
-/// Told apart from other sealed bytes.
 const CONTEXT: &[u8] = b"marks";
 
-/// What is remembered.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Marks {
     /// The layout version below which this node refuses requests.
     pub adopted: u64,
-    /// Partitions that it has merged, with the list that it did so for: the version in which that came.
+    /// The partitions that this node has merged, each with the layout version that introduced the owner list it merged
+    /// for.
     pub synced: BTreeMap<PartitionId, u64>,
-    /// Of its last start, higher than of all before: the wall clock's milliseconds, or one more than before.
+    /// Identifies the last start and always increases: the wall clock's milliseconds, or the previous value plus one.
     pub starts: u64,
-    /// Owners that may have missed something in a partition, while this node wrote it.
+    /// Owners that may have missed this node's writes, with the partitions.
     pub missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
     /// Floors of partitions (`proto::cluster::purge`) that this node has agreed to.
     pub floors: BTreeMap<PartitionId, u64>,
-    /// The highest stamps of what was purged in them.
+    /// The highest purged stamp of each partition.
     pub purged: BTreeMap<PartitionId, Stamp>,
 }
 
-/// Why marks cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum MarksError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    /// Not what was written.
     #[error("{path} is damaged; start with `ringfort doctor --accept-loss`, which lets the node merge its part anew")]
     Damaged { path: PathBuf },
 }
 
-/// Format 1, of releases in which nothing was purged.
+/// Format 1, from releases without purging.
 #[derive(Serialize, Deserialize)]
 struct MarksBefore {
     adopted: u64,
@@ -64,7 +59,6 @@ struct MarksBefore {
     missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
 }
 
-/// The format before [`VERSION`].
 const VERSION_BEFORE: u8 = 1;
 
 fn unseal(bytes: &[u8]) -> Option<Marks> {
@@ -75,7 +69,6 @@ fn unseal(bytes: &[u8]) -> Option<Marks> {
     Some(Marks { adopted, synced, starts, missed, ..Marks::default() })
 }
 
-/// The marks of a node, on disk.
 pub struct MarksFile {
     dir: PathBuf,
     marks: Mutex<Marks>,
@@ -84,7 +77,7 @@ pub struct MarksFile {
 }
 
 impl MarksFile {
-    /// Reads them from a directory; where there is no file nothing is remembered yet.
+    /// A missing file gives empty marks.
     pub fn open(dir: &Path) -> Result<Self, MarksError> {
         let path = dir.join(NAME);
         let marks = match fs::read(&path) {
@@ -95,16 +88,13 @@ impl MarksFile {
         Ok(Self { dir: dir.to_owned(), marks: Mutex::new(marks), writing: Mutex::new(()) })
     }
 
-    /// Keeps damaged ones under another name, so that the node begins with none. Returns that name.
-    ///
-    /// # Errors
-    /// [`MarksError::Io`]; they are where they were.
+    /// Renames a damaged file so that the node starts with empty marks. Returns the new name.
     pub fn set_aside(dir: &Path) -> Result<PathBuf, MarksError> {
         let path = dir.join(NAME);
         data_dir::set_aside(&path).map_err(|source| MarksError::Io { path, source })
     }
 
-    /// Puts marks that are kept in one directory into another, where there are none yet.
+    /// Copies the marks into a directory that has none yet.
     pub fn carry_over(from: &Path, to: &Path) -> Result<(), MarksError> {
         let known = Self::open(from)?.read(Marks::clone);
         Self::open(to)?.change(|marks| *marks = known)
@@ -114,15 +104,12 @@ impl MarksFile {
         self.marks.lock()
     }
 
-    /// Looks something up. What is read is durable.
+    /// `look` sees only durable marks.
     pub fn read<T>(&self, look: impl FnOnce(&Marks) -> T) -> T {
         look(&self.lock())
     }
 
-    /// Changes them; returns when the change is durable. Blocks on the disk, unless nothing changes.
-    ///
-    /// # Errors
-    /// [`MarksError::Io`]; nothing was changed.
+    /// Applies a change durably. Blocks on the disk unless nothing changes. After an error the marks are unchanged.
     pub fn change(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
         let _turn = self.writing.lock();
         let before = self.lock().clone();

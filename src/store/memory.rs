@@ -16,56 +16,50 @@ use ringfort_base::id::NodeId;
 use ringfort_base::{codec, rng};
 use ringfort_proto::cluster::durability::{DurablePositions, Memory, Remembered};
 
-/// The file.
 pub const NAME: &str = "memory";
-/// Its format.
 const VERSION: u8 = 1;
-/// Told apart from other sealed bytes.
 const CONTEXT: &[u8] = b"memory";
 
 /// One journal of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Own {
-    /// Its number: random, another one after a loss.
+    /// A random id that changes after a loss.
     pub journal: u64,
-    /// The last durable group as the first life began that is not certain of it; none: the last life was.
+    /// The last durable group at the start of the first run that could not confirm it. `None` if the last run confirmed
+    /// it.
     pub doubt: Option<u64>,
 }
 
-/// Something that this node had acked is lost, or may be.
+/// Data that this node had acked is lost, or may be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// What happened, for people.
+    /// A description for operators.
     pub why: String,
-    /// What was merged before counts no more; what counts since was merged for this loss.
+    /// Earlier merges have been invalidated, so any merge recorded since counts toward this loss.
     pub begun: bool,
 }
 
-/// All of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
-    /// The journal of the data.
     pub data: Own,
-    /// The journal of the control group.
     pub control: Own,
-    /// What has to be merged anew.
+    /// A loss that still needs a refill.
     pub loss: Option<Loss>,
-    /// Votes or entries of the control group are forgotten.
+    /// The node has lost votes or entries of the control group.
     pub pledge_broken: bool,
-    /// What is remembered of the others.
+    /// The durable positions that peers reported.
     pub others: Memory,
 }
 
-/// The memory of a node, on disk.
 pub struct MemoryFile {
     path: PathBuf,
     known: Mutex<Known>,
-    /// One writer at a time; with what it wrote last.
+    /// Serializes writers and holds the last written state.
     writing: Mutex<Option<Known>>,
 }
 
 impl MemoryFile {
-    /// Reads it from a directory. Returns also the name under which a damaged one is kept.
+    /// Also returns the new name of a damaged file that was set aside.
     pub fn open(dir: &Path) -> io::Result<(Self, Option<PathBuf>)> {
         let path = dir.join(NAME);
         let (found, aside) = match fs::read(&path) {
@@ -90,26 +84,23 @@ impl MemoryFile {
         self.known.lock()
     }
 
-    /// Looks something up. What others said may not be durable yet.
+    /// The reports of peers may not be durable yet.
     pub fn read<T>(&self, look: impl FnOnce(&Known) -> T) -> T {
         look(&self.lock())
     }
 
-    /// Notes what a node says of itself, in memory. See [`Memory::hear`].
+    /// Records a peer's report in memory. See [`Memory::hear`].
     pub fn hear(&self, node: NodeId, said: DurablePositions) -> Option<Remembered> {
         self.lock().others.hear(node, said)
     }
 
-    /// Changes it; returns when that is durable. Blocks on the disk.
-    ///
-    /// # Errors
-    /// Of the operating system; it may be changed here, and is not on disk.
+    /// Applies a change durably. Blocks. After an error the change is only in memory.
     pub fn change(&self, change: impl FnOnce(&mut Known)) -> io::Result<()> {
         change(&mut self.lock());
         self.write()
     }
 
-    /// Makes durable what has changed. Blocks on the disk, unless nothing has.
+    /// Writes the file if anything has changed. Blocks.
     pub fn write(&self) -> io::Result<()> {
         let mut written = self.writing.lock();
         let known = self.lock().clone();
@@ -120,7 +111,7 @@ impl MemoryFile {
         Ok(())
     }
 
-    /// The same where the directory was made anew.
+    /// Writes the file unconditionally, for a directory that was re-created.
     pub fn write_again(&self) -> io::Result<()> {
         *self.writing.lock() = None;
         self.write()

@@ -1,9 +1,8 @@
-//! The partitions of a node: what each key holds, over journal, overlay and index.
+//! Reads and writes the keys of a node's partitions, on top of the journal, the overlay and the index.
 //!
-//! A write goes to the journal; until the index has it, it stands in the partition's overlay. A read answers only from
-//! what is durable; a read-modify-write builds on the newest, durable or not, because the journal keeps their order.
-//! [`Store::update`] holds the partition's lock while it reads the old value, computes the new one and queues it for the
-//! journal.
+//! A write goes to the journal and stays in the partition's overlay until the index has it. A read returns only durable
+//! data. A read-modify-write builds on the newest version, durable or not, because the journal keeps their order.
+//! [`Store::update`] holds the partition's lock while it reads the old value, computes the new one and queues it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,40 +40,33 @@ mod scan;
 #[cfg(test)]
 mod tests;
 
-/// Why a read or write failed. Only `Unknown` leaves open whether anything was stored.
+/// After any error but `Unknown`, nothing was stored.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// What is stored for this key is damaged. It is not served and not replaced.
+    /// The damaged value is neither served nor overwritten.
     #[error("what is stored for this key is damaged: {detail}")]
     Corrupt {
-        /// What does not fit.
         detail: String,
     },
-    /// Too much is under way; nothing was stored.
     #[error("too many writes are under way; nothing was stored")]
     Busy,
-    /// The record would be too large; nothing was stored.
     #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
     TooLarge {
-        /// Bytes.
         len: usize,
     },
-    /// It was read below this partition's floor: what it holds may be deleted and purged by now. Nothing was stored.
+    /// The data was read below this partition's floor, so it may have been deleted and purged since.
     #[error("what came is older than what was purged here since; nothing was stored")]
     BelowFloor,
-    /// No room; nothing was stored.
     #[error("the disk is full; nothing was stored")]
     NoSpace,
-    /// No next start would find it; nothing was stored.
+    /// The next start would not find the write.
     #[error("the files of this node were removed or renamed while it runs; nothing was stored")]
     Adrift,
-    /// The node is stopping; nothing was stored.
     #[error("the node is stopping; nothing was stored")]
     Closed,
     /// The index cannot be read at all.
     #[error(transparent)]
     Index(IndexError),
-    /// The node ended in between: the write may or may not be stored.
     #[error("the node stopped before the write was confirmed; whether it is stored is unknown")]
     Unknown,
 }
@@ -98,12 +90,12 @@ impl From<NotSubmitted> for StoreError {
     }
 }
 
-/// A write on its way to the disk.
+/// A write that is not yet durable.
 #[derive(Debug)]
 #[must_use = "the write is durable only when this says so"]
 pub struct Pending {
     own: oneshot::Receiver<Result<(), NotCommitted>>,
-    /// Of its log entry, which the journal takes first.
+    /// The ack of its change log entry, which goes into the journal first.
     entry: Option<oneshot::Receiver<Result<(), NotCommitted>>>,
 }
 
@@ -112,20 +104,13 @@ impl Pending {
         Self { own, entry: None }
     }
 
-    /// Returns when the write is durable.
-    ///
-    /// # Errors
-    /// [`StoreError::NoSpace`], [`StoreError::Unknown`].
+    /// Waits until the write is durable. Fails with `NoSpace` or `Unknown`.
     pub async fn durable(self) -> Result<(), StoreError> {
         let own = self.own.await.ok();
         let entry = if let Some(entry) = self.entry { entry.await.ok() } else { own };
         committed(own, entry)
     }
 
-    /// The same for a blocking thread.
-    ///
-    /// # Errors
-    /// As [`Pending::durable`].
     pub fn durable_blocking(self) -> Result<(), StoreError> {
         let own = self.own.blocking_recv().ok();
         committed(own, self.entry.map_or(own, |entry| entry.blocking_recv().ok()))
@@ -140,16 +125,16 @@ fn committed(own: Option<Result<(), NotCommitted>>, entry: Option<Result<(), Not
     }
 }
 
-/// Where a change was minted.
+/// The node that created a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Here,
-    /// And read there at this floor.
+    /// Another node, which read it at this floor.
     Elsewhere(u64),
 }
 
 impl Origin {
-    /// What each owner took for itself is not too large together.
+    /// A merge may exceed the write limit, because each owner has already accepted its own part.
     fn record_bytes_max(self) -> usize {
         match self {
             Self::Here => RECORD_BYTES_MAX,
@@ -158,7 +143,7 @@ impl Origin {
     }
 }
 
-/// What the next write of a partition is minted with.
+/// The inputs for the version of a partition's next write.
 #[derive(Debug, Clone, Copy)]
 pub struct Next {
     pub counter: u64,
@@ -166,23 +151,23 @@ pub struct Next {
     pub above: Option<Stamp>,
 }
 
-/// What a read-modify-write decides.
+/// The outcome of a read-modify-write.
 pub enum Decision<T> {
     Store(Arc<Object>, T),
-    /// Store a log entry of the same partition, and then the object unless it is there already.
+    /// Store a change log entry in the same partition, then the object if one is given.
     Log(Box<(IndexKey, Arc<Object>)>, Option<Arc<Object>>, T),
-    /// Give the place up: this node has no business with it any more.
+    /// Drop the key, because this node no longer needs to hold it.
     Remove(T),
-    /// Leave all as it is.
+    /// Change nothing.
     Leave(T),
-    /// Leave all as it is, and answer when what is there is durable: it may be on its way only.
+    /// Change nothing, but wait until the current version is durable.
     Confirm(T),
 }
 
 /// A version of a key that the index does not have yet.
 struct Entry {
     sequence: Sequence,
-    /// None: given up.
+    /// `None` for a removal.
     object: Option<Arc<Object>>,
 }
 
@@ -190,19 +175,19 @@ struct Entry {
 struct Partition {
     overlay: HashMap<IndexKey, SmallVec<[Entry; 1]>>,
     recent: Recent,
-    /// How often the index came to hold something else.
+    /// Counts changes to the index, so that a reader does not cache a stale value.
     applied: u64,
     /// Dots minted by this actor in this partition.
     minted: u64,
-    /// What was read elsewhere below it is not stored: see `proto::cluster::purge`.
+    /// Data that another node read below this floor is refused: see `proto::cluster::purge`.
     floor: Floor,
-    /// The highest stamp of what was purged: what is minted where nothing is goes above it.
+    /// The highest purged stamp. A write to an absent key gets a higher one.
     purged: Option<Stamp>,
-    /// The last record that was handed to the journal for it: whatever was found out of it before is of then.
+    /// The sequence of the last record submitted for this partition.
     changed: Sequence,
 }
 
-/// What the follower and the store share.
+/// State shared by the store and the index follower.
 struct Shared<I> {
     partitions: Vec<Mutex<Partition>>,
     overlay_bytes: AtomicUsize,
@@ -212,22 +197,20 @@ struct Shared<I> {
     feeds: feeds::Feeds,
     log_events: logs::LogEvents,
     fields: Arc<fields::Fields>,
-    /// Something that the actor minted was refused by the journal and is here no more, though another node may have been
-    /// told of it: what the actor mints next would claim to have seen it.
+    /// The journal refused a write of this actor that another node may have received. The actor must stop writing,
+    /// because its next version would claim to have seen that write.
     burnt: AtomicBool,
-    /// Its files are gone: what is written is found by no next start.
+    /// The store's files are gone, so the next start would not find new writes.
     adrift: AtomicBool,
 }
 
 impl<I> Shared<I> {
     fn lock(&self, id: PartitionId) -> MutexGuard<'_, Partition> {
-        // There are 256 of them and 256 ids.
         let partition = self.partitions.get(usize::from(id.0)).unwrap_or_else(|| unreachable!("256 partitions"));
         partition.lock()
     }
 }
 
-/// The partitions of a node.
 pub struct Store<D: Disk, I: Index> {
     shared: Arc<Shared<I>>,
     journal: Arc<Journal<D>>,
@@ -236,17 +219,13 @@ pub struct Store<D: Disk, I: Index> {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The node's present life.
     #[must_use]
     pub fn actor(&self) -> Actor {
         *self.actor.read()
     }
 
-    /// From now on another actor mints: one knows all that it ever wrote to a key, and this node is about to give keys
-    /// up. Returns when the new one is on disk.
-    ///
-    /// # Errors
-    /// [`StoreError`]; the old one goes on.
+    /// Switches to a new actor and waits until it is on disk. An actor must know all it ever wrote to a key, so the
+    /// node calls this before it drops keys. On an error the old actor stays.
     pub async fn renew(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64().map(Incarnation).map_err(|_none| StoreError::Busy)?;
         let (ack, acked) = oneshot::channel();
@@ -257,25 +236,23 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(())
     }
 
-    /// Whether the actor mints no more until it is renewed: the journal refused something of it.
+    /// Whether local writes are blocked until [`Self::renew`], because the journal refused one.
     #[must_use]
     pub fn is_burnt(&self) -> bool {
         self.shared.burnt.load(Ordering::Acquire)
     }
 
-    /// The journal, for its counts.
     #[must_use]
     pub fn journal(&self) -> &Journal<D> {
         &self.journal
     }
 
-    /// How far the index has followed.
     #[must_use]
     pub fn progress(&self) -> &follow::Progress {
         &self.progress
     }
 
-    /// Bytes acked or on their way and not yet in the index.
+    /// Bytes that are submitted but not yet in the index.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
         self.shared.overlay_bytes.load(Ordering::Relaxed)
@@ -287,16 +264,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.index.bytes() + self.shared.fields.bytes()
     }
 
-    /// Tells the index whether free space is below the reserve.
+    /// Reports to the index whether free space is below the reserve.
     pub fn set_short_of_space(&self, is_short: bool) {
         self.shared.index.set_short_of_space(is_short);
         self.shared.fields.set_short_of_space(is_short);
     }
 
-    /// What is durable at a place.
-    ///
-    /// # Errors
-    /// [`StoreError::Corrupt`], [`StoreError::Index`].
+    /// Reads the newest durable version of a key.
     pub fn read(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
         self.read_up_to(key, self.journal.durable())
     }
@@ -311,7 +285,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let found = self.read_index(key)?;
         if let Some(object) = &found {
             let mut partition = self.shared.lock(key.partition());
-            // Else this may be of before.
+            // If the index changed during the read, the value may be stale.
             if partition.applied == applied {
                 partition.recent.put(key, Some(Arc::clone(object)));
             }
@@ -325,7 +299,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     fn look_up(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
         let Some(bytes) = self.shared.index.get(key.as_bytes())? else {
-            // Where the index has lost a range, absence is not known.
+            // In a lost range of the index, a missing key may have existed.
             if self.shared.unreadable.contains(key.as_bytes()) {
                 let detail = "the part of the index it would be in is lost".to_owned();
                 return Err(StoreError::Corrupt { detail });
@@ -336,11 +310,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(Some(Arc::new(object)))
     }
 
-    /// Read-modify-write of one place as its partition's serial owner. `decide` sees the newest object and what the next write
-    /// is minted with; it must not block.
-    ///
-    /// # Errors
-    /// [`StoreError`]; nothing was stored.
+    /// Runs a read-modify-write of one key under its partition's lock. `decide` gets the newest object and must not
+    /// block.
     pub fn update<T>(
         &self,
         key: &IndexKey,
@@ -349,10 +320,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.change(Origin::Here, key, decide)
     }
 
-    /// The same for what a proposer asks, whose proposal began at this floor.
-    ///
-    /// # Errors
-    /// [`StoreError`]; nothing was stored.
+    /// Like [`Self::update`], for a proposal that began at `floor`.
     pub fn vote<T>(
         &self,
         key: &IndexKey,
@@ -368,7 +336,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
-        // Nor is confirmed what is here already: it would be counted as a copy.
+        // This also refuses to confirm existing data, which the caller would count as a replica.
         self.check_open()?;
         let mut partition = self.shared.lock(key.partition());
         let old = match newest(&partition, key, Sequence::MAX) {
@@ -384,7 +352,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let (entry, object, answer) = match decide(old.as_deref(), next) {
             Decision::Leave(answer) => return Ok((None, answer)),
             Decision::Confirm(answer) => return Ok((self.confirm(&partition, key)?, answer)),
-            // Looked at under the partition's lock: it is set before what was refused is forgotten.
+            // Checked under the partition's lock: the flag is set before refused writes leave the overlay.
             Decision::Store(..) | Decision::Log(..) if origin == Origin::Here && self.is_burnt() => {
                 return Err(StoreError::NoSpace);
             }
@@ -408,7 +376,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         if self.overlay_bytes() > OVERLAY_BYTES_MAX { Err(StoreError::Busy) } else { Ok(()) }
     }
 
-    /// Queues a record, and before it that of its log entry: both or none.
+    /// Queues a record, preceded by its change log entry if it has one. Queues both or neither.
     fn submit(
         &self,
         partition: &mut Partition,
@@ -441,29 +409,24 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(pending)
     }
 
-    /// Removes a log entry that no sink needs. If a merge brings it back, it is removed again.
-    ///
-    /// # Errors
-    /// [`StoreError`]; nothing was removed.
+    /// Removes a change log entry that no sink needs. If a merge brings it back, it is removed again.
     pub fn remove_entry(&self, key: &IndexKey) -> Result<Pending, StoreError> {
         self.submit(&mut self.shared.lock(key.partition()), Origin::Here, None, key, None)
     }
 
-    /// The last change of a partition in this life: what a scan finds that began behind it is of now, until it rises.
+    /// The sequence of a partition's last change in this run. A scan that began after it is current until this value
+    /// rises.
     #[must_use]
     pub fn changed(&self, partition: PartitionId) -> Sequence {
         self.shared.lock(partition).changed
     }
 
-    /// What is newest at a place, durable or not.
-    ///
-    /// # Errors
-    /// [`StoreError::Corrupt`], [`StoreError::Index`].
+    /// Reads the newest version of a key, durable or not.
     pub fn newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
         self.read_up_to(key, Sequence::MAX)
     }
 
-    /// Whether a place holds this, as its fingerprint: durable, and nothing newer on its way.
+    /// Whether the durable version and the newest version of a key both have this fingerprint.
     #[must_use]
     pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let is = |found: Result<Option<Arc<Object>>, StoreError>| {
@@ -472,39 +435,35 @@ impl<D: Disk, I: Index> Store<D, I> {
         is(self.newest(key)) && is(self.read(key))
     }
 
-    /// The partition's floor.
     #[must_use]
     pub fn floor(&self, partition: PartitionId) -> u64 {
         self.shared.lock(partition).floor.get()
     }
 
-    /// Raises it, in memory; whether it was lower. What was read before may be stored no more from then on.
+    /// Raises the floor in memory, so that data read below it is refused. Returns whether it was lower.
     pub fn raise_floor(&self, partition: PartitionId, to: u64) -> bool {
         self.shared.lock(partition).floor.raise(to)
     }
 
-    /// The same for a purge that has removed nothing yet.
+    /// Like [`Self::raise_floor`], for a purge that has removed nothing yet.
     pub fn agree_to_floor(&self, partition: PartitionId, to: u64) -> bool {
         self.shared.lock(partition).floor.agree(to)
     }
 
-    /// The highest stamp of what was purged in a partition, as far as this node knows.
+    /// The highest purged stamp of a partition that this node knows of.
     #[must_use]
     pub fn purged(&self, partition: PartitionId) -> Option<Stamp> {
         self.shared.lock(partition).purged
     }
 
-    /// What is minted in a partition where nothing is goes above this stamp from now on.
+    /// Makes later writes to absent keys use a stamp above `to`.
     pub fn raise_purged(&self, partition: PartitionId, to: Option<Stamp>) {
         let purged = &mut self.shared.lock(partition).purged;
         *purged = (*purged).max(to);
     }
 
-    /// Merges what another node holds, and had read at this floor, into what is here. Returns what to wait for until the
-    /// result is durable, unless it is already. It may be larger than what a write may leave: both were acked somewhere.
-    ///
-    /// # Errors
-    /// [`StoreError`]; nothing was stored.
+    /// Merges an object that another node read at `floor`. Returns `None` if the result is already durable. The result
+    /// may exceed the size limit of a write, because both sides were already acked.
     pub fn merge(
         &self,
         key: &IndexKey,
@@ -512,7 +471,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         kind: Kind,
         floor: u64,
     ) -> Result<Option<Pending>, StoreError> {
-        // Each copy of such an entry is the same, so it saves the search of the index.
+        // All copies of such an entry are equal, so the index lookup can be skipped.
         if is_numbered_entry(key, object) {
             self.check_open()?;
             let partition = &mut self.shared.lock(key.partition());
@@ -530,7 +489,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(merged.0)
     }
 
-    /// Something to wait for, if the newest version of a place is not durable yet.
+    /// Queues a barrier to wait on, if the newest version of the key is not yet durable.
     fn confirm(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Pending>, StoreError> {
         let newest = partition.overlay.get(key).and_then(|entries| entries.last());
         if newest.is_none_or(|entry| entry.sequence <= self.journal.durable()) {
@@ -541,7 +500,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(Some(Pending::of(acked)))
     }
 
-    /// The keys that became durable lately, of the buckets that are watched.
+    /// The recently committed keys of watched buckets.
     #[must_use]
     pub fn feeds(&self) -> &feeds::Feeds {
         &self.shared.feeds
@@ -552,22 +511,22 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.log_events
     }
 
-    /// What the index has lost.
+    /// The key ranges that the index has lost.
     #[must_use]
     pub fn unreadable(&self) -> &Unreadable {
         &self.shared.unreadable
     }
 
-    /// What was met that cannot be read.
+    /// The damage that reads have found.
     #[must_use]
     pub fn damage(&self) -> &Damage {
         &self.shared.damage
     }
 
-    /// Writes what waits, proves the index and closes in order. Blocks.
+    /// Flushes queued writes, checkpoints the index and closes the journal. Blocks.
     pub fn close(&self) {
-        // What is submitted before the barrier reaches the index before that is told to end; and the journal must
-        // still be open to hear what the index proved, or the next start would replay all of it.
+        // The barrier lets all submitted records reach the index before it stops. The journal closes last so that it
+        // records the checkpoint; otherwise the next start would replay those records.
         let (ack, acked) = oneshot::channel();
         if self.journal.submit(record::encode_barrier(), ack).is_ok() {
             let _full_or_poisoned = acked.blocking_recv();
@@ -577,14 +536,14 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// The newest version in memory that is not above `limit`; a place that is given up holds nothing.
+/// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key was removed.
 fn newest(partition: &Partition, key: &IndexKey, limit: Sequence) -> Option<Option<Arc<Object>>> {
     let entries = partition.overlay.get(key).map_or(&[][..], SmallVec::as_slice);
     let found = entries.iter().rev().find(|entry| entry.sequence <= limit).map(|entry| entry.object.clone());
     found.or_else(|| partition.recent.get(key).map(Some))
 }
 
-/// Whether this is a log entry that was made together with its value. Its dot is its number.
+/// Whether this change log entry was created together with its value, in which case its dot is its number.
 fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
     entry::is_log(key.bucket())
         && matches!((Slot::of(key.bucket(), key.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)

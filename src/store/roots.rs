@@ -10,14 +10,14 @@ use crate::index::fjall::CURRENT;
 use crate::marks;
 use crate::partition::files::Needed;
 
-/// Below the data directory, and itself. The index may be made anew.
+/// Relative to the data directory. The index is not listed because it may be rebuilt.
 const WATCHED: [&str; 3] = ["", "journal", "identity"];
 
-/// Which directories they are.
+/// The identities of the watched directories.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Roots(Vec<(&'static str, Who)>);
 
-/// Device and number of a file on it.
+/// Device and inode number.
 type Who = (u64, u64);
 
 fn who(path: &Path) -> io::Result<Who> {
@@ -25,13 +25,13 @@ fn who(path: &Path) -> io::Result<Who> {
 }
 
 impl Roots {
-    /// Notes those that are there.
+    /// Records the watched directories that exist.
     #[must_use]
     pub fn note(data: &Path) -> Self {
         Self(WATCHED.into_iter().filter_map(|name| Some((name, who(&data.join(name)).ok()?))).collect())
     }
 
-    /// The first that is not there any more, or is another one. What cannot be told is taken for there.
+    /// The first directory that is missing or was replaced. One that cannot be checked counts as present.
     #[must_use]
     pub fn gone(&self, data: &Path) -> Option<PathBuf> {
         let is_gone = |(name, was): &(&'static str, Who)| {
@@ -45,7 +45,7 @@ impl Roots {
     }
 }
 
-/// Files that are made anew under their names, and one day for the first time.
+/// Files that the node replaces in place, and that may not exist yet.
 const RENEWED: [&str; 2] = [marks::NAME, CURRENT];
 
 /// A file that the next start will not find.
@@ -55,13 +55,13 @@ pub enum Taken {
     Index(PathBuf),
 }
 
-/// Files as they were first seen. Those that are needed no more are forgotten.
+/// The identity of each needed file when it was first seen.
 #[derive(Debug, Default)]
 pub struct Files(BTreeMap<PathBuf, Who>);
 
 impl Files {
-    /// The first that was taken away or is another one, of those that are `needed` before it was looked and afterwards: one
-    /// that a node removes itself is not needed any more by then. What cannot be told is taken for there.
+    /// The first needed file that is missing or was replaced. It must be `needed` both before and after the check,
+    /// which excludes files that the node removes itself. One that cannot be checked counts as present.
     pub fn taken(&mut self, needed: impl Fn() -> Needed) -> Option<Taken> {
         let before = needed();
         self.0.retain(|path, _| before.journal.contains(path) || before.index.contains(path));
@@ -108,14 +108,14 @@ mod tests {
         assert_eq!(files.taken(|| of(&["1", "marks"], &["2"])), None);
         std::fs::remove_file(path("2")).unwrap();
         assert_eq!(files.taken(|| of(&["1", "marks"], &["2"])), Some(Taken::Index(path("2"))));
-        // Removed by the node itself between two looks.
+        // The node itself removed the file between the two calls.
         let looks = Cell::new(0);
         let purged = || {
             looks.set(looks.get() + 1);
             if looks.get() == 1 { of(&["1"], &["2"]) } else { of(&["1"], &[]) }
         };
         assert_eq!((files.taken(purged), looks.get()), (None, 2));
-        // Another one under its name is not what is written to, but for one that is always made anew.
+        // A replaced file counts as taken, unless it is one of `RENEWED`.
         for name in ["1", "marks"] {
             std::fs::write(path("new"), "x").unwrap();
             std::fs::rename(path("new"), path(name)).unwrap();

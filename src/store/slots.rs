@@ -1,7 +1,7 @@
-//! Releases that this machine was updated to, and which of them is to run: `slots/RELEASE/` has the signed file and the program
-//! in it, `slots/state.json` what is decided. The program that was installed by hand is the way back from all of them.
+//! The releases that this machine was updated to, and the choice of which one runs. `slots/RELEASE/` holds the signed
+//! file and its program, and `slots/state.json` holds the choice. The manually installed program is the final fallback.
 //!
-//! A release on probation is counted before it starts, so that no way to fail comes back for ever.
+//! A start on probation is counted before it happens, so no kind of failure can repeat forever.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,25 +13,24 @@ use crate::{data_dir, identity};
 use ringfort_base::release;
 use ringfort_proto::control::format::Level;
 
-/// How often a release on probation is started: a machine may lose power meanwhile, but not each time.
+/// Starts allowed on probation. A machine may lose power during one, but not during each.
 const STARTS_MAX: u32 = 2;
-/// How long a release is left alone that nobody names.
+/// How long an unreferenced release is kept.
 const NEW: Duration = Duration::from_secs(600);
 
 /// In a release's directory: why the machine went back from it. Release 0.2.0 forgets `refused` before it has reported it.
 const FELL_BACK: &str = "fell-back";
 
-/// What is decided.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Slots {
-    /// The release that runs; none: the one that was installed.
+    /// The release that runs. `None` means the installed one.
     pub current: Option<String>,
     pub trial: Option<Trial>,
     pub refused: Option<Refused>,
-    /// Wall milliseconds at which this machine stopped to serve, the last time that it changed its release.
+    /// When this machine stopped serving for its last release change, in wall milliseconds.
     pub stopped_ms: u64,
-    /// The release that this machine may go back to, while the way back is open.
+    /// The release to roll back to, while that is possible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous: Option<String>,
 }
@@ -45,37 +44,34 @@ pub struct Trial {
     pub memory: u64,
 }
 
-/// A release that was given up here.
+/// A release that failed on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
     pub release: String,
     pub reason: String,
 }
 
-/// What to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Choice {
-    /// The program that was installed.
     Installed,
     Slot(String),
-    /// As a slot, on probation.
+    /// A slot on probation.
     Trial(Trial),
 }
 
 impl Slots {
-    /// What is decided for a data directory. What cannot be read is nothing: the installed program runs.
+    /// An unreadable file gives the default, so the installed program runs.
     #[must_use]
     pub fn read(data: &Path) -> Self {
         let bytes = fs::read(state_of(data)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    /// Keeps it, synced.
     pub fn write(&self, data: &Path) -> io::Result<()> {
         data_dir::write_whole(&state_of(data), &serde_json::to_vec(self)?)
     }
 
-    /// Chooses, and counts a start on probation. `installed` is the release of the installed program.
+    /// Chooses what to start, and counts a start on probation. `installed` is the release of the installed program.
     pub fn choose(&mut self, installed: &str) -> Choice {
         match &mut self.trial {
             Some(trial) if trial.release == installed => {
@@ -95,21 +91,21 @@ impl Slots {
         newer.map_or(Choice::Installed, |current| Choice::Slot(current.clone()))
     }
 
-    /// The release on probation is the one to run from now on.
+    /// Makes the release on probation the current one.
     pub fn approve(&mut self) {
         if let Some(trial) = self.trial.take() {
             self.current = Some(trial.release);
         }
     }
 
-    /// Whether this machine has gone back from this release, and starts another one next.
+    /// Whether this machine has rolled back from this release and starts another one next.
     #[must_use]
     pub fn has_left(&self, release: &str) -> bool {
         self.refused.as_ref().is_some_and(|refused| refused.release == release)
             && self.current.as_deref() != Some(release)
     }
 
-    /// The release on probation is not started again.
+    /// Ends the probation as failed.
     pub fn give_up(&mut self, reason: &str) {
         if let Some(trial) = self.trial.take() {
             self.refused = Some(Refused { release: trial.release, reason: reason.to_owned() });
@@ -117,16 +113,17 @@ impl Slots {
     }
 }
 
-/// The release that this machine can go back to by itself.
+/// The release that this machine can roll back to on its own.
 #[must_use]
 pub fn way_back(data: &Path) -> Option<String> {
     let Slots { current, previous, trial, .. } = Slots::read(data);
-    // The level may have risen a moment before the worker could note that the update is finished.
+    // The format level may have risen just before the worker could record that the update is finished.
     let reads_the_data = |previous: &String| Level::of(previous) >= identity::level(&data.join("identity"));
     previous.filter(|_| current.is_some() && trial.is_none()).filter(reads_the_data)
 }
 
-/// Makes the previous release the one that starts next, and returns it. None: there is no way back.
+/// Makes the previous release the one that starts next, and returns it. Returns `None` if there is none to roll back
+/// to.
 pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
     let Some(previous) = way_back(data) else { return Ok(None) };
     let mut slots = Slots::read(data);
@@ -146,19 +143,17 @@ fn state_of(data: &Path) -> PathBuf {
     data.join("slots/state.json")
 }
 
-/// Where everything of a release is.
 #[must_use]
 pub fn directory(data: &Path, release: &str) -> PathBuf {
     data.join("slots").join(release)
 }
 
-/// The program of a release.
 #[must_use]
 pub fn program(data: &Path, release: &str) -> PathBuf {
     directory(data, release).join("ringfort")
 }
 
-/// Removes all releases but these, and what came a moment ago: the cluster may not know of it yet.
+/// Removes all other releases, except recent uploads that the cluster may not know of yet.
 pub fn keep_only(data: &Path, releases: &[&str]) -> io::Result<()> {
     for entry in fs::read_dir(data.join("slots"))? {
         let entry = entry?;
@@ -229,7 +224,7 @@ mod tests {
         assert_eq!(super::fall_back(data, "why").unwrap(), None);
     }
 
-    /// A release that came and went must find what the others decided.
+    /// The file must stay readable across releases.
     #[test]
     fn what_was_written_in_another_release_is_read() {
         let written = r#"{"current":"0.3.0","trial":{"release":"0.4.0","starts":1,"memory":7},"refused":{"release":"0.3.5","reason":"bad"},"stopped_ms":9}"#;

@@ -1,13 +1,13 @@
-//! Free space on the data directory's file system: bytes, and files that can still be made.
+//! Free bytes and inodes on the data directory's file system.
 
 use std::io;
 use std::path::Path;
 
-/// Files that can still be made below which writes are refused: a node makes some hundreds by itself, which are segments,
-/// tables of a compaction, segments of logs, and crash reports. Of a file system that has room for few, a tenth at most.
+/// Writes are refused below this many free inodes, or a tenth of the total if that is less. A node creates some
+/// hundreds of files itself: journal segments, compaction tables, log segments and crash reports.
 const FILES_RESERVE: u64 = 512;
-/// Files that can still be made below which the index proves nothing: that makes some tables and a list of them. It goes on
-/// above, because it also lets old segments of the journal go.
+/// The index stops checkpointing below this many free inodes, because a checkpoint creates some tables and a list. This
+/// is lower than the reserve because a checkpoint also frees old journal segments.
 const PROOF_FILES: u64 = 32;
 
 /// Space of a file system, in bytes.
@@ -16,44 +16,41 @@ pub struct Space {
     /// What this process may still use.
     pub free: u64,
     pub total: u64,
-    /// Files; none where the file system has no limit of its own.
+    /// `None` if the file system has no inode limit.
     pub files: Option<Files>,
 }
 
-/// Files of a file system, in number.
+/// Inode counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Files {
-    /// How many this process may still make.
     pub free: u64,
-    /// All that there can be.
     pub total: u64,
 }
 
 impl Space {
-    /// Whether fewer bytes are free than are kept in reserve, or too few files.
+    /// Whether free bytes are below `reserve`, or inodes are short.
     #[must_use]
     pub fn is_short(&self, reserve: u64) -> bool {
         self.free < reserve || self.short_of_files().is_some()
     }
 
-    /// How many files can still be made, where that is too few.
+    /// The number of free inodes, if it is too low.
     #[must_use]
     pub fn short_of_files(&self) -> Option<u64> {
         self.files.filter(|files| files.free < FILES_RESERVE.min(files.total / 10)).map(|files| files.free)
     }
 
-    /// Whether there is room for the files of a proof of the index.
+    /// Whether there are enough inodes for an index checkpoint.
     #[must_use]
     pub fn has_files_for_a_proof(&self) -> bool {
         self.files.is_none_or(|files| files.free >= PROOF_FILES)
     }
 }
 
-/// Looks at the file system under `path`.
 pub fn look(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-    // One that makes room for files as they come, such as btrfs, says 0 of 0.
+    // A file system that allocates inodes on demand, such as btrfs, reports 0 of 0.
     let files = (stat.f_files > 0).then_some(Files { free: stat.f_favail, total: stat.f_files });
     Ok(Space { free: bytes(stat.f_bavail), total: bytes(stat.f_blocks), files })
 }

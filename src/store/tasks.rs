@@ -1,4 +1,4 @@
-//! The state of the tasks that run on each node, in the file `tasks` of the data directory: written whole, synced, renamed.
+//! Stores the state of the tasks that run on each node, in the file `tasks` of the data directory.
 
 use std::path::Path;
 use std::{fs, io};
@@ -34,10 +34,7 @@ pub fn read(dir: &Path) -> LocalTasks {
     })
 }
 
-/// Returns when the file is durable. Blocks on the disk.
-///
-/// # Errors
-/// Of the operating system; the old file is still there then.
+/// Replaces the file atomically and durably. Blocks.
 pub fn write(dir: &Path, local: &LocalTasks) -> io::Result<()> {
     data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, local))
 }

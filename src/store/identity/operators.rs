@@ -1,6 +1,6 @@
-//! Who may sign in where the control state cannot be had: names, scopes and password hashes of operators, in
-//! `identity/operators`, written by the worker whenever they change and read by the rescue console. A copy for an emergency,
-//! never the truth: what was changed while this node did not run is not in it. No session, no token, no device.
+//! `identity/operators` holds the names, scopes and password hashes of operators, for signing in when the control state
+//! is unavailable. The worker writes it on every change, and the rescue console reads it. It is only an emergency copy
+//! and misses changes made while this node was down. It holds no sessions, tokens or devices.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,13 +15,12 @@ use ringfort_base::file::Privacy;
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 use ringfort_proto::access::scope::Scope;
 
-/// Bytes of a password's hash: argon2id's are about a hundred.
+/// An argon2id hash has about a hundred bytes.
 const PASSWORD_HASH_BYTES_MAX: usize = 256;
-/// Bytes of the file with all operators: the longest entry of each of them.
+/// Enough for the most operators with the longest entries.
 const OPERATORS_BYTES_MAX: usize = 1024 * 1024;
 
 const FILE: &str = "operators";
-/// Of this layout.
 const VERSION: u8 = 1;
 
 /// An operator with a password.
@@ -29,7 +28,6 @@ const VERSION: u8 = 1;
 #[serde(deny_unknown_fields)]
 pub struct Operator {
     pub scopes: Vec<Scope>,
-    /// The hash of their password.
     pub password_hash: String,
 }
 
@@ -39,7 +37,6 @@ impl std::fmt::Debug for Operator {
     }
 }
 
-/// All of them by name.
 pub type Operators = BTreeMap<String, Operator>;
 
 #[derive(Serialize, Deserialize)]
@@ -49,10 +46,7 @@ struct OperatorsFile {
     operators: Operators,
 }
 
-/// Writes them whole, for the owner's eyes only.
-///
-/// # Errors
-/// [`IdentityError`]; what was there before is still there.
+/// Replaces the file atomically, with mode 0600.
 pub fn write(dir: &Path, operators: &Operators) -> Result<(), IdentityError> {
     let path = dir.join(FILE);
     let file = OperatorsFile { version: VERSION, operators: operators.clone() };
@@ -61,10 +55,7 @@ pub fn write(dir: &Path, operators: &Operators) -> Result<(), IdentityError> {
     written.map_err(|source| IdentityError::Io { path, source })
 }
 
-/// Reads and checks them; `None` where nobody wrote any yet.
-///
-/// # Errors
-/// [`IdentityError`]; also where others could read the file or have written it.
+/// Returns `None` if there is no file. Fails if other users could read or write it.
 pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
     let path = dir.join(FILE);
     if let Err(error) = fs::symlink_metadata(&path)

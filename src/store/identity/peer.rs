@@ -1,6 +1,6 @@
-//! The certificate that a node shows to other nodes: it names cluster and node, and may be shown by a client only, so that
-//! what devices are shown never passes for it, nor the other way round. It never ends by itself: a node is let in because
-//! it is a member, and put out by ceasing to be one.
+//! The certificate that a node presents to other nodes. It names the cluster and the node. It is valid for client
+//! authentication only, so it and the server certificate cannot stand in for each other. It does not expire, because
+//! membership decides whether a node is accepted.
 
 use std::path::Path;
 
@@ -18,17 +18,16 @@ use ringfort_proto::access::certificate;
 pub(super) const CERTIFICATE_FILE: &str = "node.pem";
 pub(super) const KEY_FILE: &str = "node.key";
 
-/// What a node proves with who it is, as PEM text.
+/// A node's credentials, as PEM text.
 #[derive(Debug, Clone)]
 pub struct PeerFiles {
     pub authority: String,
-    /// The node's certificate, issued by it.
     pub certificate: String,
     pub key: Redacted<String>,
 }
 
-/// This node's. A certificate of a release that did not write the cluster's name into it so is issued again, for the same
-/// key.
+/// Reads this node's credentials. A certificate from an older release that lacks the expected name is reissued for the
+/// same key.
 pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     let path = dir.join(CERTIFICATE_FILE);
     let mut certificate = identity::read_text(&path, Privacy::Secret)?;
@@ -46,7 +45,7 @@ pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     Ok(PeerFiles { authority, certificate, key: Redacted::new(key) })
 }
 
-/// Makes a key and a certificate for a node that is admitted.
+/// Creates a key and a certificate for a newly admitted node.
 pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, IdentityError> {
     let issuer = identity::authority(dir, cluster)?;
     let key = KeyPair::generate()?;
@@ -55,7 +54,7 @@ pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, 
     Ok(PeerFiles { authority, certificate, key: Redacted::new(key.serialize_pem()) })
 }
 
-/// What the certificate says. Valid from the first day that a clock can show, because many begin there.
+/// The certificate is valid from 1970, because many clocks start there.
 pub(super) fn params(cluster: ClusterId, node: NodeId) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(vec![certificate::peer_name(cluster, node)])?;
     params.distinguished_name.push(DnType::CommonName, format!("Ringfort node {node} among nodes"));

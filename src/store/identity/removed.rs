@@ -14,10 +14,8 @@ pub fn reason(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok()
 }
 
-/// Deletes the authority's key and marks the node. The key goes first, because that also works on a full disk.
-///
-/// # Errors
-/// If the directory cannot be changed. The call can be repeated.
+/// Deletes the authority's key and marks the node. The key goes first, because that also works on a full disk. Safe to
+/// retry.
 pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
     match fs::remove_file(dir.join(AUTHORITY_KEY_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

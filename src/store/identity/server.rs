@@ -1,6 +1,6 @@
-//! The certificate that this node shows to devices, programs and browsers, issued by the cluster's authority. One file,
-//! `server.pem`, holds its key, itself and the authority, so that a replacement is whole or not at all. The authority is
-//! part of the chain: a client that knows only its fingerprint can check what it is shown (`ringfort ca fetch`).
+//! The certificate that this node presents to devices, programs and browsers, issued by the cluster's authority.
+//! `server.pem` holds the key, the certificate and the authority, so that they are replaced atomically. The chain
+//! includes the authority so that a client can verify it by its fingerprint alone (`ringfort ca fetch`).
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -16,13 +16,13 @@ use ringfort_base::file::Privacy;
 use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID};
 use ringfort_proto::access::certificate;
 
-/// How long before its making it is already valid, for clients whose clocks are behind.
+/// Allows for clients whose clocks are behind.
 const SERVER_CERTIFICATE_BACKDATE: Duration = Duration::from_secs(2 * 24 * 3600);
 const _: () = assert!(SERVER_CERTIFICATE_VALID.as_secs() + SERVER_CERTIFICATE_BACKDATE.as_secs() <= 398 * 24 * 3600);
 
 const SERVER_FILE: &str = "server.pem";
 
-/// A clock beyond this says nothing; certificates know four digits of a year.
+/// Clamps an absurd clock, because a certificate's year has four digits.
 const CLOCK_S_MAX: u64 = 200_000_000_000;
 
 /// The authority's certificate as PEM text.
@@ -30,7 +30,7 @@ pub fn authority(dir: &Path) -> Result<String, IdentityError> {
     identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)
 }
 
-/// What was issued last: key and chain as PEM text. `None` where nothing was.
+/// The last issued key and chain as PEM text, if any.
 pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     let path = dir.join(SERVER_FILE);
     match fs::symlink_metadata(&path) {
@@ -55,10 +55,8 @@ pub fn is_for(der: &[u8], names: &[String]) -> bool {
     found == wanted
 }
 
-/// Issues a certificate with a key of its own for these names and addresses and keeps both. Returns what [`read`] would.
-///
-/// # Errors
-/// [`IdentityError`]; what was issued last is still there.
+/// Issues and stores a new key and certificate for these names and addresses. Returns what [`read`] would. After an
+/// error the previous one remains.
 pub fn issue(dir: &Path, who: &Identity, names: &[String], now_ms: u64) -> Result<Vec<u8>, IdentityError> {
     let issuer = identity::authority(dir, who.cluster)?;
     let mut params = CertificateParams::new(names)?;

@@ -1,13 +1,12 @@
 //! The index on fjall. Our own thread writes its tables (`compactor`).
 //!
-//! fjall's own journal is thrown away at every open: what it would replay is either in tables already or in our
-//! journal behind the proven position, and measured, a flipped bit in it lost records silently. Its tables, which find
-//! every flip, are all that counts. Without a journal fjall restarts its sequence at 0 and would hide its own tables,
-//! so the sequence is raised above the highest one in them (ADR 5; it uses
-//! two fields that fjall hides from its documentation, hence the exact version).
+//! Every open discards fjall's own journal. Its records are already in tables or in our journal after the checkpoint,
+//! and in a test a flipped bit in it lost records silently. Only the tables count, and they detect every flip. Without
+//! a journal fjall restarts its sequence at 0, which would hide its own tables, so the sequence is raised above the
+//! highest one in them (ADR 5). That uses two undocumented fields of fjall, so its version is pinned.
 //!
-//! A keyspace's list of tables is believed only when its checksum fits. fjall writes that checksum and never looks at
-//! it; and where a list or a keyspace is missing it makes an empty one and deletes what no list names.
+//! A keyspace's list of tables is trusted only if its checksum matches. fjall writes that checksum but never checks it.
+//! If a list or keyspace is missing, fjall creates an empty one and deletes the tables that no list names.
 
 use std::io;
 use std::ops::Bound;
@@ -31,37 +30,32 @@ use ringfort_base::time;
 /// fjall's memtable: a larger one means fewer compactions, and more memory while writes go on.
 const INDEX_MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The one keyspace.
 pub(super) const KEYSPACE: &str = "objects";
-/// Its number in fjall's directory: the first one made.
+/// The directory of that keyspace. fjall gives the first keyspace number 1.
 pub const KEYSPACE_DIR: &str = "keyspaces/1";
 /// Names the list of a keyspace's tables.
 pub const CURRENT: &str = "current";
 /// The names of keyspaces, and their settings.
 pub(super) const NAMES_DIR: &str = "keyspaces/0";
 
-/// How often a settling waits before it looks again: fjall offers no notification.
+/// The polling interval for flushes, because fjall offers no notification.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
-/// Full memtables that wait to be written, and runs of tables that wait to be merged, before writes wait for them: fjall's
-/// own limits.
+/// Writes wait once this many memtables are unflushed, or this many runs are unmerged. These are fjall's own limits.
 const SEALED_MAX: usize = 4;
 pub(super) const UNORDERED_MAX: usize = 20;
 
-/// The index on fjall.
 pub struct FjallIndex {
     /// First, so that its thread ends before the database unlocks the directory.
     compactor: Compactor,
     database: Database,
     objects: Keyspace,
-    /// Only to wait on.
+    /// Used only for timed waits.
     pause: (Mutex<()>, Condvar),
 }
 
 impl FjallIndex {
-    /// Makes an empty index in a directory that does not exist.
-    ///
-    /// # Errors
-    /// [`IndexError`]; what was begun is in the way of the next attempt.
+    /// Creates an empty index in a directory that must not exist. A failure may leave files that block the next
+    /// attempt.
     pub fn create(dir: &Path) -> Result<Self, IndexError> {
         if dir.exists() {
             return Err(IndexError::Io { detail: format!("{} is there already", dir.display()) });
@@ -72,10 +66,7 @@ impl FjallIndex {
         Ok(made)
     }
 
-    /// Opens the index in a directory.
-    ///
-    /// # Errors
-    /// [`IndexError`]; no stored value was changed. [`IndexError::Corrupt`] too where it is missing.
+    /// A missing index is `Corrupt`. An error changes no stored value.
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
         check_list(&dir.join(NAMES_DIR))?;
         check_list(&dir.join(KEYSPACE_DIR))?;
@@ -111,8 +102,8 @@ impl FjallIndex {
         Ok(Self { compactor, database, objects, pause: (Mutex::new(()), Condvar::new()) })
     }
 
-    /// Waits where more than a few full memtables are not yet in tables, or tables not yet in order. fjall's own inserts would
-    /// do that, and write each change into its journal first, which nobody reads.
+    /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this too, but they also
+    /// write each change to its journal, which is never read.
     fn await_tables(&self) -> Result<(), IndexError> {
         loop {
             self.compactor.check()?;
@@ -131,8 +122,8 @@ impl FjallIndex {
         }
     }
 
-    /// The proof: the tree lets go of a sealed memtable once its tables are in the synced list. How far the tables reach proves
-    /// nothing, for a compaction drops removals, also the newest one.
+    /// The tree drops a sealed memtable once its tables are in the synced list, which shows that it is durable. The
+    /// highest sequence in the tables does not, because a compaction drops removals, even the newest.
     fn settle_looking_every(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
         self.seal();
         while self.objects.tree.sealed_memtable_count() > 0 {
@@ -147,14 +138,11 @@ impl FjallIndex {
     }
 }
 
-/// Checks the list of a keyspace's tables.
+/// Fails with `Corrupt` if a keyspace's list of tables is missing or damaged.
 ///
 /// ```text
 /// current = list number u64 · XXH3-128 of the file v<list number> · 0      all little-endian
 /// ```
-///
-/// # Errors
-/// [`IndexError::Corrupt`] where it is missing or not what was written.
 pub(super) fn check_list(keyspace: &Path) -> Result<(), IndexError> {
     let corrupt = |what: &str| IndexError::Corrupt { detail: format!("{}: {what}", keyspace.display()) };
     let read = |name: &str| {
@@ -169,14 +157,14 @@ pub(super) fn check_list(keyspace: &Path) -> Result<(), IndexError> {
     let (Some(number), Some(checksum), Some([0])) = (number, checksum, current.get(24..)) else {
         return Err(corrupt("the number of its list of tables is damaged"));
     };
-    // A list that is not what was written differs in about half of the bits; in a single one, the checksum is damaged.
+    // A damaged list changes about half the bits of its hash. A difference of one bit means that only the checksum is
+    // damaged.
     if (xxhash_rust::xxh3::xxh3_128(&read(&format!("v{number}"))?) ^ checksum).count_ones() > 1 {
         return Err(corrupt("its list of tables is damaged"));
     }
     Ok(())
 }
 
-/// Removes fjall's journal files.
 fn discard_journal(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -253,7 +241,6 @@ impl Index for FjallIndex {
     }
 }
 
-/// Sorts fjall's errors by what the caller can do.
 #[expect(clippy::wildcard_enum_match_arm, reason = "a foreign enum that may grow")]
 fn from_fjall(error: fjall::Error) -> IndexError {
     match error {
@@ -265,7 +252,7 @@ fn from_fjall(error: fjall::Error) -> IndexError {
         | fjall::Error::InvalidVersion(_)
         | fjall::Error::JournalRecovery(_)
         | fjall::Error::Unrecoverable => IndexError::Corrupt { detail: error.to_string() },
-        // Only that something failed before; what did was said by the way.
+        // `Poisoned` has no cause. fjall only logged it.
         fjall::Error::Poisoned => IndexError::Io { detail: poisoned(error.to_string()) },
         other => IndexError::Io { detail: other.to_string() },
     }
@@ -278,24 +265,22 @@ fn poisoned(text: String) -> String {
     }
 }
 
-/// Sorts the tree's errors by what the caller can do.
 #[expect(clippy::wildcard_enum_match_arm, reason = "a foreign enum that may grow")]
 pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
     match error {
         lsm_tree::Error::Io(error) => from_io(error),
-        // Everything else says that bytes are not what was written.
+        // All other errors mean damaged data.
         other => IndexError::Corrupt { detail: other.to_string() },
     }
 }
 
-/// Sorts the operating system's errors by what the caller can do.
 pub(crate) fn from_io(error: &io::Error) -> IndexError {
     let detail = error.to_string();
     let kind = error.kind();
     if [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&kind) {
         IndexError::Full { detail }
     } else if [io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof].contains(&kind) {
-        // A file that is missing or short is not what was written.
+        // A missing or truncated file counts as damage.
         IndexError::Corrupt { detail }
     } else {
         IndexError::Io { detail }
@@ -324,7 +309,7 @@ mod tests {
         found
     }
 
-    /// With fjall's own rotation the memtable grew for as long as its worker was busy, and once to a standstill.
+    /// fjall's own rotation lets the memtable grow for as long as its worker is busy, and can stall.
     #[test]
     fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
         const WRITES: u32 = 400_000;
@@ -332,7 +317,7 @@ mod tests {
         let index = FjallIndex::create(&parent.path().join("db")).unwrap();
         let mut largest = 0;
         for n in 0..WRITES {
-            // In no order, so that compactions have something to do.
+            // Unordered keys give the compactions work.
             let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
             index.apply(&[Change { key: key.as_bytes(), object: Some(&[7; 100]) }]).unwrap();
             largest = largest.max(index.objects.tree.active_memtable().size());
@@ -381,7 +366,7 @@ mod tests {
             assert!((0..8).all(|bit| refused_when_flipped(&list, byte, bit)), "{list} byte {byte}");
         }
         for byte in 0..current.len() {
-            // Bytes 8 to 23 are the checksum: alone in being damaged, it says nothing about the list.
+            // Bytes 8 to 23 are the checksum. One flipped bit there does not mean that the list is damaged.
             let checksum = (8..24).contains(&byte);
             assert!((0..8).all(|bit| refused_when_flipped("current", byte, bit) != checksum), "current byte {byte}");
         }
@@ -392,7 +377,7 @@ mod tests {
     fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
         let parent = tempfile::tempdir().unwrap();
         let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        // Every fourth table brings a compaction; it ends long before the next look.
+        // Every fourth table triggers a compaction, which ends long before the next poll.
         for _ in 0..5 {
             index.apply(&[Change { key: b"a", object: Some(b"1") }, Change { key: b"a", object: None }]).unwrap();
             index.settle_looking_every(Duration::from_millis(100), time::mono() + Duration::from_secs(10)).unwrap();

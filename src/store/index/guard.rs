@@ -18,7 +18,6 @@ const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
 /// A compaction checks free space each time it has written this much. A smaller one may use the margin.
 const CHECK_EVERY_BYTES: u64 = 1024 * 1024;
 
-/// Makes the filter of each compaction.
 pub(super) struct Guard {
     dir: PathBuf,
     /// See [`Guard::dropping_keys_of`].

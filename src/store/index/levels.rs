@@ -23,7 +23,6 @@ pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// No old version of a key is needed: every read takes the newest, and a scan holds its own tables.
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
 
-/// What became of a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
@@ -31,7 +30,6 @@ pub(super) enum Outcome {
     NoRoom,
 }
 
-/// The tables of the index.
 pub(super) struct Levels {
     tree: AnyTree,
     guard: Arc<Guard>,
@@ -47,7 +45,7 @@ impl Levels {
         Self { tree, guard }
     }
 
-    /// All tables in the order in which a read asks them: the newest first.
+    /// All tables in the order in which a read searches them: the newest first.
     pub(super) fn tables(&self) -> Vec<Table> {
         self.tree.current_version().iter_tables().cloned().collect()
     }
@@ -104,7 +102,7 @@ impl Levels {
         }
     }
 
-    /// Merges all tables into the last level, which also drops the marks of removed keys.
+    /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, live_bytes: u64) -> Result<Outcome> {
         self.if_room(live_bytes, || self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS))
     }

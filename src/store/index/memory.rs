@@ -1,4 +1,4 @@
-//! The index's twin in memory.
+//! An in-memory index for tests.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,7 +9,6 @@ use parking_lot::RwLock;
 
 use crate::index::{Change, Index, IndexError, Visit};
 
-/// A sorted map in memory.
 #[derive(Debug, Default)]
 pub struct MemoryIndex {
     map: RwLock<BTreeMap<Vec<u8>, Vec<u8>>>,

@@ -28,7 +28,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 8;
 struct Garbage {
     /// Values that a newer entry replaces or removes.
     values: u64,
-    /// Marks of removed keys. They can go only in a merge into the last level.
+    /// Tombstones. Only a merge into the last level drops them.
     marks: u64,
 }
 
@@ -50,7 +50,6 @@ impl Pass {
         Self { share, bytes_before: bytes_of(&tables), unmeasured, garbage: BTreeMap::new(), chosen: None }
     }
 
-    /// The size of the index when the pass began.
     pub(super) fn bytes_before(&self) -> u64 {
         self.bytes_before
     }

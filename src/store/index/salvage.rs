@@ -1,13 +1,13 @@
-//! A damaged index is not patched: it is read table by table into a fresh one and set aside. What
-//! cannot be read is remembered as ranges, in which an absent key is `corrupt`, not absent.
+//! Rebuilds a damaged index: its tables are copied into a fresh index, and the old one is set aside. Unreadable parts
+//! are recorded as key ranges, in which a missing key is reported as `corrupt`.
 //!
 //! ```text
 //! index/db            in use          index/db.rebuild    being filled; removed at the next start
-//! index/db.broken-N   set aside       index/db.fresh      filled; takes the place of db now or at the next start
+//! index/db.broken-N   set aside       index/db.fresh      filled; replaces db now or at the next start
 //! index/REBUILD       left by a process whose index failed while running
-//! index/unreadable.json   ranges nothing is known of
+//! index/unreadable.json   the lost ranges
 //! ```
-//! A born node's index is never made anew in silence: what the journal has proven to it would be lost.
+//! An initialized node never silently gets an empty index, because the journal lacks the checkpointed data.
 
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
@@ -32,30 +32,26 @@ const UNREADABLE: &str = "unreadable.json";
 /// Flushing a rebuilt index may take this long; longer means the disk hangs.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Keys of which nothing is known, `from..to`.
+/// Lost key ranges, each `from..to`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Unreadable(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Unreadable {
-    /// Whether a place is in one of the ranges.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         self.0.iter().any(|(from, to)| from.as_slice() <= key && key < to.as_slice())
     }
 
-    /// Whether a range has a place in common with one of these.
     #[must_use]
     pub fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
         self.0.iter().any(|(bad_from, bad_to)| from < bad_to.as_slice() && bad_from.as_slice() < to)
     }
 
-    /// Whether all is known.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The ranges in words.
     #[must_use]
     pub fn in_words(&self) -> Vec<String> {
         let words = |(from, to): &(Vec<u8>, Vec<u8>)| format!("{} up to {}", from.escape_ascii(), to.escape_ascii());
@@ -68,16 +64,14 @@ struct UnreadableFile {
     ranges: Vec<(String, String)>,
 }
 
-/// An index ready for use.
 pub struct OpenIndex {
     pub index: FjallIndex,
-    /// What is not known of it.
     pub unreadable: Unreadable,
-    /// What had to be done, in words.
+    /// Descriptions of the repairs.
     pub mended: Vec<String>,
 }
 
-/// Makes the empty index of a node that is not born yet, in place of what an interrupted birth left.
+/// Creates the empty index of a new node, replacing what an interrupted first start left.
 pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     remove_dir(&dir.join(DB)).map_err(from_io)?;
     let index = FjallIndex::create(&dir.join(DB))?;
@@ -85,11 +79,9 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     Ok(OpenIndex { index, unreadable: Unreadable::default(), mended: Vec::new() })
 }
 
-/// Opens the index under `dir`, rebuilding it from its tables where it does not open or failed while it ran.
-///
-/// # Errors
-/// [`IndexError::Corrupt`] where not even the list of tables can be read: only a refill or `doctor --accept-loss`
-/// helps. [`IndexError::Full`] where there is no room; then nothing was set aside.
+/// Opens the index under `dir`, and rebuilds it from its tables if it does not open or failed in the last run.
+/// `Corrupt` means that even the list of tables is unreadable, and only a refill or `doctor --accept-loss` helps. After
+/// `Full` nothing was set aside.
 pub fn open(dir: &Path) -> Result<OpenIndex, IndexError> {
     remove_dir(&dir.join(REBUILD_DIR)).map_err(from_io)?;
     if dir.join(FRESH).exists() {
@@ -111,16 +103,14 @@ pub fn open(dir: &Path) -> Result<OpenIndex, IndexError> {
     Ok(OpenIndex { index, unreadable, mended })
 }
 
-/// Leaves word that the index failed while it ran, so that the next start rebuilds it.
+/// Makes the next start rebuild the index.
 pub fn ask_for_rebuild(dir: &Path, reason: &str) -> io::Result<()> {
     data_dir::write_whole(&dir.join(REBUILD_MARK), reason.as_bytes())
 }
 
-/// Gives up on what cannot be read: ranges become absent, and an index whose tables cannot even be listed is set aside
-/// for an empty one. Returns what was given up, in words.
-///
-/// # Errors
-/// [`IndexError`] where room or a working disk is all that is missing: nothing was given up.
+/// Accepts the loss of unreadable data and returns descriptions of it. Keys in lost ranges become absent. An index
+/// whose tables cannot be listed is replaced by an empty one. If the disk is only full or failing, it fails and
+/// discards nothing.
 pub fn accept_loss(dir: &Path) -> Result<Vec<String>, IndexError> {
     let mut lost = Vec::new();
     match open(dir) {
@@ -141,13 +131,13 @@ pub fn accept_loss(dir: &Path) -> Result<Vec<String>, IndexError> {
     Ok(lost)
 }
 
-/// fjall panics on some damage; that is an index that does not open, not an end of the process.
+/// fjall panics on some kinds of damage, which must not end the process.
 fn open_caught(dir: &Path) -> Result<FjallIndex, IndexError> {
     std::panic::catch_unwind(AssertUnwindSafe(|| FjallIndex::open(dir)))
         .unwrap_or_else(|_panic| Err(IndexError::Corrupt { detail: "the storage engine panicked at opening".into() }))
 }
 
-/// Fills a fresh index from the tables of the old one and puts it in its place.
+/// Fills a fresh index from the tables of the old one and swaps it in.
 fn rebuild(dir: &Path, why: &IndexError) -> Result<String, IndexError> {
     let fresh = FjallIndex::create(&dir.join(REBUILD_DIR))?;
     let (kept, unreadable) = copy_tables(&dir.join(DB).join(engine::KEYSPACE_DIR), &fresh)?;
@@ -156,7 +146,7 @@ fn rebuild(dir: &Path, why: &IndexError) -> Result<String, IndexError> {
     let mut all = read_unreadable(dir).map_err(from_io)?;
     all.0.extend(unreadable.0);
     write_unreadable(dir, &all).map_err(from_io)?;
-    // From here on a start goes on with the fresh one, whatever happens to this process.
+    // After this rename, any later start continues with the fresh index.
     fs::rename(dir.join(REBUILD_DIR), dir.join(FRESH)).and_then(|()| sync_dir(dir)).map_err(from_io)?;
     let aside = put_in_place(dir).map_err(from_io)?;
     Ok(format!(
@@ -167,7 +157,7 @@ fn rebuild(dir: &Path, why: &IndexError) -> Result<String, IndexError> {
     ))
 }
 
-/// Puts the fresh index in the place of the old one, which is set aside. Repeated after an interruption.
+/// Sets the old index aside and moves the fresh one in. Safe to repeat after an interruption.
 fn put_in_place(dir: &Path) -> io::Result<PathBuf> {
     let aside = set_aside(dir)?;
     fs::remove_file(dir.join(REBUILD_MARK)).or_else(unless_missing)?;
@@ -176,7 +166,6 @@ fn put_in_place(dir: &Path) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
-/// Moves the index away under a free name.
 fn set_aside(dir: &Path) -> io::Result<PathBuf> {
     let name = |n: u32| dir.join(format!("db.broken-{n}"));
     let free = (1..).map(name).find(|path| !path.exists()).unwrap_or_else(|| name(0));
@@ -202,7 +191,6 @@ fn from_io(error: io::Error) -> IndexError {
     engine::from_io(&error)
 }
 
-/// Reads the tables into a fresh index.
 fn copy_tables(old: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), IndexError> {
     let mut kept = 0;
     let unreadable = walk_tables(old, &mut |key, object| {
@@ -212,11 +200,8 @@ fn copy_tables(old: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), Inde
     Ok((kept, unreadable))
 }
 
-/// Visits everything in the index under `dir` without opening it for use. Returns the ranges that cannot be read,
-/// together with those known before.
-///
-/// # Errors
-/// [`IndexError`] where not even the list of tables can be read.
+/// Visits every entry of the index under `dir` without opening it for use. Returns the unreadable ranges, including
+/// those already recorded. Fails if the list of tables is unreadable.
 pub fn walk(dir: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
     let mut all = read_unreadable(dir).map_err(from_io)?;
     let in_use = if dir.join(FRESH).exists() { FRESH } else { DB };
@@ -224,10 +209,10 @@ pub fn walk(dir: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> 
     Ok(all)
 }
 
-/// Called with each place and object of a walk.
+/// Called with each key and object of a walk.
 pub type Walk<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
 
-/// Reads the tables at the highest sequence, partition by partition: damage in one costs the rest of that one only.
+/// Reads the newest entries one partition at a time, so damage loses only the rest of that partition.
 fn walk_tables(tables: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
     engine::check_list(tables)?;
     let open =

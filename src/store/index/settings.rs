@@ -20,7 +20,7 @@ const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
 /// By level, whether a table's block index and filter come in small pieces; the last entry holds for all deeper levels. fjall
 /// begins one level later. Whole ones of level 2 have up to 2 MB each and outgrow the cache, so each lookup would read them anew.
 const PARTITIONED: [bool; 3] = [false, false, true];
-/// An empty database, while it lends its settings.
+/// A temporary empty database whose settings are copied.
 const TEMPLATE_DIR: &str = "template";
 
 pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {

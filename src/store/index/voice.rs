@@ -1,12 +1,12 @@
-//! What the storage engine says by way of `log`: its first error is said there and nowhere else, and what comes after it is
-//! only that it is poisoned.
+//! Captures the storage engine's `log` output. The engine reports its first error only there; later calls just return
+//! "poisoned".
 
 use std::sync::Once;
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use parking_lot::Mutex;
 
-/// Who is listened to. Others have their own way to be heard, or say things to which strangers bring them.
+/// The crates that are captured. Others report errors in other ways, or log what remote clients can provoke.
 const SPEAKERS: [&str; 2] = ["fjall", "lsm_tree"];
 
 /// The first error since the process began.
@@ -38,18 +38,16 @@ impl Log for Voice {
     fn flush(&self) {}
 }
 
-/// Hears the engine from now on.
 pub fn listen() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Where somebody else listens, it is heard there.
+        // If another logger is installed, it gets the messages.
         if log::set_logger(&Voice).is_ok() {
             log::set_max_level(LevelFilter::Warn);
         }
     });
 }
 
-/// The first error that it told.
 #[must_use]
 pub fn first_error() -> Option<String> {
     FIRST.lock().clone()

@@ -15,11 +15,8 @@ use crate::journal::Position;
 use ringfort_base::checksum;
 use ringfort_base::limits::{GROUP_BYTES_MAX, MERGED_BYTES_MAX};
 
-/// Bytes of a segment's header.
 pub const SEGMENT_HEADER_BYTES: usize = 64;
-/// Bytes of a group's header.
 pub const GROUP_HEADER_BYTES: usize = 64;
-/// Bytes before each record.
 pub const RECORD_HEADER_BYTES: usize = 4;
 /// Groups begin at multiples of this.
 pub const ALIGN: usize = 8;
@@ -28,10 +25,9 @@ const SEGMENT_MAGIC: &[u8; 8] = b"RFSEGM01";
 const GROUP_MAGIC: &[u8; 4] = b"RFG1";
 const CRC_AT: usize = 60;
 
-/// A group without records, written behind the last one when the journal falls idle.
+/// Marks an empty group that is written after the last one when the journal goes idle.
 pub const FLAG_MARK: u32 = 1;
 
-/// A group's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupHeader {
     /// Bytes of the body before padding.
@@ -46,20 +42,17 @@ pub struct GroupHeader {
     pub body_crc: u32,
 }
 
-/// A file's name.
 #[must_use]
 pub fn segment_name(segment: u64) -> String {
     format!("{segment:012}.seg")
 }
 
-/// Reverses [`segment_name`].
 #[must_use]
 pub fn parse_segment_name(name: &str) -> Option<u64> {
     let number = name.strip_suffix(".seg")?.parse().ok()?;
     (segment_name(number) == name).then_some(number)
 }
 
-/// A segment's header.
 #[must_use]
 pub fn segment_header(tag: u64, segment: u64, size: u64) -> Vec<u8> {
     let mut bytes = SEGMENT_MAGIC.to_vec();
@@ -88,10 +81,8 @@ pub fn record_bytes(len: usize) -> usize {
     RECORD_HEADER_BYTES + len
 }
 
-/// A whole group, ready to be written at `at`, and the position behind it (same segment).
-///
-/// # Panics
-/// Where the records exceed what the writer may put into one group: a bug of ours.
+/// Encodes a group to be written at `at`, and returns the position after it in the same segment. Panics if the records
+/// exceed the size limit of a group.
 #[must_use]
 pub fn encode_group<'a>(
     tag: u64,
@@ -126,7 +117,7 @@ pub fn encode_group<'a>(
 }
 
 fn to_u32(len: usize) -> u32 {
-    // The writer never gathers more than GROUP_BYTES_MAX, or one record; a break of that must not reach the disk.
+    // The writer gathers at most GROUP_BYTES_MAX, or one record. A violation must not reach the disk.
     u32::try_from(len)
         .ok()
         .filter(|len| *len as usize <= GROUP_BYTES_MAX + MERGED_BYTES_MAX)
@@ -145,7 +136,7 @@ fn encode_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
     finish_header(bytes)
 }
 
-/// Reads a group's header; `None` where the bytes are not one of this journal.
+/// Returns `None` unless the bytes are a valid group header of this journal.
 #[must_use]
 pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     let bytes: &[u8; GROUP_HEADER_BYTES] = bytes.first_chunk()?;
@@ -164,20 +155,19 @@ pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     (encode_header(tag, &header).as_slice() == bytes).then_some(header)
 }
 
-/// A group that fits in every respect, found at the start of `bytes`.
+/// A group that passed all checks.
 #[derive(Debug)]
 pub struct Group<'a> {
     pub header: GroupHeader,
-    /// Its records in order.
     pub records: Vec<&'a [u8]>,
-    /// Bytes it takes.
+    /// The encoded size in bytes.
     pub len: usize,
-    /// The chain value behind it.
+    /// The chain value for the next group.
     pub chain: [u8; 16],
 }
 
-/// Reads a group; `None` where header, body or records do not fit. Whether number and chain are the expected ones is
-/// for the caller to say.
+/// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller checks its number and
+/// chain.
 #[must_use]
 pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     let header = decode_header(tag, bytes)?;

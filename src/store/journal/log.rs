@@ -1,4 +1,5 @@
-//! The open journal: append a group, sync it, rotate segments, move the superblock, purge. One owner, no threads.
+//! The open journal: appends and syncs groups, rotates and purges segments, and updates the superblock. It starts no
+//! threads.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
@@ -13,7 +14,7 @@ use crate::journal::{JournalError, Position, Sizes, format, superblock};
 #[derive(Debug)]
 pub struct Segment<F> {
     pub number: u64,
-    /// Its bytes, all of them written once.
+    /// In bytes. Each has been written once.
     pub size: u64,
     pub file: F,
 }
@@ -21,55 +22,52 @@ pub struct Segment<F> {
 /// A new segment is written page by page. Larger pieces make the page cache keep large folios, and then every sync of a
 /// small group writes a whole one: measured, four times the bytes.
 pub(super) const FILL_PIECE_BYTES: usize = 4096;
-/// Groups of a busy journal are as large as such a folio. These pieces halve the processor time of a segment, as reusing
-/// old segments would.
+/// The groups of a busy journal are as large as such a folio. Pieces of this size halve the CPU time per segment, as
+/// reusing old segments would.
 pub(super) const BUSY_FILL_PIECE_BYTES: usize = 32 * 1024;
 
 /// A cut is zeroed in pieces of this size, so that a large one needs no large buffer.
 const ZERO_PIECE_BYTES: usize = 256 * 1024;
 
-/// A new segment is synced in steps of this size: one flood of zeros would hold up the syncs of groups behind it.
+/// A new segment is synced in steps of this size, because one large sync would delay the syncs of groups.
 const FILL_SYNC_BYTES: u64 = 1024 * 1024;
 
-/// The open journal.
 #[derive(Debug)]
 pub struct Log<D: Disk> {
     pub(super) disk: Arc<D>,
     pub(super) sizes: Sizes,
     pub(super) superblock_file: D::File,
-    /// The slot that is written first: the other one is whole.
+    /// The slot to write first. The other one is intact.
     pub(super) superblock_slot: u64,
     pub(super) superblock: Superblock,
     pub(super) current: Segment<D::File>,
     pub(super) next: Option<Segment<D::File>>,
     /// Where the next group goes.
     pub(super) at: Position,
-    /// The last group is a mark, or there is none: nothing to mark.
+    /// The last group is a mark, or there is no group.
     pub(super) marked: bool,
     /// A group was written and not yet synced.
     pub(super) unsynced: bool,
-    /// The superblock should learn that the present segment is in use.
+    /// The superblock has not been written since the last rotation.
     pub(super) rotated: bool,
-    /// What has to be written before anything else is: the disk had no room for it.
+    /// Writes that failed on a full disk and must precede any other.
     pub(super) owed: Option<Owed>,
 }
 
-/// Writes that wait for room. A copy-on-write file system (btrfs, ZFS, a file that a snapshot shares) needs new blocks for
-/// each write, also for one into a segment that was filled with zeros before.
+/// Writes that wait for disk space. A copy-on-write file system (btrfs, ZFS, a file that a snapshot shares) needs new
+/// blocks for each write, even into a segment that was already filled with zeros.
 #[derive(Debug)]
 pub(super) struct Owed {
-    /// Bytes of a group that was never finished lie behind the last one, up to here.
+    /// The end offset of an unfinished group that must be zeroed.
     pub(super) cut_to: u64,
-    /// After an unclean end, the present segment's bytes up to the last group: they may be in the page cache only.
+    /// After an unclean shutdown, the current segment's bytes up to the last group. They may be only in the page cache.
     pub(super) rewrite: Vec<u8>,
-    /// The superblock as a start found it.
+    /// The superblock as recovery read it.
     pub(super) found: Option<superblock::Found>,
 }
 
-/// Makes a segment: zeros, header, synced, then under its name. On most file systems the next writes to it need no room.
-///
-/// # Errors
-/// Of the disk; nothing exists under the segment's name then, and what was begun is removed.
+/// Creates a zero-filled segment, syncs it and renames it to its final name. On most file systems later writes to it
+/// need no more space. If filling fails, the partial file is removed.
 pub fn prepare<D: Disk>(disk: &D, tag: u64, number: u64, size: u64) -> io::Result<Segment<D::File>> {
     prepare_in_pieces(disk, tag, number, size, FILL_PIECE_BYTES)
 }
@@ -117,7 +115,6 @@ fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, piece: 
     }
 }
 
-/// Writes zeros from `from` up to `to`.
 pub fn zero<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<()> {
     zero_in_pieces(file, from, to, ZERO_PIECE_BYTES)
 }
@@ -134,7 +131,6 @@ fn zero_in_pieces<F: DiskFile>(file: &F, from: u64, to: u64, piece: usize) -> io
 }
 
 impl<D: Disk> Log<D> {
-    /// What both slots of the superblock say.
     #[must_use]
     pub fn superblock(&self) -> &Superblock {
         &self.superblock
@@ -146,40 +142,38 @@ impl<D: Disk> Log<D> {
         self.at
     }
 
-    /// Whether the last group still lacks a mark behind it.
+    /// Whether the last group still needs a mark after it.
     #[must_use]
     pub fn wants_mark(&self) -> bool {
         !self.marked
     }
 
-    /// What to [`prepare`] for the next rotation, if it is not there yet: disk, tag, number and size.
+    /// The arguments of [`prepare`] for the next segment, unless it is ready: disk, tag, number and size.
     #[must_use]
     pub fn wants_next(&self) -> Option<(Arc<D>, u64, u64, u64)> {
         let wanted = (Arc::clone(&self.disk), self.superblock.tag, self.current.number + 1, self.sizes.segment);
         self.next.is_none().then_some(wanted)
     }
 
-    /// Whether a group with this body goes into the present segment; otherwise the next one is needed.
+    /// Whether a group with this body fits into the current segment.
     #[must_use]
     pub fn fits(&self, body_len: usize) -> bool {
         self.at.offset + format::group_bytes(body_len) as u64 <= self.current.size
     }
 
-    /// Bytes of the largest record that goes into a segment of its own.
+    /// The size of the largest record that fits into an empty segment.
     #[must_use]
     pub fn record_bytes_max(&self) -> usize {
         let segment = usize::try_from(self.sizes.segment).unwrap_or(usize::MAX);
         segment.saturating_sub(format::SEGMENT_HEADER_BYTES + format::group_bytes(format::record_bytes(format::ALIGN)))
     }
 
-    /// Sees to it that a group with this body can be written: in the present segment, or in a next one that is there.
-    ///
-    /// # Errors
-    /// As [`Log::append`].
+    /// Ensures that a group with this body can be written, in the current segment or the next. Fails like
+    /// [`Log::append`].
     pub fn make_room(&mut self, body_len: usize) -> Result<(), JournalError> {
         self.settle_debts()?;
         if self.fits(body_len) {
-            // Zeros over zeros: only a write tells whether the file system has blocks for another one.
+            // Overwrite zeros with zeros, because only a write shows whether the file system has free blocks.
             let end = self.at.offset + format::group_bytes(body_len) as u64;
             return zero(&self.current.file, self.at.offset, end).map_err(refused_or_poisoned);
         }
@@ -189,10 +183,7 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Writes what could not be written before.
-    ///
-    /// # Errors
-    /// [`JournalError::NoSpace`]: it stays owed. [`JournalError::Poisoned`]: end the process.
+    /// Retries the writes in `owed`. They stay there after `NoSpace`. After `Poisoned` the process must exit.
     pub(super) fn settle_debts(&mut self) -> Result<(), JournalError> {
         let Some(owed) = &self.owed else { return Ok(()) };
         let file = &self.current.file;
@@ -212,17 +203,13 @@ impl<D: Disk> Log<D> {
             .map_err(|source| JournalError::NoSpace { source })
     }
 
-    /// Takes a prepared segment.
     pub fn give_next(&mut self, segment: Segment<D::File>) {
         debug_assert_eq!(segment.number, self.current.number + 1);
         self.next = Some(segment);
     }
 
-    /// Writes a group, in the next segment where it does not fit into this one. Durable only after [`Log::sync`].
-    /// Returns the position behind it.
-    ///
-    /// # Errors
-    /// [`JournalError::NoSpace`]: no start will find the group. [`JournalError::Poisoned`]: end the process.
+    /// Writes a group, rotating first if it does not fit, and returns the position after it. It is durable only after
+    /// [`Log::sync`]. After `NoSpace`, recovery will not find the group. After `Poisoned` the process must exit.
     pub fn append<'a>(
         &mut self,
         records: impl IntoIterator<Item = &'a [u8]> + Clone,
@@ -243,8 +230,8 @@ impl<D: Disk> Log<D> {
         }
         let (bytes, behind) = format::encode_group(self.superblock.tag, self.at, flags, records);
         assert!(behind.offset <= self.current.size, "a group fits into an empty segment");
-        // Zeros are there already. Without those at its end, a group that the disk had room for a part of lacks a byte that its
-        // checksum misses, so no start takes it for whole.
+        // Skip trailing zeros, which are already on disk. A partial write then always lacks a nonzero byte and fails
+        // its checksum, so recovery cannot take it for complete.
         let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         if let Err(source) =
             disk::write_all_at(&self.current.file, bytes.get(..len).unwrap_or_default(), self.at.offset)
@@ -261,16 +248,13 @@ impl<D: Disk> Log<D> {
         Ok(behind)
     }
 
-    /// Makes the last group durable.
-    ///
-    /// # Errors
-    /// [`JournalError::Poisoned`]: end the process, never try again.
+    /// Makes the last group durable. After `Poisoned` the process must exit and never retry.
     pub fn sync(&mut self) -> Result<(), JournalError> {
         self.current.file.sync_data().map_err(|source| JournalError::Poisoned { source })?;
         self.unsynced = false;
         if self.rotated {
             match self.write_superblock() {
-                // The group is durable all the same; the next sync tries again.
+                // The group is still durable. The next sync retries the superblock.
                 Err(JournalError::NoSpace { .. }) => {}
                 written => {
                     written?;
@@ -281,18 +265,14 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Writes and syncs a mark behind the last group, which makes damage to that group tell itself from an unfinished
+    /// Writes and syncs a mark after the last group, so that recovery can tell damage to that group from an unfinished
     /// write.
-    ///
-    /// # Errors
-    /// As [`Log::append`].
     pub fn mark(&mut self) -> Result<Position, JournalError> {
         let behind = self.append_flagged(format::FLAG_MARK, [])?;
         self.sync()?;
         Ok(behind)
     }
 
-    /// Goes to the next segment, which is made now if nobody has prepared it.
     fn rotate(&mut self) -> Result<(), JournalError> {
         let next = match self.next.take() {
             Some(next) => next,
@@ -304,20 +284,16 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Notes that everything before `proven` is durable elsewhere, and removes the segments before it. Positions below
-    /// the present one are ignored. A mark that alone follows it holds nothing and counts as proven too.
-    ///
-    /// # Errors
-    /// As [`Log::note_proven`]; [`JournalError::Io`] where only the removal failed.
+    /// Records that everything before `proven` is durable elsewhere, and removes the segments before it. Ignores a
+    /// position below the current checkpoint. If only a mark follows, the checkpoint covers it too. `Io` means that
+    /// only the removal failed.
     pub fn prove(&mut self, proven: Position) -> Result<(), JournalError> {
         let unneeded = self.note_proven(proven)?;
         self.purge(unneeded)
     }
 
-    /// The first half of [`Log::prove`]. Returns the segments that the next open does not need any more.
-    ///
-    /// # Errors
-    /// [`JournalError::NoSpace`]: nothing is noted. [`JournalError::Poisoned`]: end the process.
+    /// The first half of [`Log::prove`]. Returns the segments that the next open no longer needs. After `NoSpace`
+    /// nothing was recorded. After `Poisoned` the process must exit.
     pub fn note_proven(&mut self, proven: Position) -> Result<Range<u64>, JournalError> {
         if proven.group <= self.superblock.proven.group {
             return Ok(0..0);
@@ -334,10 +310,7 @@ impl<D: Disk> Log<D> {
         Ok(before.segment..first_kept)
     }
 
-    /// The other half: removes them. One that somebody else removed is none to keep the rest for.
-    ///
-    /// # Errors
-    /// [`JournalError::Io`].
+    /// The second half of [`Log::prove`]: removes the segments, skipping any that are already gone.
     pub fn purge(&self, unneeded: Range<u64>) -> Result<(), JournalError> {
         let is_empty = unneeded.is_empty();
         for number in unneeded {
@@ -358,10 +331,8 @@ impl<D: Disk> Log<D> {
         self.superblock.proven.segment..=self.current.number
     }
 
-    /// Notes that nothing follows, so that the next open can be strict and quick.
-    ///
-    /// # Errors
-    /// [`JournalError::NoSpace`]: the next open is not quick. [`JournalError::Poisoned`].
+    /// Records a clean shutdown, so that the next open can be strict and fast. After `NoSpace` the next open takes the
+    /// slow path.
     pub fn close(mut self) -> Result<(), JournalError> {
         self.superblock.clean = true;
         self.write_superblock()
@@ -376,7 +347,7 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// A write that finds no room changed nothing that counts; after any other error nothing is known.
+/// A write to a full disk changes nothing that matters. After any other error the state of the disk is unknown.
 pub(super) fn refused_or_poisoned(source: io::Error) -> JournalError {
     if [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&source.kind()) {
         JournalError::NoSpace { source }

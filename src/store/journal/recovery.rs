@@ -12,7 +12,7 @@ use crate::journal::superblock::Superblock;
 use crate::journal::{Cut, JournalError, Position, Report, Sizes, format, log, superblock};
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// What a new journal is told when there is none yet.
+/// The identity of a new journal.
 #[derive(Debug, Clone, Copy)]
 pub struct Birth {
     pub cluster: ClusterId,
@@ -22,15 +22,11 @@ pub struct Birth {
     pub tag: u64,
 }
 
-/// A group handed to the caller: its records and the position behind it.
+/// Receives the records of each group and the position after it.
 pub type Replay<'a> = dyn FnMut(&[&[u8]], Position) -> Result<(), JournalError> + 'a;
 
-/// Opens a journal, handing each group from the proven position on to `replay`. Makes a new one with `birth` where the
-/// directory has none; without `birth` that is corruption.
-///
-/// # Errors
-/// [`JournalError::Corrupt`]: refused, nothing changed. [`JournalError::Io`], [`JournalError::NoSpace`], and any error
-/// of `replay`.
+/// Opens a journal and passes each group after the checkpoint to `replay`. If the directory has no journal, creates one
+/// from `birth`, or fails with `Corrupt` if that is `None`. After `Corrupt` nothing was changed.
 pub fn open<D: Disk>(
     disk: Arc<D>,
     sizes: Sizes,
@@ -42,7 +38,7 @@ pub fn open<D: Disk>(
         let birth = birth.ok_or_else(|| JournalError::corrupt(superblock::NAME, "it is missing"))?;
         return Ok((create(disk, sizes, birth, &names)?, Report::default()));
     }
-    // A process killed between a renaming and its sync leaves names that the next power cut would take back.
+    // A process killed between a rename and its sync leaves names that a power cut would undo.
     disk.sync_dir().map_err(JournalError::io("syncing the journal's directory"))?;
     let file = disk.open(superblock::NAME).map_err(JournalError::io("opening the superblock"))?;
     let found = superblock::read(&file)?;
@@ -70,11 +66,12 @@ pub fn open<D: Disk>(
         owed: Some(owed),
     };
     match log.settle_debts() {
-        // Only now: until the superblock is renewed its older copy may still need what is removed here.
+        // Only after the superblock is renewed, because its older copy may still need these segments.
         Ok(()) => scan.remove_before(superblock.proven.segment)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // What a process that was killed had written is made durable without any; only what a sync lost is not.
+            // A sync needs no space and makes a killed process's writes durable. It cannot restore what a failed sync
+            // lost.
             log.current.file.sync_data().map_err(JournalError::io("syncing the last segment"))?;
         }
         Err(error) => return Err(error),
@@ -82,10 +79,7 @@ pub fn open<D: Disk>(
     Ok((log, report))
 }
 
-/// Reads a journal from the proven position on and judges its end, without changing anything.
-///
-/// # Errors
-/// As [`open`].
+/// Replays a journal from the checkpoint and checks its end like [`open`], without changing anything.
 pub fn examine<D: Disk>(disk: &D, replay: &mut Replay<'_>) -> Result<(Superblock, Report), JournalError> {
     let names = disk.list().map_err(JournalError::io("listing the journal"))?;
     let file =
@@ -97,10 +91,7 @@ pub fn examine<D: Disk>(disk: &D, replay: &mut Replay<'_>) -> Result<(Superblock
     Ok((superblock, report))
 }
 
-/// Whose journal is in a directory; `None` where there is none. Changes nothing.
-///
-/// # Errors
-/// As [`open`].
+/// The owner of the journal in a directory, or `None` if there is no journal. Changes nothing.
 pub fn owner<D: Disk>(disk: &D) -> Result<Option<(ClusterId, NodeId)>, JournalError> {
     let names = disk.list().map_err(JournalError::io("listing the journal"))?;
     if !names.iter().any(|name| name == superblock::NAME) {
@@ -111,7 +102,7 @@ pub fn owner<D: Disk>(disk: &D) -> Result<Option<(ClusterId, NodeId)>, JournalEr
     Ok(Some((superblock.cluster, superblock.node)))
 }
 
-/// Files whose making was interrupted; returns the names that remain.
+/// Removes files whose creation was interrupted, and returns the remaining names.
 fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
     let (leftovers, names): (Vec<_>, Vec<_>) = disk
         .list()
@@ -124,7 +115,7 @@ fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
     Ok(names)
 }
 
-/// A new journal: first segment, then superblock. Before the superblock has its name nothing was ever acked.
+/// Creates the first segment, then the superblock. Nothing is acked until the superblock has its final name.
 fn create<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, names: &[String]) -> Result<Log<D>, JournalError> {
     for name in names {
         let number = format::parse_segment_name(name);
@@ -184,7 +175,6 @@ struct Scan<'a, D: Disk> {
     report: &'a mut Report,
 }
 
-/// Where the journal ends.
 struct End<F> {
     at: Position,
     marked: bool,
@@ -194,7 +184,7 @@ struct End<F> {
 }
 
 impl<D: Disk> Scan<'_, D> {
-    /// Replays from the proven position to the end, and judges the end.
+    /// Replays from the checkpoint to the end, and checks the end.
     fn run(&mut self, replay: &mut Replay<'_>) -> Result<End<D::File>, JournalError> {
         let mut at = self.superblock.proven;
         let mut marked = true;
@@ -245,15 +235,15 @@ impl<D: Disk> Scan<'_, D> {
         }
     }
 
-    /// The group at `at`, if it is whole and the one that belongs there.
+    /// The group at `at`, if it is intact and has the expected number and chain.
     fn expected<'b>(&self, bytes: &'b [u8], at: Position) -> Option<format::Group<'b>> {
         let here = bytes.get(usize::try_from(at.offset).ok()?..)?;
         let group = format::decode_group(self.superblock.tag, here)?;
         (group.header.group == at.group && group.header.chain == at.chain).then_some(group)
     }
 
-    /// Whether a segment is there and not merely prepared. One without a group was in use where its successor is
-    /// prepared: its first group was cut.
+    /// Whether a segment exists and was in use, not just prepared. An empty segment was in use if its successor exists:
+    /// its first group was cut.
     fn continues_in(&self, number: u64) -> Result<bool, JournalError> {
         if !self.numbers.contains(&number) {
             return Ok(false);
@@ -261,13 +251,13 @@ impl<D: Disk> Scan<'_, D> {
         Ok(self.numbers.contains(&(number + 1)) || !is_unused(self.disk, &format::segment_name(number))?)
     }
 
-    /// Whether the group that belongs at `at`, in another segment, is there: then nothing is missing before it.
+    /// Whether the expected group is at `at` in the next segment, which shows that none is missing before it.
     fn follows(&self, at: Position) -> Result<bool, JournalError> {
         let (_, bytes) = load(self.disk, &format::segment_name(at.segment))?;
         Ok(self.expected(&bytes, at).is_some())
     }
 
-    /// Nothing valid follows at `at`: an unfinished write, or corruption?
+    /// Decides whether the lack of a valid group at `at` is an unfinished write or corruption.
     fn judge_end(&self, name: &str, bytes: &[u8], at: Position) -> Result<(), JournalError> {
         let place = format!("{name} at byte {}", at.offset);
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
@@ -293,7 +283,7 @@ impl<D: Disk> Scan<'_, D> {
         }
         let here = bytes.get(start..).unwrap_or_default();
         match format::decode_header(self.superblock.tag, here) {
-            // A whole header of the right number with another chain was not written behind what is here.
+            // A valid header with the wrong number or chain was not written after the preceding group.
             Some(header) if header.group != at.group || header.chain != at.chain => {
                 Err(JournalError::corrupt(place, format!("a group {} is there that does not follow", header.group)))
             }
@@ -301,7 +291,7 @@ impl<D: Disk> Scan<'_, D> {
         }
     }
 
-    /// What has to be written of the last segment: the unfinished group is cut, and the rest renewed.
+    /// Plans the repair of the last segment: zero the unfinished group and rewrite the rest.
     fn cut(&mut self, at: Position, mut bytes: Vec<u8>) -> Owed {
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
         let tail = bytes.get(start..).unwrap_or_default();
@@ -310,12 +300,12 @@ impl<D: Disk> Scan<'_, D> {
             let records = format::decode_header(self.superblock.tag, tail).map(|header| header.records);
             self.report.cut = Some(Cut { group: at.group, bytes: unfinished, records });
         }
-        // After a failed fsync the page cache may claim what the disk never got.
+        // After a failed fsync the page cache may hold data that never reached the disk.
         bytes.truncate(if self.superblock.clean { 0 } else { start });
         Owed { cut_to: at.offset + unfinished, rewrite: bytes, found: None }
     }
 
-    /// A segment that was prepared and never used, if it is whole.
+    /// Returns a prepared, unused segment if it is intact.
     fn reuse_next(&mut self, number: u64) -> Result<Option<Segment<D::File>>, JournalError> {
         if !self.numbers.contains(&number) {
             return Ok(None);
@@ -332,7 +322,7 @@ impl<D: Disk> Scan<'_, D> {
         Ok(None)
     }
 
-    /// A purge that a crash interrupted.
+    /// Finishes a purge that a crash interrupted.
     fn remove_before(&self, first: u64) -> Result<(), JournalError> {
         for number in self.numbers.range(..first) {
             self.disk.remove(&format::segment_name(*number)).map_err(JournalError::io("removing an old segment"))?;
@@ -346,7 +336,7 @@ fn is_zero(bytes: &[u8], from: u64) -> bool {
     bytes.get(from..).unwrap_or_default().iter().all(|byte| *byte == 0)
 }
 
-/// Every whole group header at or behind `start`, with its offset.
+/// Every valid group header at or after `start`, with its offset.
 pub(super) fn headers(tag: u64, bytes: &[u8], start: usize) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
     let first = start.next_multiple_of(format::ALIGN);
     (first..bytes.len())

@@ -1,5 +1,5 @@
-//! What can still be read of a corrupt journal: every whole group, wherever it lies. For `doctor --accept-loss` on a
-//! node that has no peers to refill from. Reads only.
+//! Reads every intact group of a corrupt journal, without changing it. `doctor --accept-loss` uses this on a node that
+//! has no peers to refill from.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,21 +9,18 @@ use crate::disk::{Disk, DiskFile};
 use crate::journal::superblock::Superblock;
 use crate::journal::{JournalError, format, recovery, superblock};
 
-/// What was found.
 #[derive(Debug)]
 pub struct Salvage {
-    /// The superblock, where one of its copies is whole.
+    /// `None` if both copies are damaged.
     pub superblock: Option<Superblock>,
-    /// Records of every whole group, by group number.
+    /// The records of every intact group, by group number.
     pub groups: BTreeMap<u64, Vec<Vec<u8>>>,
-    /// Group numbers that are missing between the proven position and the last one known.
+    /// Group numbers that are missing between the checkpoint and the last known group.
     pub missing: Vec<u64>,
 }
 
-/// Reads every segment for whole groups. The tag comes from the superblock or, failing that, from a segment's header.
-///
-/// # Errors
-/// [`JournalError::Io`] where files cannot be read at all.
+/// Searches every segment for intact groups. The tag comes from the superblock or, failing that, from a segment's
+/// header.
 pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
     let io = || JournalError::io("reading the damaged journal");
     let superblock =

@@ -1,6 +1,6 @@
-//! The superblock: who this journal belongs to, where replay starts, what is known to be durable. Two slots of 4 KiB
-//! in one file, written one after the other, each synced before the next, so that one is always whole. Nothing is
-//! purged before both are written, by recovery neither: then either slot alone is enough.
+//! The superblock records the journal's owner, where replay starts and the last durable group. Its file has two slots
+//! of 4 KiB. Each is written and synced before the other, so one is always intact. Nothing is purged until both are
+//! written, even by recovery, so either slot alone is enough.
 //!
 //! ```text
 //! slot = "RFSUPR01" 8 · sealed postcard, length-prefixed · zeros · crc32c of the 4092 bytes before 4
@@ -14,18 +14,16 @@ use crate::journal::{JournalError, Position, log};
 use ringfort_base::checksum;
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// The file's name.
 pub const NAME: &str = "superblock";
-/// The file while its first content is written.
+/// The temporary name during creation.
 pub const NAME_NEW: &str = "superblock.new";
 
 const SLOT_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"RFSUPR01";
 
-/// What both slots say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Superblock {
-    /// Counts the writes, so that the newer of two slots is known.
+    /// Counts the writes, to identify the newer slot.
     pub sequence: u64,
     pub cluster: ClusterId,
     pub node: NodeId,
@@ -33,12 +31,12 @@ pub struct Superblock {
     pub generation: u64,
     /// Random; in every segment and group of this journal.
     pub tag: u64,
-    /// Replay starts here: everything before it is proven to be durable in the index.
+    /// The checkpoint. Replay starts here, because everything before it is durable in the index.
     pub proven: Position,
     /// The number of the last group known to be durable when this was written; a journal that ends before it has lost
     /// acked records.
     pub durable_group: u64,
-    /// The journal was closed in order: nothing follows `durable_group`.
+    /// The journal was closed cleanly, so nothing follows `durable_group`.
     pub clean: bool,
 }
 
@@ -62,10 +60,7 @@ impl Superblock {
     }
 }
 
-/// Makes the file with its first content. Until the last step it does not exist under its name.
-///
-/// # Errors
-/// [`JournalError::Io`].
+/// Creates the file atomically.
 pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, JournalError> {
     let io = || JournalError::io("making the superblock");
     let file = disk.create(NAME_NEW).map_err(io())?;
@@ -77,12 +72,8 @@ pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, Jou
     Ok(file)
 }
 
-/// Writes both slots, each synced before the next, `first` first: the other one must be whole. For a file just opened see
-/// [`renew`].
-///
-/// # Errors
-/// [`JournalError::NoSpace`]: the slot that was met by it is `first` then. [`JournalError::Poisoned`]. At least one slot is
-/// whole.
+/// Writes and syncs slot `first`, then the other, which must be intact. After an error at least one slot is intact, and
+/// `first` is the slot that failed. For a file that was just opened, use [`renew`].
 pub fn write<F: DiskFile>(file: &F, first: &mut u64, superblock: &Superblock) -> Result<(), JournalError> {
     for _slot in 0..2 {
         write_slot(file, *first, superblock)?;
@@ -91,12 +82,9 @@ pub fn write<F: DiskFile>(file: &F, first: &mut u64, superblock: &Superblock) ->
     Ok(())
 }
 
-/// As [`write`], for a file just opened: its slots may differ, one may be damaged, and after a failed sync the page
-/// cache may claim of one what the disk never got. So the slot that was believed is written again as it is, then the
-/// other gets the new content, and only then the believed one.
-///
-/// # Errors
-/// [`JournalError::NoSpace`]: to be repeated. [`JournalError::Poisoned`]. At least one slot is whole.
+/// Like [`write`], for a file that was just opened. Its slots may differ, one may be damaged, and after a failed sync
+/// the page cache may hold data that never reached the disk. So this first rewrites the trusted slot unchanged, then
+/// updates the other, and updates the trusted one last. At least one slot is always intact. Retry after `NoSpace`.
 pub fn renew<F: DiskFile>(file: &F, found: &Found, superblock: &Superblock) -> Result<(), JournalError> {
     write_slot(file, found.slot, &found.superblock)?;
     write_slot(file, 1 - found.slot, superblock)?;
@@ -108,21 +96,18 @@ fn write_slot<F: DiskFile>(file: &F, slot: u64, superblock: &Superblock) -> Resu
     file.sync_data().map_err(|source| JournalError::Poisoned { source })
 }
 
-/// What [`read`] believed.
 #[derive(Debug)]
 pub struct Found {
     /// The newer of the two contents.
     pub superblock: Superblock,
     /// The slot that holds it, 0 or 1.
     slot: u64,
-    /// What is wrong with the other slot, in words.
+    /// Describes what is wrong with the other slot.
     pub mended: Option<String>,
 }
 
-/// Reads both slots: the newer one, and whether the other must be written again.
-///
-/// # Errors
-/// [`JournalError::Corrupt`] where neither is whole or the file has another size.
+/// Reads both slots and returns the newer one. Fails with `Corrupt` if neither is intact or the file has the wrong
+/// size.
 pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
     let len = file.size().map_err(JournalError::io("reading the superblock"))?;
     if len != 2 * SLOT_BYTES as u64 {

@@ -1,8 +1,8 @@
-//! The one thread that owns a log and serves all writers: gathers what waits into a group, writes it, syncs once,
-//! tells the follower, then acks everyone in the group. A second thread prepares the next segment.
+//! The thread that owns a log and serves all writers. It gathers queued records into a group, writes it and syncs once.
+//! A second thread prepares the next segment.
 //!
-//! The order after a sync is fixed: `durable` is raised, the follower hears of the group, the acks go out. So whoever
-//! holds an ack can read what was acked.
+//! After a sync it raises `durable`, notifies the follower and sends the acks, in that order. So an acked write is
+//! always readable.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -26,38 +26,35 @@ type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 
 /// Bytes waiting for the journal's writer before new writes are refused with 503.
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// How long the journal must be idle before the mark behind the last group is synced.
+/// How long the journal must be idle before a mark is written after the last group.
 pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
-/// The longest the journal's writer waits for the writers of the last group to come back before it starts the next.
-/// Measured: a group of 20 and more keeps the cost of a sync per write below that of the request around it.
+/// How long a group waits for the writers of the previous group to submit again. Measured: with 20 or more records in a
+/// group, the sync costs less per write than the request itself.
 const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
 
-/// From this rate on a journal counts as busy.
+/// The write rate at which a journal counts as busy.
 const BUSY_BYTES_PER_MS: u64 = 4096;
 
-/// A record's place in the order of all records since this open, from 1.
+/// The number of a record since the journal was opened, from 1.
 pub type Sequence = u64;
 
-/// How a submitted record ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotCommitted {
-    /// No room; no start will find the record.
+    /// Recovery will not find the record.
     #[error("the disk is full; nothing was written")]
     NoSpace,
-    /// The journal ended with the record's fate unknown.
     #[error("the journal ended before it could say whether the record is durable")]
     Unknown,
 }
 
-/// Why a record was not even queued; nothing was written.
+/// Why a record was not queued. Nothing was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotSubmitted {
     #[error("{JOURNAL_QUEUE_BYTES_MAX} bytes are waiting for the disk already")]
     Busy,
-    /// Larger than a group may be, or than a segment of this journal holds.
+    /// The record exceeds the size of a group or of a segment.
     #[error("the record has {len} bytes, more than this journal takes")]
     TooLarge {
-        /// Bytes given.
         len: usize,
     },
     /// Closing or poisoned.
@@ -65,15 +62,14 @@ pub enum NotSubmitted {
     Closed,
 }
 
-/// Hears of each durable group, in order, in the writer's thread: must be quick.
+/// Receives each durable group in order. It runs on the writer's thread and must be fast.
 pub trait Follower: Send + 'static {
-    /// The records with the sequence of the last of them, and the position behind the group.
+    /// `last` is the sequence of the last record, and `behind` is the position after the group.
     fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, behind: Position);
-    /// The records up to `last` will never be durable: whatever was built on them must go.
+    /// These records, ending at `last`, will never be durable. Anything built on them must be discarded.
     fn refused(&mut self, records: &[Vec<u8>], last: Sequence);
 }
 
-/// Counts for metrics.
 #[derive(Debug, Default)]
 pub struct Stats {
     /// Groups with records made durable.
@@ -85,7 +81,7 @@ pub struct Stats {
     pub busy_ns: AtomicU64,
     /// Groups by how long they took, see [`sync_bucket`].
     pub took: [AtomicU64; SYNC_BUCKETS],
-    /// Steady milliseconds at which the group on its way began; 0: none is.
+    /// When the group in flight began, in steady milliseconds, or 0 if there is none.
     pub began_ms: AtomicU64,
 }
 
@@ -102,10 +98,10 @@ struct Queue<F> {
     /// The writer sleeps until this many records wait.
     wanted: usize,
     proven: Option<Position>,
-    /// Who asks whether there is room for a record of so many bytes; each waits for the answer.
+    /// Pending [`Journal::reserve`] requests, each with its record size.
     room: Vec<(usize, oneshot::Sender<bool>)>,
     prepared: Option<Segment<F>>,
-    /// The other thread is making a segment: the writer must not make the same one.
+    /// The other thread is creating a segment, so the writer must not create the same one.
     preparing: bool,
     closed: bool,
 }
@@ -121,11 +117,10 @@ struct Shared<F> {
 
 impl<F> Shared<F> {
     fn lock(&self) -> MutexGuard<'_, Queue<F>> {
-        // Nobody panics while holding it; and if someone did, the queue is still whole.
         self.queue.lock()
     }
 
-    /// Closes the queue and takes what waits in it: dropped, its acks say that nothing is known, and nobody waits.
+    /// Closes the queue and returns its records. Dropping them wakes their waiters with an unknown outcome.
     fn abandon(&self) -> VecDeque<Pending> {
         let mut queue = self.lock();
         queue.closed = true;
@@ -141,14 +136,10 @@ pub struct Journal<D: Disk> {
     writer: Mutex<Option<thread::JoinHandle<()>>>,
 }
 
-/// Ends the process, or in tests remembers that it should have.
+/// Exits the process. Tests record the call instead.
 pub type OnPoison = Box<dyn FnOnce(&JournalError) + Send>;
 
 impl<D: Disk> Journal<D> {
-    /// Starts the threads.
-    ///
-    /// # Errors
-    /// Where the operating system gives no thread.
     pub fn spawn(name: &str, log: Log<D>, follower: impl Follower, on_poison: OnPoison) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue {
@@ -188,10 +179,7 @@ impl<D: Disk> Journal<D> {
         Ok(Self { record_bytes_max, shared, writer: Mutex::new(Some(writer)) })
     }
 
-    /// Queues a record. Its sequence is its place in the journal's order; `ack` hears how it ended.
-    ///
-    /// # Errors
-    /// [`NotSubmitted`]; nothing was queued.
+    /// Queues a record and returns its sequence. `ack` receives the outcome.
     pub fn submit(&self, record: Vec<u8>, ack: Ack) -> Result<Sequence, NotSubmitted> {
         self.submit_all([(record, ack)])
     }
@@ -228,26 +216,25 @@ impl<D: Disk> Journal<D> {
         self.shared.durable.load(Ordering::Acquire)
     }
 
-    /// The number of the last durable group. Of a record whose ack was heard the group is among them.
+    /// The number of the last durable group. It is updated before that group's acks are sent.
     #[must_use]
     pub fn durable_group(&self) -> u64 {
         self.shared.durable_group.load(Ordering::Acquire)
     }
 
-    /// The segments that the next open needs.
     #[must_use]
     pub fn needed(&self) -> &Needed {
         &self.shared.needed
     }
 
-    /// Notes that everything before the position is durable elsewhere; old segments are removed soon.
+    /// Records a checkpoint: everything before `proven` is durable elsewhere. Old segments are removed soon after.
     pub fn prove(&self, proven: Position) {
         self.shared.lock().proven = Some(proven);
         self.shared.wake.notify_one();
     }
 
-    /// Makes room for a record of this many bytes and says whether there is any; nothing is said where the journal ends.
-    /// Room that several ask for is made for the largest.
+    /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent requests share the answer
+    /// for the largest. If the journal closes, the sender is dropped.
     #[must_use]
     pub fn reserve(&self, len: usize) -> oneshot::Receiver<bool> {
         let (tell, told) = oneshot::channel();
@@ -260,13 +247,12 @@ impl<D: Disk> Journal<D> {
         told
     }
 
-    /// Counts for metrics.
     #[must_use]
     pub fn stats(&self) -> &Stats {
         &self.shared.stats
     }
 
-    /// Writes what waits, closes in order, and returns when that is done.
+    /// Writes the queued records, closes the journal cleanly and waits for the thread.
     pub fn close(&self) {
         self.shared.lock().closed = true;
         self.shared.wake.notify_one();
@@ -297,7 +283,7 @@ fn prepare_segments<D: Disk>(asked: &mpsc::Receiver<Wanted<D>>, shared: &Shared<
         let is_busy = (last_bytes.1 - before) / time::millis(then.elapsed()).max(1) >= BUSY_BYTES_PER_MS;
         let piece = if is_busy { log::BUSY_FILL_PIECE_BYTES } else { log::FILL_PIECE_BYTES };
         let prepared = log::prepare_in_pieces(&*disk, tag, number, size, piece)
-            // The writer tries again itself when it needs the segment, and answers its clients with what it finds.
+            // The writer retries when it needs the segment, and reports a failure to its clients.
             .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))
             .ok();
         let mut queue = shared.lock();
@@ -315,14 +301,13 @@ struct Writer<D: Disk, W: Follower> {
     ask: mpsc::SyncSender<Wanted<D>>,
     /// The last segment asked for.
     asked: u64,
-    /// There was no room for a mark: not tried again before the next group, for each try fills the disk.
+    /// The last mark found no space. Each attempt fills the disk, so the next one waits for another group.
     unmarkable: bool,
-    /// How many write at the same time, as far as is known.
+    /// The estimated number of concurrent writers.
     writers: usize,
     committed: Sequence,
 }
 
-/// What the writer does next.
 enum Work<F> {
     Group(Vec<Pending>),
     Mark,
@@ -333,7 +318,7 @@ enum Work<F> {
 }
 
 impl<D: Disk, W: Follower> Writer<D, W> {
-    /// A bug of ours that panics ends the process as a failed sync does: nobody may wait for a writer that is gone.
+    /// A panic ends the process like a failed sync, so that no client waits for a dead writer.
     fn run(self, on_poison: OnPoison) {
         let shared = Arc::clone(&self.shared);
         let ended = panic::catch_unwind(AssertUnwindSafe(|| self.work()));
@@ -366,7 +351,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 
     fn take_prepared(&mut self, segment: Segment<D::File>) {
-        // Late where the writer had to make it itself.
+        // The segment is stale if the writer had to create it itself.
         if self.log.wants_next().is_some_and(|(_, _, number, _)| number == segment.number) {
             self.log.give_next(segment);
         }
@@ -378,7 +363,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         {
             let number = wanted.2;
             let mut queue = self.shared.lock();
-            // A busy preparer is asked at a later turn.
+            // If the preparer is busy, ask again on a later turn.
             if !queue.preparing {
                 queue.preparing = self.ask.try_send(wanted).is_ok();
                 self.asked = number;
@@ -386,8 +371,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         }
     }
 
-    /// Waits for the segment in the making, where a group with this body needs it: two threads that make the same
-    /// file take it from each other.
+    /// Waits for the segment being prepared if a group with this body needs it. Two threads that create the same file
+    /// would remove each other's.
     fn await_next(&mut self, body_len: usize) {
         if !self.log.fits(body_len)
             && let Some(segment) = self.finish_preparing()
@@ -404,11 +389,11 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         queue.prepared.take()
     }
 
-    /// Sleeps until there is something to do. A group waits a little until most of those who lately wrote at the same
-    /// time have come: with many of them a sync then serves many, with one of them nothing is waited for.
+    /// Sleeps until there is work. A group waits briefly for most of the recent concurrent writers, so one sync serves
+    /// many. A lone writer does not wait.
     fn next_work(&mut self) -> Work<D::File> {
         let mut queue = self.shared.lock();
-        // The rest is on its way here while these are synced.
+        // The last quarter arrives while this group syncs.
         let worthwhile = self.writers - self.writers / 4;
         let mut gather_until: Option<Instant> = None;
         loop {
@@ -456,7 +441,6 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             made => made.map(|()| true)?,
         };
         for (_, tell) in asked {
-            // Who asked may be gone.
             let _gone = tell.send(made);
         }
         Ok(())
@@ -465,7 +449,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     fn mark(&mut self) -> Result<(), JournalError> {
         self.await_next(0);
         match self.log.mark() {
-            // A mark is a precaution; a full disk is told to those who write.
+            // A mark is only a precaution. Writes report the full disk.
             Err(JournalError::NoSpace { .. }) => {
                 self.unmarkable = true;
                 Ok(())
@@ -484,7 +468,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         self.log.purge(unneeded)
     }
 
-    /// Before anybody hears that what is in it is durable.
+    /// Must run before the group is acked.
     fn note_group(&self) {
         self.shared.needed.note(&self.log.needed());
         self.shared.durable_group.store(self.log.position().group - 1, Ordering::Release);
@@ -523,21 +507,21 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         self.shared.durable.store(self.committed, Ordering::Release);
         self.follower.committed(records, self.committed, behind);
         for ack in acks {
-            // A client that went away hears nothing; its write is durable all the same.
+            // The write is durable even if its client has gone.
             let _gone = ack.send(Ok(()));
         }
         Ok(())
     }
 
-    /// How many write at the same time: those in this group and those who came meanwhile. Forgotten slowly, so that a
-    /// short pause of some does not make the groups small.
+    /// Estimates the concurrent writers from this group and the queue. The estimate decays slowly, so that a short
+    /// pause of some writers does not shrink the groups.
     fn count_writers(&mut self, in_group: usize) {
         let now = in_group + self.shared.lock().waiting.len();
         self.writers = still_writing(self.writers, now);
     }
 
-    /// Fails a group that was not written, and everything that was submitted on top of it: a later record may build on
-    /// one that will never be. Ends when nothing waits, that is when nothing refused is visible any more.
+    /// Fails an unwritten group and everything submitted after it, because a later record may build on a refused one.
+    /// Ends when the queue is empty, at which point no refused record is visible.
     fn refuse(&mut self, mut group: Vec<Pending>) {
         let mut refused = Vec::new();
         while !group.is_empty() {
@@ -548,14 +532,14 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             refused.extend(acks);
             group = take_group(&mut self.shared.lock());
         }
-        // Only now: whoever hears of it and tries again at once must find this over, or it would never end.
+        // Send the errors last. Otherwise clients that retry at once could keep the loop above running forever.
         for ack in refused {
             let _gone = ack.send(Err(NotCommitted::NoSpace));
         }
     }
 
     fn close(mut self) -> Result<(), JournalError> {
-        // Whoever opens the journal next must not meet a segment in the making.
+        // The next open must not find a half-made segment.
         drop(self.finish_preparing());
         let proven = self.shared.lock().proven.take();
         if let Some(position) = proven
@@ -573,7 +557,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 }
 
-/// By an eighth less with each group, and by one at least: in the end a lone writer waits for nobody.
+/// Decays by an eighth per group, and by at least one, so a lone writer eventually waits for nobody.
 pub(super) fn still_writing(before: usize, now: usize) -> usize {
     now.max(before - before.div_ceil(8))
 }

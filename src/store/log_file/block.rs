@@ -1,48 +1,46 @@
-//! What is known of a block of lines without reading it, and how that lies on disk: in a file beside the segment, one
-//! entry of 64 bytes after the other, each with its own checksum. It can always be made anew from the lines.
+//! The index entries that summarize blocks of lines. They are stored in a file beside the segment, 64 bytes each with
+//! their own checksum, and can always be rebuilt from the lines.
 //!
 //! ```text
-//! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ stamp_min u64 │ stamp_max u64 │ marks u128 │ 0 ×4 │ crc32c u32
+//! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ stamp_min u64 │ stamp_max u64 │ marks u128 │ 0 ×4 │ crc32c
+//! u32
 //! ```
 
 use crate::log_file::Mark;
 use ringfort_base::checksum;
 
-/// Bytes of an entry.
 pub const ENTRY_BYTES: usize = 64;
-/// Of these under the checksum.
+/// The bytes that the checksum covers.
 const BODY_BYTES: usize = ENTRY_BYTES - 4;
 
 /// A run of whole lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Block {
-    /// Where it begins in its segment.
+    /// Relative to its segment.
     pub offset: u32,
     pub bytes: u32,
-    /// How many lines it has.
     pub lines: u32,
     /// A bit for each level that is in it.
     pub levels: u8,
     pub stamp_min: u64,
     pub stamp_max: u64,
-    /// The marks of all lines.
+    /// The union of the lines' marks.
     pub marks: u128,
 }
 
 impl Block {
-    /// One that is empty, from here on.
+    /// An empty block.
     #[must_use]
     pub fn at(offset: u32) -> Self {
         Self { offset, bytes: 0, lines: 0, levels: 0, stamp_min: u64::MAX, stamp_max: 0, marks: 0 }
     }
 
-    /// Where it ends.
     #[must_use]
     pub fn end(&self) -> u32 {
         self.offset.saturating_add(self.bytes)
     }
 
-    /// Takes in a line of so many bytes; one that cannot be read has no mark.
+    /// `mark` is `None` for an unreadable line.
     pub fn add(&mut self, bytes: usize, mark: Option<&Mark>) {
         self.bytes = self.bytes.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
         self.lines = self.lines.saturating_add(1);
@@ -54,7 +52,6 @@ impl Block {
         }
     }
 
-    /// For the disk.
     #[must_use]
     pub fn encode(&self) -> [u8; ENTRY_BYTES] {
         let mut bytes = Vec::with_capacity(ENTRY_BYTES);
@@ -72,7 +69,7 @@ impl Block {
         bytes.try_into().unwrap_or([0; ENTRY_BYTES])
     }
 
-    /// Reverses [`Self::encode`]; `None` where the bytes are not what was written.
+    /// Returns `None` for a damaged entry.
     #[must_use]
     pub fn decode(entry: &[u8]) -> Option<Self> {
         let (body, crc) = entry.split_at_checked(BODY_BYTES)?;
@@ -94,7 +91,7 @@ impl Block {
     }
 }
 
-/// The entries of a file as far as they follow each other from the beginning of the segment and lie within it.
+/// Decodes entries for as long as they are contiguous from the start of the segment and lie within it.
 #[must_use]
 pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     let mut blocks = Vec::new();

@@ -1,5 +1,5 @@
-//! Reads a log page by page, forward and backward. Knows the directory only: it holds nothing of the writer's, so that it
-//! works in another process, and for the log of a node that is gone.
+//! Reads a log in pages, forward or backward. It shares no state with the writer, so it works in another process and on
+//! the log of a stopped node.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,12 @@ use crate::log_file::{Mark, ReadMark, block, index_path, log_path};
 use ringfort_base::limits::{LOG_BLOCK_BYTES, LOG_LINE_BYTES_MAX, LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES_MAX};
 use ringfort_base::time;
 
-/// Who reads a log.
 #[derive(Debug, Clone)]
 pub struct Reader {
     dir: PathBuf,
     read: ReadMark,
 }
 
-/// From where, and in which direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadFrom {
     /// Lines from this position on, oldest first.
@@ -28,21 +26,21 @@ pub enum ReadFrom {
     Before(u64),
 }
 
-/// What is looked for. The default is everything.
+/// The filter and limits of a page. The default matches everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Want {
-    /// Stamps from this one on.
+    /// The lowest stamp, inclusive.
     pub since: u64,
-    /// Up to and with this one.
+    /// The highest stamp, inclusive.
     pub until: u64,
-    /// Levels up to and with this one.
+    /// Inclusive.
     pub level_max: u8,
     /// Bits that a line must all have.
     pub marks: u128,
     pub lines_max: usize,
-    /// Bytes at most; one line is given in any case.
+    /// A page may exceed this by its last line.
     pub bytes_max: usize,
-    /// When to stop looking, found or not.
+    /// When to stop searching.
     pub deadline: Option<Instant>,
 }
 
@@ -60,15 +58,13 @@ impl Default for Want {
     }
 }
 
-/// Decides further, by what lines say.
+/// Filters lines by content.
 pub trait LineFilter {
-    /// Whether a line that is looked for may be in these bytes, which are many lines. Saves looking at each.
+    /// Whether a block may contain a match. `false` skips all its lines.
     fn may_be_in(&self, block: &[u8]) -> bool;
-    /// Whether this line is looked for.
     fn takes(&self, line: &[u8]) -> bool;
 }
 
-/// Takes every line.
 #[derive(Debug, Clone, Copy)]
 pub struct Everything;
 
@@ -82,7 +78,6 @@ impl LineFilter for Everything {
     }
 }
 
-/// A line of a page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
     pub position: u64,
@@ -90,26 +85,25 @@ pub struct Line {
     pub bytes: Vec<u8>,
 }
 
-/// A page.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Page {
     /// In the order that was asked for.
     pub lines: Vec<Line>,
-    /// Where to go on, in the same direction.
+    /// The position of the next page in the same direction.
     pub next: u64,
     /// Whether the log's end, or its beginning, was reached.
     pub ended: bool,
-    /// Lines that could not be read, among those that were looked at.
+    /// How many of the scanned lines were unreadable.
     pub damaged: u64,
-    /// Whether lines at the position asked for are gone, with their segment.
+    /// The segment of the requested position was already removed.
     pub missed: bool,
-    /// The stamp of the last line that was looked at or skipped; 0 where there was none.
+    /// The stamp of the last line that was scanned or skipped, or 0.
     pub reached: u64,
     bytes: usize,
 }
 
 impl Page {
-    /// Fills the page anew with the highest stamps among its own lines and these.
+    /// Merges `lines` into the page and keeps those with the highest stamps.
     fn keep_highest(&mut self, mut lines: Vec<Line>, want: &Want) {
         lines.append(&mut self.lines);
         lines.sort_by_key(|line| line.mark.stamp);
@@ -130,13 +124,12 @@ impl Page {
 }
 
 impl Reader {
-    /// The directory need not be there: a log that nobody began is empty.
+    /// A missing directory is an empty log.
     #[must_use]
     pub fn new(dir: PathBuf, read: ReadMark) -> Self {
         Self { dir, read }
     }
 
-    /// A page.
     pub fn page(&self, place: ReadFrom, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
         let bases = bases(&self.dir)?;
         let first = bases.first().copied().unwrap_or_default();
@@ -145,7 +138,7 @@ impl Reader {
             ReadFrom::From(from) => {
                 page.missed = from < first;
                 page.next = from.max(first);
-                // Those behind the one that the position lies in, and that one.
+                // Start with the segment that contains the position.
                 let begin = bases.partition_point(|base| *base <= from).saturating_sub(1);
                 for base in bases.get(begin..).unwrap_or_default() {
                     if !self.forward(*base, want, sieve, &mut page)? {
@@ -173,7 +166,7 @@ impl Reader {
         let mut page = self.page(ReadFrom::Before(u64::MAX), want, sieve)?;
         let mut before = page.next;
         let mut ended = page.ended;
-        // A page that only ran out of time keeps the place that it reached.
+        // A page that only ran out of time keeps its position.
         while !ended && page.is_full(&Want { deadline: None, ..*want }) {
             let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else { break };
             page.reached = lowest;
@@ -197,7 +190,7 @@ impl Reader {
         Ok(page.lines)
     }
 
-    /// The position behind the last line that can be read, or a little more where the last one is torn.
+    /// The position after the last line, including a torn one.
     pub fn end(&self) -> io::Result<u64> {
         let Some(last) = bases(&self.dir)?.pop() else { return Ok(0) };
         let bytes = fs::metadata(log_path(&self.dir, last)).map_or(0, |metadata| metadata.len());
@@ -210,7 +203,7 @@ impl Reader {
         Ok(sizes.filter_map(Result::ok).map(|metadata| metadata.len()).sum())
     }
 
-    /// Goes through a segment. Whether to go on with the next.
+    /// Scans a segment. Returns whether to continue with the next.
     fn forward(&self, base: u64, want: &Want, sieve: &dyn LineFilter, page: &mut Page) -> io::Result<bool> {
         let Some((log, blocks)) = self.segment(base)? else { return Ok(true) };
         for block in blocks {
@@ -281,7 +274,7 @@ impl Reader {
         page.reached = mark.stamp;
     }
 
-    /// `None` where it has gone meanwhile.
+    /// Returns `None` if the segment was removed.
     fn segment(&self, base: u64) -> io::Result<Option<(File, Vec<Block>)>> {
         let log = match File::open(log_path(&self.dir, base)) {
             Ok(log) => log,
@@ -292,7 +285,7 @@ impl Reader {
         Ok(Some((log, blocks)))
     }
 
-    /// The lines of a block; `None` where what is looked for is not in it.
+    /// Returns `None` if the block cannot contain a match.
     fn read_block(
         &self,
         log: &File,
@@ -300,7 +293,7 @@ impl Reader {
         want: &Want,
         sieve: &dyn LineFilter,
     ) -> io::Result<Option<Vec<u8>>> {
-        // Where it is not known what is in a block, it has no lines by its own count.
+        // A block that is not indexed has `lines == 0` and must be read.
         if block.lines > 0 && !may_hold(block, want) {
             return Ok(None);
         }
@@ -314,13 +307,13 @@ fn may_hold(block: &Block, want: &Want) -> bool {
         7.. => u8::MAX,
         level_max => (block::level_bit(level_max) << 1).wrapping_sub(1),
     };
-    // A block of damaged lines only has no level; it is read, so that they are counted.
+    // A block with only damaged lines has no level. It is read so that they are counted.
     let level = block.levels & levels != 0 || block.levels == 0;
     let time = block.levels == 0 || (block.stamp_min <= want.until && block.stamp_max >= want.since);
     level && time && (block.marks & want.marks == want.marks || block.levels == 0)
 }
 
-/// The lines of whole lines, with their positions.
+/// Splits bytes into lines with their positions.
 fn lines(position: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let lines = bytes.split_inclusive(|byte| *byte == b'\n');
     lines.scan(position, |next, line| {
@@ -330,10 +323,7 @@ fn lines(position: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     })
 }
 
-/// Positions of the first lines of all segments, in order.
-///
-/// # Errors
-/// Of the operating system; a directory that is not there has none.
+/// The start positions of all segments, in order. A missing directory has none.
 pub fn bases(dir: &Path) -> io::Result<Vec<u64>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -353,16 +343,16 @@ pub fn bases(dir: &Path) -> io::Result<Vec<u64>> {
 /// The blocks that are in the index.
 #[must_use]
 pub fn known_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
-    // A file of foreign bytes is no reason to read more than there can be of ours.
+    // Do not load a file that is too large to be this segment's index.
     let path = index_path(dir, base);
     let fits = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= segment_bytes.max(1) * 2);
     let bytes = if fits { fs::read(path).unwrap_or_default() } else { Vec::new() };
     block::decode_all(&bytes, segment_bytes)
 }
 
-/// The blocks of a segment up to its last whole line; of those that are not in the index only where they are.
+/// The blocks of a segment up to its last complete line. Blocks that are not indexed have only an offset and a size.
 fn known_or_found(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
-    // The file is asked first: the index is written behind it.
+    // Read the log's size first, because the index is written after the log.
     let size = log.size()?;
     let mut blocks = known_blocks(dir, base, size);
     let mut at = blocks.last().map_or(0, Block::end);
@@ -373,22 +363,22 @@ fn known_or_found(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
     Ok(blocks)
 }
 
-/// The same, with what is in those that are not in the index.
+/// Like `known_or_found`, but also summarizes the blocks that are not indexed.
 pub fn blocks(dir: &Path, base: u64, log: &File, read: ReadMark) -> io::Result<Vec<Block>> {
     let mut blocks = known_or_found(dir, base, log)?;
     for block in blocks.iter_mut().filter(|block| block.lines == 0) {
         let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
         let mut whole = Block::at(block.offset);
         lines(0, &bytes).for_each(|(_, line)| whole.add(line.len() + 1, read(line).as_ref()));
-        // A damaged stretch without an end has one byte less than its lines seem to.
+        // A damaged run has no final newline, so the sum above is one byte too large.
         whole.bytes = block.bytes;
         *block = whole;
     }
     Ok(blocks)
 }
 
-/// Bytes of the next block of whole lines. `None` at the end, and where only a part of a line is there. A stretch that is
-/// longer than any line is a block of its own: it is damaged.
+/// The size of the next block of complete lines, or `None` if no complete line is left. A run longer than any valid
+/// line is damage and becomes its own block.
 fn next_block(log: &File, at: u32, size: u64) -> io::Result<Option<u32>> {
     let left = usize::try_from(size.saturating_sub(u64::from(at))).unwrap_or(usize::MAX);
     let mut bytes = vec![0; left.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];

@@ -14,7 +14,7 @@ use ringfort_base::{rng, time};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::watch::feed::{Cursor, Feed};
 
-/// Buckets that the nodes of a cluster watch together.
+/// The limit on watched buckets, across all nodes of the cluster.
 const FEEDS_MAX: usize = 256;
 
 #[derive(Default)]
@@ -23,7 +23,7 @@ pub struct Feeds {
     all: Mutex<BTreeMap<BucketId, (Feed, watch::Sender<()>)>>,
 }
 
-/// What a poll finds: see [`Feed::poll`].
+/// See [`Feed::poll`].
 pub struct Polled {
     pub keys: Vec<Blob>,
     pub next: Cursor,
@@ -57,7 +57,7 @@ impl Feeds {
         self.is_used.store(!all.is_empty(), Ordering::SeqCst);
     }
 
-    /// Starts the bucket's feed where there is none. None where there are too many.
+    /// Starts the bucket's feed if needed. Returns `None` if there are too many feeds.
     pub fn poll(&self, bucket: BucketId, poller: NodeId, after: Option<Cursor>) -> Option<Polled> {
         let mut all = self.all.lock();
         if !all.contains_key(&bucket) {

@@ -28,23 +28,23 @@ use crate::disk::Disk;
 use crate::index::fjall::FjallIndex;
 use crate::index::{Index, IndexError};
 
-/// Rows that one search looks at. Those of other partitions or prefixes count too.
+/// The most rows that one search reads, including those of other partitions or prefixes.
 const LOOKED_AT_MAX: usize = 50_000;
-/// Of the positions in one answer.
+/// Limits the total size of the positions in one response.
 const ANSWER_BYTES_MAX: usize = 512 * 1024;
 
-/// By id, each with the partitions that are built.
+/// The indexes by id, each with the partitions that are built.
 type Built = BTreeMap<u64, (index::Index, Partitions)>;
 
-/// What the keeper shares with queries.
+/// State shared by the indexer and queries.
 #[derive(Default)]
 pub struct Fields {
     tree: RwLock<Option<FjallIndex>>,
     built: Mutex<Built>,
-    /// The indexes of the control state, until the keeper takes them.
+    /// The indexes in the control state, until the indexer picks them up.
     wanted: Mutex<Option<Vec<index::Index>>>,
     is_damaged: AtomicBool,
-    /// Why the tree was thrown away last, until it is whole again.
+    /// Why the tree was last discarded. Cleared when the rebuild completes.
     failure: Mutex<Option<String>>,
 }
 
@@ -110,13 +110,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.fields
     }
 
-    /// Builds the indexes that are new, and removes those that are not among these.
+    /// Builds the new indexes in `all` and removes those that it does not list.
     pub fn keep_indexes(&self, all: Vec<index::Index>) {
         *self.shared.fields.wanted.lock() = Some(all);
         self.progress.wake();
     }
 
-    /// The next positions of the objects that the main index had when this began. Blocks.
+    /// Returns the next matching positions, for the objects that the main index held when the search began. Blocks.
     #[must_use]
     pub fn search(&self, search: &Search) -> IndexResponse {
         let fields = &self.shared.fields;
@@ -135,7 +135,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let Some(found) = tree.as_ref().filter(|_| unbuilt.is_empty()).map(|tree| scan(tree, search)) else {
             return IndexResponse::Building(unbuilt);
         };
-        // The keeper takes an index out of `built` before it removes a row.
+        // The indexer takes an index out of `built` before it removes a row.
         let is_kept = fields.built(&search.index).common(built) == built;
         drop(tree);
         match found {

@@ -1,4 +1,5 @@
-//! Which files a store needs at its next open. What became of them under a running node: [`crate::roots::Taken`].
+//! Lists the files that a store needs at its next open. [`crate::roots::Taken`] reports those removed under a running
+//! node.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,18 +11,17 @@ use crate::journal::{format, superblock};
 use crate::marks;
 use crate::partition::Store;
 
-/// Paths, by what goes with them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Needed {
-    /// Of the journal: what is written now may go with it.
+    /// Losing one of these may lose new writes.
     pub journal: BTreeSet<PathBuf>,
-    /// Of the index: what was written before goes with it.
+    /// Losing one of these loses older writes.
     pub index: BTreeSet<PathBuf>,
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The files that the next open needs, with the journal in this directory. One that is not there, and is among these
-    /// afterwards, was taken away.
+    /// The files that the next open needs. If a file is missing and a later call still lists it, someone else removed
+    /// it.
     #[must_use]
     pub fn files(&self, journal: &Path) -> Needed {
         let segments = self.journal().needed().segments().map(format::segment_name);
@@ -30,7 +30,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Needed { journal, index: self.shared.index.files().into_iter().collect() }
     }
 
-    /// Whether what is written would be found by no next start: then nothing is taken, of devices or of other nodes.
+    /// While set, the store refuses writes from devices and other nodes, because the next start would not find them.
     pub fn set_adrift(&self, adrift: bool) {
         self.shared.adrift.store(adrift, Ordering::Relaxed);
     }

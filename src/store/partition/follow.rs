@@ -1,6 +1,5 @@
-//! The index follows the journal: one thread takes durable groups in batches, puts them into the index, clears the
-//! overlay, and from time to time proves to the journal what the index holds on disk. A watchdog looks at its
-//! progress.
+//! The index thread. It applies durable groups in batches, clears them from the overlay, and periodically checkpoints:
+//! it syncs the index and reports the "proven" position to the journal. A watchdog checks its progress.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -24,23 +23,22 @@ use ringfort_base::{allocator, time};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::log::entry::LOG_BIT;
 
-/// Journal written since the index was last proven before it is proven again, so that replay stays about a second.
+/// Journal bytes between checkpoints. This keeps replay to about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// Idle time after which unproven writes are flushed: frees the memtables' memory and makes the next start instant.
+/// Idle time before a checkpoint, which frees the memtables and makes the next start instant.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(5);
 /// The index takes durable records in batches of this size, or after the delay, or at once when a scan waits for them.
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
-/// See [`INDEX_BATCH_BYTES`].
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
 /// Removals free space only once they are in tables. A trickle of writes would keep them in memory for days.
 const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
 
-/// Why the index takes no more changes.
+/// Why the index stopped accepting changes.
 #[derive(Debug, Clone)]
 pub struct Failure {
     pub reason: String,
-    /// It found no room; what it holds is whole.
+    /// The disk was full. The index is intact.
     pub full: bool,
 }
 
@@ -50,7 +48,7 @@ struct Batch {
     bytes: u64,
     last: Sequence,
     behind: Position,
-    /// When the index takes it at the latest.
+    /// The latest time to apply the batch.
     due: Instant,
 }
 
@@ -60,10 +58,9 @@ impl Batch {
     }
 }
 
-/// What is to go.
 enum Purge {
     Bucket(BucketId),
-    /// All below a number but these.
+    /// All buckets below the id, except those in the set.
     Others(BTreeSet<BucketId>, BucketId),
 }
 
@@ -75,17 +72,17 @@ struct Queue {
     wanted: Sequence,
     purges: VecDeque<Purge>,
     applied: Sequence,
-    /// Since when the thread has been busy with one step.
+    /// When the thread began its current step.
     busy_since: Option<Instant>,
     failed: Option<Failure>,
-    /// A proof is asked for, of all records up to this one.
+    /// A checkpoint is requested once this record is applied.
     settle_wanted: Option<Sequence>,
     held: bool,
     closed: bool,
     ended: bool,
 }
 
-/// How far the index has followed; shared by the thread, the writers and whoever waits.
+/// The progress of the index, shared by its thread, writers and waiting readers.
 #[derive(Default)]
 pub struct Progress {
     queue: Mutex<Queue>,
@@ -104,22 +101,19 @@ impl Progress {
         self.lock().applied
     }
 
-    /// How long the thread has been busy with one step.
+    /// How long the current step has taken.
     #[must_use]
     pub fn busy_for(&self) -> Duration {
         self.lock().busy_since.map_or(Duration::ZERO, |since| time::mono().saturating_duration_since(since))
     }
 
-    /// Why the index takes no more changes, if so.
     #[must_use]
     pub fn failure(&self) -> Option<Failure> {
         self.lock().failed.clone()
     }
 
-    /// Blocks until the index has everything up to `sequence`.
-    ///
-    /// # Errors
-    /// [`IndexError::Stalled`] after `deadline`; [`IndexError::Io`] where the index failed.
+    /// Blocks until the index has everything up to `sequence`. Fails with `Stalled` after `deadline`, or with `Io` if
+    /// the index has failed.
     pub fn wait_for(&self, sequence: Sequence, deadline: Instant) -> Result<(), IndexError> {
         let mut queue = self.lock();
         while queue.applied < sequence {
@@ -137,41 +131,41 @@ impl Progress {
         Ok(())
     }
 
-    /// Asks for the data of a removed bucket to go.
+    /// Queues the removal of a deleted bucket's data.
     pub fn purge(&self, bucket: BucketId) {
         self.lock().purges.push_back(Purge::Bucket(bucket));
         self.work.notify_one();
     }
 
-    /// Asks for the data of all buckets below a number to go, except that of these. What is in the index is looked at, not
-    /// every number: a cluster that was begun anew has left out many of them.
+    /// Queues the removal of all buckets below `below` that are not in `there`. It scans the index instead of trying
+    /// every id, because a cluster that was re-created skips many ids.
     pub fn purge_others(&self, there: BTreeSet<BucketId>, below: BucketId) {
         self.lock().purges.push_back(Purge::Others(there, below));
         self.work.notify_one();
     }
 
-    /// Asks for a proof of what the index holds, now instead of after some idle time.
+    /// Requests a checkpoint without waiting for idle time.
     pub fn settle(&self) {
         let mut queue = self.lock();
         queue.settle_wanted = Some(queue.batches.back().map_or(0, |batch| batch.last));
         self.work.notify_one();
     }
 
-    /// Proves nothing while this is so: a proof that finds no room for its files ends the index until the next start. What is
-    /// not proven is in the journal.
+    /// Suspends checkpoints, because one that runs out of disk space stops the index until the next start. The journal
+    /// keeps the records in the meantime.
     pub fn hold_proofs(&self, held: bool) {
         if std::mem::replace(&mut self.lock().held, held) != held {
             self.work.notify_one();
         }
     }
 
-    /// Has the thread look for work. The lock keeps it from missing this between its look and its wait.
+    /// Takes the lock so that the thread cannot miss the wakeup between its check and its wait.
     pub(super) fn wake(&self) {
         let _queue = self.lock();
         self.work.notify_one();
     }
 
-    /// Lets the thread finish what waits and returns when it has ended.
+    /// Lets the thread finish its queue and waits for it to end.
     pub(super) fn close(&self) {
         let mut queue = self.lock();
         queue.closed = true;
@@ -182,7 +176,7 @@ impl Progress {
     }
 }
 
-/// Hears of durable groups in the journal's thread and queues them for the index's.
+/// Runs on the journal's thread and queues durable groups for the index thread.
 pub struct Follower<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<Progress>,
@@ -208,7 +202,7 @@ impl<I: Index> writer::Follower for Follower<I> {
     }
 
     fn refused(&mut self, records: &[Vec<u8>], last: Sequence) {
-        // Older versions of the same key may be durable and not in the index yet: they stay.
+        // Keep older versions of the same key, which may be durable but not yet in the index.
         let before = last - records.len() as u64;
         let changes =
             records.iter().any(|record| record::decode(record).is_some_and(|record| record.change().is_some()));
@@ -226,16 +220,17 @@ impl<I: Index> writer::Follower for Follower<I> {
     }
 }
 
-/// Why versions of a place leave the overlay.
+/// Why versions of a key leave the overlay.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reason {
     /// The index has them.
     Applied,
-    /// The journal never will.
+    /// The journal refused them.
     Refused,
 }
 
-/// Takes versions of a place out of the overlay. Nobody may find none there before the newest of them is known as recent.
+/// Removes versions of a key from the overlay. It caches the newest one under the same lock, so no reader sees a stale
+/// value.
 fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(Sequence) -> bool) {
     let partition = &mut *shared.lock(key.partition());
     if let Some(entries) = partition.overlay.get_mut(key) {
@@ -251,7 +246,6 @@ fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(S
     }
 }
 
-/// The index's thread.
 pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<Progress>,
@@ -259,7 +253,7 @@ pub(super) struct IndexWriter<I> {
     pub(super) fields: Indexer,
     /// Everything before this is in the index.
     pub(super) applied: Position,
-    /// Everything before this is proven.
+    /// The last checkpoint.
     pub(super) proven: Position,
     pub(super) bytes_since_proof: u64,
     /// Whether changes came since memory was last freed.
@@ -274,7 +268,7 @@ enum Work {
     /// A step for the indexes on fields.
     Fields,
     Settle,
-    /// Settle, and free memory: no write came for a while.
+    /// Checkpoint and free memory, because writes have paused.
     Rest,
     End,
 }
@@ -386,7 +380,7 @@ impl<I: Index> IndexWriter<I> {
         if changes.iter().any(|change| change.object.is_none()) {
             self.flush_at.get_or_insert_with(|| time::mono() + REMOVALS_FLUSHED_WITHIN);
         }
-        // Only now: whoever finds nothing in the overlay finds it in the index.
+        // Only after the apply, so that a reader that misses the overlay finds the key in the index.
         for change in &changes {
             forget(&self.shared, &IndexKey::of_record(change.key), Reason::Applied, |sequence| sequence <= batch.last);
         }
@@ -398,9 +392,9 @@ impl<I: Index> IndexWriter<I> {
         Ok(())
     }
 
-    /// Removes what a bucket held. Repeated at every start until nothing is left, so a crash in between is harmless.
+    /// Removes a bucket's data. Every start repeats this until nothing is left, so a crash is harmless.
     fn purge(&mut self, partition: PartitionId, bucket: BucketId) -> Result<(), IndexError> {
-        // Each partition is a step of its own to the watchdog.
+        // The watchdog times each partition as a separate step.
         self.progress.lock().busy_since = Some(time::mono());
         let from = IndexKey::in_partition(partition, bucket, &[]);
         let mut keys = Vec::new();
@@ -428,7 +422,7 @@ impl<I: Index> IndexWriter<I> {
                     ControlFlow::Break(())
                 })?;
                 let Some(first) = first else { break };
-                // What is filed wrongly is named to whoever reads or checks it.
+                // Skip a misfiled key. Reads and checks report it.
                 let Some(bucket) = IndexKey::parse(&first).map(|key| key.bucket()) else {
                     from = [first.as_slice(), &[0]].concat();
                     continue;
@@ -458,7 +452,7 @@ impl<I: Index> IndexWriter<I> {
         self.proven = self.applied;
         (self.bytes_since_proof, self.flush_at) = (0, None);
         (self.prove)(self.proven);
-        // A burst leaves large tables, and a node with steady writes never rests.
+        // A burst leaves large hash tables, and a node with steady writes is never idle.
         PartitionId::all().for_each(|partition| self.shared.lock(partition).overlay.shrink_to_fit());
         Ok(())
     }

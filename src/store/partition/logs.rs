@@ -1,4 +1,5 @@
-//! Tells the sinks which objects of change logs become durable or go. Without a sink a commit pays one load of a flag.
+//! Reports to the sinks which change log objects were committed or removed. Without a sink a commit costs one load of a
+//! flag.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,7 +10,7 @@ use crate::partition::record::{self, Record};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::log::entry::{self, Slot};
 
-/// A slot with the bytes of its record; none if its object was removed.
+/// A slot and the size of its record, or `None` if its object was removed.
 pub type LogEvent = (Slot, Option<u64>);
 
 #[derive(Default)]
@@ -39,7 +40,7 @@ impl LogEvents {
         }
     }
 
-    /// Whoever switches it on must call [`Self::take`] often.
+    /// While it is on, the caller must call [`Self::take`] often.
     pub fn switch(&self, on: bool) {
         self.is_used.store(on, Ordering::SeqCst);
     }

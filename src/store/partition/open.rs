@@ -1,4 +1,5 @@
-//! From a data directory to a store: index, replay, a new life, threads. Nothing is served before all of it is done.
+//! Opens a store: opens the index, replays the journal, records a new incarnation and starts the threads. Nothing is
+//! served until all of that is done.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,22 +26,19 @@ use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
 
-/// Bytes of every later segment, filled in the background: about a second of writing at full speed.
+/// The size of each segment after the first: about a second of writing at full speed. It is filled in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Within the directory of the index.
+/// Relative to the index directory.
 const FIELDS_DIR: &str = "fields";
-/// Sizes of a node's journal.
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES, segment: SEGMENT_BYTES };
 
-/// Why a store does not open.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]
     Journal(#[from] JournalError),
     #[error(transparent)]
     Index(#[from] IndexError),
-    /// The journal is another node's.
     #[error(
         "the journal belongs to cluster {cluster}, node {node}, but this directory is another one's; nothing was changed"
     )]
@@ -49,23 +47,18 @@ pub enum OpenError {
     Io { doing: &'static str, source: std::io::Error },
 }
 
-/// Whose store it is, and whether it may be new.
 #[derive(Debug, Clone, Copy)]
 pub struct Owner {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// A journal and an index may be made where there are none.
+    /// Allows creating a missing journal and index.
     pub newborn: bool,
 }
 
-/// The store on a real disk.
 pub type DiskStore = Store<FsDisk, FjallIndex>;
 
-/// Whether these journals, where they are there, are this node's. What cannot be read is met again by whoever opens it, and
-/// told there. Changes nothing.
-///
-/// # Errors
-/// [`OpenError::Foreign`].
+/// Fails with `Foreign` if one of these journals belongs to another node. Ignores unreadable ones, because opening them
+/// reports the error. Changes nothing.
 pub fn check_owner(journals: &[PathBuf], cluster: ClusterId, node: NodeId) -> Result<(), OpenError> {
     for journal in journals {
         let owner = recovery::owner(&FsDisk::new(journal.clone())).ok().flatten();
@@ -76,7 +69,6 @@ pub fn check_owner(journals: &[PathBuf], cluster: ClusterId, node: NodeId) -> Re
     Ok(())
 }
 
-/// Opens `journal` and `index` in a data directory.
 pub fn open_dir(
     journal: &Path,
     index: &Path,
@@ -123,7 +115,7 @@ fn open_with<D: Disk, I: Index>(
         return Err(OpenError::Foreign { cluster: superblock.cluster, node: superblock.node });
     }
     let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
-    // Without room the node can be read from; it mints nothing before a life is on disk.
+    // With a full disk the node serves reads, but creates no versions until an incarnation is on disk.
     let burnt = match begin_life(&mut log, incarnation) {
         Err(JournalError::NoSpace { .. }) => true,
         begun => begun.map(|()| false)?,
@@ -149,7 +141,7 @@ fn open_with<D: Disk, I: Index>(
     Ok((Store { shared, journal, progress, actor: RwLock::new(actor) }, report))
 }
 
-/// The new life is on disk before its first dot.
+/// An incarnation must be on disk before its first dot.
 fn begin_life<D: Disk>(log: &mut Log<D>, incarnation: Incarnation) -> Result<(), JournalError> {
     log.append([record::encode_incarnation(incarnation).as_slice()])?;
     log.sync()
@@ -184,8 +176,8 @@ fn follow<D: Disk, I: Index>(
     Ok(())
 }
 
-/// Puts a group of the journal into the index again. The order is the journal's, so the last version wins; doing it
-/// twice changes nothing.
+/// Applies a journal group to the index again. Groups come in journal order, so the last version wins and replay is
+/// idempotent.
 fn replay<I: Index>(index: &I, fields: &mut Indexer, records: &[&[u8]]) -> Result<(), ReplayError> {
     let mut decoded = Vec::with_capacity(records.len());
     let mut changes = Vec::with_capacity(records.len());

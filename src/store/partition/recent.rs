@@ -1,5 +1,5 @@
-//! Objects that were read or written lately, so that the index is not asked for them again. What is here of a place is what the
-//! index holds of it; newer versions are in the overlay.
+//! Caches recently read or written objects. An entry always equals what the index holds; newer versions are in the
+//! overlay.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
-/// Objects that were read or written lately.
+/// The total for all partitions.
 const RECENT_BYTES: usize = 16 * 1024 * 1024;
 
 #[derive(Clone)]
@@ -23,7 +23,7 @@ impl Weighter<IndexKey, Arc<Object>> for Size {
     }
 }
 
-/// Those of one partition.
+/// The cache of one partition.
 pub(super) struct Recent(Cache<IndexKey, Arc<Object>, Size>);
 
 impl Default for Recent {
@@ -37,7 +37,7 @@ impl Recent {
         self.0.get(key).cloned()
     }
 
-    /// The index holds this now.
+    /// Records what the index holds for the key.
     pub(super) fn put(&mut self, key: &IndexKey, object: Option<Arc<Object>>) {
         match object {
             Some(object) => self.0.insert(key.clone(), object),
@@ -46,7 +46,7 @@ impl Recent {
     }
 
     pub(super) fn clear(&mut self) {
-        // Its table goes too.
+        // Also frees the hash table.
         *self = Self::default();
     }
 }

@@ -1,10 +1,10 @@
-//! What the node's journal records mean.
+//! The records of the node's journal.
 //!
 //! ```text
-//! object      = 1 · place_len u16 little-endian · place · sealed object
+//! object      = 1 · key_len u16 little-endian · index key · sealed object
 //! incarnation = 2 · random 8 bytes: written at every open before the first dot
-//! barrier     = 3: nothing; when it is durable, so is everything submitted before it
-//! removal     = 4 · place: this node has no business with the place any more; a deletion by a client is an object
+//! barrier     = 3: empty; when it is durable, so is everything submitted before it
+//! removal     = 4 · index key: this node drops the key; a deletion by a client is an object
 //! ```
 
 use ringfort_base::id::Incarnation;
@@ -16,24 +16,21 @@ const INCARNATION: u8 = 2;
 const BARRIER: u8 = 3;
 const REMOVAL: u8 = 4;
 
-/// A record read back.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Record<'a> {
-    /// A place holds this object now.
     Object {
         key: &'a [u8],
         object: &'a [u8],
     },
     Incarnation(Incarnation),
     Barrier,
-    /// A place is given up.
     Removal {
         key: &'a [u8],
     },
 }
 
 impl Record<'_> {
-    /// The place that it speaks of, with what it holds from then on.
+    /// The key that the record changes and its new object, which is `None` for a removal.
     #[must_use]
     pub fn change(&self) -> Option<(&[u8], Option<&[u8]>)> {
         match self {
@@ -44,7 +41,6 @@ impl Record<'_> {
     }
 }
 
-/// The record of an object.
 #[must_use]
 pub fn encode(key: &IndexKey, object: &Object) -> Vec<u8> {
     let index_key = key.as_bytes();
@@ -56,7 +52,6 @@ pub fn encode(key: &IndexKey, object: &Object) -> Vec<u8> {
     object.encode_onto(record, key)
 }
 
-/// The record of a new life.
 #[must_use]
 pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
     let mut record = vec![INCARNATION];
@@ -64,19 +59,17 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
     record
 }
 
-/// The record that only waits for those before it.
 #[must_use]
 pub fn encode_barrier() -> Vec<u8> {
     vec![BARRIER]
 }
 
-/// The record of a place that is given up.
 #[must_use]
 pub fn encode_removal(key: &IndexKey) -> Vec<u8> {
     [&[REMOVAL], key.as_bytes()].concat()
 }
 
-/// Reads a record; `None` for one that this release does not know.
+/// Returns `None` for a record that this release does not know.
 #[must_use]
 pub fn decode(record: &[u8]) -> Option<Record<'_>> {
     let (kind, rest) = record.split_first()?;

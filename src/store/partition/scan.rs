@@ -1,4 +1,5 @@
-//! Reading many keys of a partition in their order, from what the index had when the scan began.
+//! Ordered scans of a partition. A scan sees the durable objects that the index held when it began. After an error, the
+//! scan is incomplete.
 
 use std::ops::{Bound, ControlFlow, Range};
 
@@ -11,11 +12,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Visits the objects of one partition's bucket in key order, from a key on, all that were durable and in the
-    /// index when the scan began.
-    ///
-    /// # Errors
-    /// [`StoreError`]: the visit is not complete.
+    /// Visits one bucket of a partition in key order.
     pub fn scan(
         &self,
         partition: PartitionId,
@@ -35,11 +32,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         scanned.inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    /// Visits the objects of one partition's bucket against the order of their keys: those before one key, down to
-    /// another, which is visited too. All that were durable and in the index when the scan began.
-    ///
-    /// # Errors
-    /// [`StoreError`]: the visit is not complete.
+    /// Visits `keys` in one bucket of a partition in reverse order.
     pub fn scan_back(
         &self,
         partition: PartitionId,
@@ -58,11 +51,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         scanned.inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    /// Visits the objects of one partition, of whatever bucket, in order, behind one place: all that were durable and in
-    /// the index when the scan began.
-    ///
-    /// # Errors
-    /// [`StoreError`]: the visit is not complete.
+    /// Visits all buckets of a partition in key order.
     pub fn scan_partition(
         &self,
         partition: PartitionId,
@@ -83,16 +72,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(())
     }
 
-    /// Visits everything the index holds of one partition, as it is stored, for whoever checks it.
-    ///
-    /// # Errors
-    /// [`StoreError`]: the visit is not complete.
+    /// Visits a partition's entries without decoding them, for integrity checks.
     pub fn scan_raw(&self, partition: PartitionId, visit: &mut Visit<'_>) -> Result<(), StoreError> {
         Ok(self.shared.index.scan(&[partition.0], &end_of_partition(partition), visit)?)
     }
 }
 
-/// Runs a scan of the index and checks what it meets; the first object that does not fit ends it.
+/// Runs an index scan and decodes each entry. Stops at the first damaged one.
 fn whole(
     visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     scan: impl FnOnce(&mut Visit<'_>) -> Result<(), IndexError>,
@@ -116,12 +102,12 @@ fn whole(
     bad.map_or(Ok(()), Err)
 }
 
-/// The first place behind a partition.
+/// The exclusive upper bound of a partition's keys.
 fn end_of_partition(partition: PartitionId) -> Vec<u8> {
     partition.0.checked_add(1).map_or_else(|| vec![u8::MAX; KEY_BYTES_MAX * 2], |next| vec![next])
 }
 
-/// The first place behind a partition's bucket.
+/// The exclusive upper bound of a bucket's keys in a partition.
 pub(super) fn end_of_bucket(partition: PartitionId, bucket: BucketId) -> Vec<u8> {
     match bucket.0.checked_add(1) {
         Some(next) => IndexKey::in_partition(partition, BucketId(next), &[]).as_bytes().to_vec(),

@@ -1,8 +1,8 @@
-//! Keeps the rows of indexes in step with the objects. It runs on the thread that writes the main index, so a build and a
-//! write never meet.
+//! Keeps the rows of field indexes in step with the objects. It runs on the thread that writes the main index, so a
+//! build never races with a write.
 //!
-//! After a crash, each object that the journal replays gets its rows again, and the rows of all others were proven with them.
-//! The row of a value that was replaced just before a crash may stay. It costs a query one read, and is never a hit.
+//! After a crash, each replayed object gets its rows again. The rows of all other objects were checkpointed with them.
+//! The row of a value that was replaced just before a crash may remain. It costs a query one read and never matches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -27,10 +27,10 @@ use crate::partition::scan::end_of_bucket;
 
 const VERSION: u8 = 1;
 const LIST: [u8; 8] = [0; 8];
-/// Objects or rows of one step. Writes wait for no more than that.
+/// Objects or rows per step. This bounds how long writes wait.
 const STEP: usize = 2000;
 const STEP_BYTES: usize = 4 * 1024 * 1024;
-/// After the tree has failed, or an object could not be read.
+/// The delay after the tree fails or an object cannot be read.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Rows to add, each with its partition, and rows to remove.
@@ -38,16 +38,16 @@ type Rows = BTreeMap<Vec<u8>, Option<[u8; 1]>>;
 
 pub(crate) struct Indexer {
     pub(crate) shared: Arc<Fields>,
-    /// None: the store has no place for indexes.
+    /// `None` if the store keeps no field indexes.
     dir: Option<PathBuf>,
     wanted: Vec<index::Index>,
     /// The indexes that get rows, with their ids.
     kept: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
-    /// The index that is being built, and the last place that it has.
+    /// The id of the index being built, and the last key it covers.
     cursor: Option<(u64, Vec<u8>)>,
     /// Partitions of indexes that wait for `retry_at`, because an object is damaged.
     skipped: BTreeSet<(u64, PartitionId)>,
-    /// From where rows of removed indexes may be left.
+    /// The row where the sweep for rows of removed indexes resumes.
     sweep_from: Option<Vec<u8>>,
     retry_at: Option<Instant>,
     is_dirty: bool,
@@ -62,8 +62,7 @@ fn remove_dir(dir: &Path) -> io::Result<()> {
 }
 
 impl Indexer {
-    /// # Errors
-    /// A tree that cannot be used cannot be removed either.
+    /// Fails if an unusable tree cannot be removed.
     pub(crate) fn open(dir: Option<PathBuf>) -> Result<Self, IndexError> {
         let shared = Default::default();
         let wanted = Default::default();
@@ -96,7 +95,7 @@ impl Indexer {
         *self.shared.built.lock() = built;
     }
 
-    /// Removes the tree durably. No later start may find it, because it misses the writes from now on.
+    /// Removes the tree durably. A later start must not find it, because it misses all further writes.
     fn discard(&mut self) -> Result<(), IndexError> {
         self.publish(Built::new());
         (*self.shared.tree.write(), self.is_dirty) = (None, false);
@@ -119,7 +118,7 @@ impl Indexer {
     fn write(&mut self, rows: &Rows) -> Result<(), IndexError> {
         let mut changes: Vec<Change<'_>> =
             rows.iter().map(|(key, value)| Change { key, object: value.as_ref().map(<[u8; 1]>::as_slice) }).collect();
-        // A search in between must find a changed key under one of its values.
+        // Add before removing, so that a concurrent search finds a changed key under one of its values.
         changes.sort_by_key(|change| change.object.is_none());
         self.is_dirty |= !changes.is_empty();
         self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.apply(&changes))
@@ -135,7 +134,7 @@ impl Indexer {
             .map_or(Ok(()), |tree| tree.apply(&[Change { key: &LIST, object: Some(&list) }]))
     }
 
-    /// Changes the rows of objects that `objects` is about to get. Of several changes of a place, the last counts.
+    /// Updates the rows for changes that `objects` is about to receive. The last change of a key wins.
     pub(crate) fn follow(
         &mut self,
         objects: &impl Index,
@@ -169,7 +168,7 @@ impl Indexer {
         self.is_dirty
     }
 
-    /// Returns when all rows so far are durable, or the tree is gone.
+    /// Waits until all rows are durable, or discards the tree.
     pub(crate) fn settle(&mut self) -> Result<(), IndexError> {
         let deadline = time::mono() + INDEX_STALL_EXIT / 2;
         let settled = self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.settle(deadline));
@@ -186,7 +185,7 @@ impl Indexer {
         )
     }
 
-    /// When [`Self::step`] has work. Without room it only removes.
+    /// When [`Self::step`] next has work. Without disk space it neither builds nor sweeps.
     pub(crate) fn due(&self, has_room: bool) -> Option<Instant> {
         let is_told = self.shared.wanted.lock().is_some() || self.shared.is_damaged.load(Ordering::Acquire);
         if is_told || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some()) {
@@ -286,7 +285,7 @@ impl Indexer {
         Ok(())
     }
 
-    /// Removes the next rows of an index that is gone, or passes one that is not.
+    /// Removes the next rows of a removed index, or skips over a live one.
     fn sweep(&mut self) -> Result<(), IndexError> {
         let (Some(from), mut rows, mut next) = (self.sweep_from.take(), Rows::new(), None) else { return Ok(()) };
         let kept: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
