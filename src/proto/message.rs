@@ -29,18 +29,15 @@ use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::{BucketId, NodeId, OpId, PartitionId};
 
-/// The format of questions and answers. With the second they carry a stamp.
+/// The format of requests and responses. Version 2 added the stamp.
 const VERSION: u8 = 2;
-/// Told apart from other sealed bytes.
+/// These tags enter the checksum, so that one kind of message never decodes as another.
 const QUESTION: &[u8] = b"question";
-/// See [`QUESTION`].
 const ANSWER: &[u8] = b"answer";
-/// See [`QUESTION`].
 const WORD: &[u8] = b"word";
-/// See [`QUESTION`].
 const VOUCHED: &[u8] = b"vouched";
 
-/// A place as it travels: checked before it is used.
+/// An index key on the wire. [`WireKey::get`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireKey(Blob);
 
@@ -51,7 +48,6 @@ impl From<&IndexKey> for WireKey {
 }
 
 impl WireKey {
-    /// The place, where it is one.
     #[must_use]
     pub fn get(&self) -> Option<IndexKey> {
         IndexKey::parse(&self.0.0)
@@ -62,51 +58,44 @@ impl WireKey {
     }
 }
 
-/// An object as it travels: sealed for its place, as on disk.
+/// An object on the wire, in its stored form: the checksum also covers its key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed(Blob);
 
 impl Sealed {
-    /// Seals an object for its place.
     #[must_use]
     pub fn of(key: &IndexKey, object: &Object) -> Self {
         Self(Blob(object.encode(key).into()))
     }
 
-    /// Opens it.
-    ///
-    /// # Errors
-    /// It is not what was sealed for this place.
+    /// Fails if the bytes are corrupt or were sealed for another key.
     pub fn open(&self, key: &IndexKey) -> Result<Object, DecodeError> {
         Object::decode(key, &self.0.0)
     }
 
-    /// Its bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.0.len()
     }
 
-    /// Never: an object has bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.0.is_empty()
     }
 }
 
-/// A write on its way to an owner that may mint for it.
+/// A write that is forwarded to an owner, which may mint its version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forwarded {
-    /// Names it for the node that forwards it: comes back with [`Notice::Ended`].
+    /// The forwarding node's id for it. [`Notice::Ended`] repeats it.
     pub job: u64,
     pub key: WireKey,
     pub action: Action,
     /// Which earlier values it replaces.
     pub basis: Basis,
-    /// A condition on what is there.
     pub condition: Condition,
     pub op: OpId,
-    /// Whether the client named it.
+    /// Whether `op` comes from an `Idempotency-Key`.
     pub keyed: bool,
     /// `?w=`.
     pub w: Option<u8>,
@@ -124,21 +113,20 @@ pub struct Merge {
 }
 
 impl Merge {
-    /// Its bytes on the wire, or a few more.
+    /// An upper bound on its bytes on the wire.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         self.key.0.0.len() + self.object.len() + 32
     }
 }
 
-/// What became of a [`Merge`].
+/// The result of a [`Merge`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Merged {
-    /// It is durable. In an `lww` bucket, with the write that stands there now.
+    /// The merge is durable. In an `lww` bucket this carries the winner.
     Held(Option<(Stamp, Dot)>),
-    /// See [`Why::Stale`].
     Stale,
-    /// See [`Why::BelowFloor`]; with the owner's floor.
+    /// [`Why::BelowFloor`], with the owner's floor.
     BelowFloor(u64),
     Refused,
 }
@@ -156,32 +144,32 @@ impl Merged {
     }
 }
 
-/// What is asked of an owner. Variants are appended, never reordered.
+/// Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Merge this into what you hold.
+    /// Merges this object into the owner's copy.
     Merge {
         key: WireKey,
         object: Sealed,
-        /// Comes back with the answer.
+        /// The response repeats it.
         round: u32,
     },
-    /// What do you hold, in short?
+    /// Asks for the context of the owner's copy.
     Digest {
         key: WireKey,
     },
     Object {
         key: WireKey,
     },
-    /// Do this in my place; the result comes as a [`Notice`].
+    /// Asks the owner to coordinate this write. The result comes as a [`Notice`].
     Forward(Box<Forwarded>),
-    /// A page of a partition's objects behind this place.
+    /// The next page of a partition's objects.
     PageOfObjects {
         partition: PartitionId,
         /// Where the last page ended.
         after: Option<WireKey>,
     },
-    /// A page of their fingerprints.
+    /// The next page of a partition's fingerprints.
     PageOfDigests {
         partition: PartitionId,
         /// Where the last page ended.
@@ -191,18 +179,18 @@ pub enum Request {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// What do you hold, for people to see?
+    /// Asks for a summary of the owner's copy, for display.
     Where {
         key: WireKey,
     },
-    /// Rows of many partitions, in key order. The question's epoch is the version of the sender's whole layout: whatever partition
-    /// changed since has a later one.
+    /// Rows of many partitions, in key order. The request's epoch is the version of the sender's layout, so a partition
+    /// that changed since has a later one.
     Rows(Box<rows::RowsRequest>),
-    /// What do you hold of these partitions, each in the epoch that I know, of what I own too?
+    /// The Merkle roots of these partitions, each with the sender's epoch, over the buckets that both nodes own.
     Roots {
         partitions: Vec<(PartitionId, u64)>,
     },
-    /// The leaves of a partition's tree, of what I own too.
+    /// The leaves of a partition's tree, over the buckets that both nodes own.
     Leaves {
         partition: PartitionId,
     },
@@ -213,33 +201,35 @@ pub enum Request {
         /// Where the last page ended.
         after: Option<WireKey>,
     },
-    /// The fingerprints of what is newest at these places.
+    /// The fingerprints of the newest objects under these keys.
     DigestsOf {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// What do you remember of me? Answered also by a node that answers nothing else yet.
+    /// Asks which journal positions the node remembers of the sender. A node answers this before it answers anything
+    /// else.
     Remember,
-    /// Which of these tombstones may go, as far as you are concerned? Raise your floor, and refuse where it is as high already.
+    /// Asks which of these tombstones may be purged. The node raises its floor, or refuses if it is already that high.
     Tombstones {
         partition: PartitionId,
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     },
-    /// All members have raised their floors: remove these, where they are unchanged.
+    /// All members have raised their floors, so the owner removes those of these tombstones that are unchanged.
     Purge {
         partition: PartitionId,
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     },
-    /// What do you know about what went wrong? Answered in every state.
+    /// Asks for diagnostic data. A node answers this in every state.
     Diagnosis(Box<DiagnosisRequest>),
     /// For the scheduler of tasks, on the leader of the control group.
     Task(Box<TaskRequest>),
     /// Several merges, of any partitions. The answer is always [`Response::Merged`]. Release 0.1.0 refuses the message, and then
     /// gets each merge singly.
     Merges(Vec<Merge>),
-    /// Which keys of this bucket became durable behind this position? It waits a moment for one. Needs format level 1.
+    /// Asks which keys of this bucket became durable after this position, and waits briefly for one. Needs format level
+    /// 1.
     Changes {
         bucket: BucketId,
         after: Option<Cursor>,
@@ -249,7 +239,7 @@ pub enum Request {
         job: Job,
         ask: Ask,
     },
-    /// Your row of this present id was removed. Needs format level 1.
+    /// Reports that the receiver's row for this present id was removed. Needs format level 1.
     SignedOff {
         bucket: BucketId,
         id: String,
@@ -257,7 +247,7 @@ pub enum Request {
     Sink(Box<SinkRequest>),
     /// About strong keys of any partitions. The answer is [`Response::Votes`]. Needs format level 1, as does the next one.
     Votes(Vec<Question>),
-    /// Propose this in my place. The answer is [`Response::Decided`].
+    /// Asks the receiver to propose this request. The answer is [`Response::Decided`].
     HandOver {
         key: WireKey,
         request: Box<operation::Request>,
@@ -266,35 +256,33 @@ pub enum Request {
     Index(Box<IndexRequest>),
 }
 
-/// A question.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestFrame {
     /// The partition's epoch in the sender's view.
     pub epoch: u64,
-    /// How far the sender's view has come.
+    /// The control log index of the sender's view.
     pub view: u64,
     /// The sender's steady clock.
     pub steady_ms: u64,
-    /// How long an answer is waited for.
+    /// How long the sender waits for the response.
     pub left_ms: u64,
-    /// Of the sender's partition when it read the object that it sends; of one that asks for objects, its floor now. See
-    /// [`purge`](crate::cluster::purge).
+    /// The sender's floor for the partition when it read the enclosed object, or its current floor if it asks for
+    /// objects. See [`purge`](crate::cluster::purge).
     pub floor: u64,
-    /// When it was asked, as a hybrid stamp: what the asked node logs afterwards is later.
+    /// The hybrid stamp of the request. Whatever the receiver logs afterwards has a later one.
     pub stamp: u64,
     pub request: Request,
 }
 
-/// Why a node does not do what it was asked.
+/// Why a node refused a request. It has done nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Why {
-    /// The question is of an older epoch; nothing was done.
+    /// The request has an older epoch.
     Stale,
-    /// This node may not do that; nothing was done.
     NotOwner,
-    /// It cannot do it now; nothing was done.
+    /// The node cannot do it at the moment.
     NotYet,
-    /// What was sent was read below the floor that the answer tells; nothing was done.
+    /// The object was read below the floor that the response carries.
     BelowFloor,
 }
 
@@ -303,65 +291,61 @@ pub enum Why {
 pub enum Holding {
     Nothing,
     Object {
-        /// Of context and values: [`Object::fingerprint`].
+        /// [`Object::fingerprint`].
         digest: u64,
-        /// Bytes of the values that can be read.
+        /// Bytes of the readable values.
         size: u64,
-        /// How many of those there are.
+        /// The number of readable values.
         values: u32,
     },
-    /// Something that cannot be read.
     Damaged,
 }
 
-/// What an owner answers. Variants are appended, never reordered.
+/// Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     Held {
-        /// In an lww bucket, what stands there now.
+        /// The winner after the merge, in an `lww` bucket.
         top: Option<(Stamp, Dot)>,
         round: u32,
     },
-    /// In short; `None` = nothing.
+    /// `None` if the owner has no object.
     Digest(Option<Context>),
     Object(Option<Sealed>),
     Received,
     Refused(Why),
     Objects {
-        /// With their places, in order.
+        /// In key order.
         objects: Vec<(WireKey, Sealed)>,
         more: bool,
     },
     Digests {
-        /// With their places, in order.
+        /// In key order.
         digests: Vec<(WireKey, u64)>,
         more: bool,
     },
-    /// What is held, for people.
     Where(Holding),
     Rows {
-        /// In the order asked for.
+        /// In the requested order.
         rows: Vec<rows::Row>,
         more: bool,
-        /// Partitions of which this node can tell nothing; where there are any, the rows do not count.
+        /// Partitions that this node cannot serve. If there are any, the rows must be ignored.
         without: rows::Partitions,
     },
-    /// What is held of partitions, in the order asked for; none where it cannot be said now.
+    /// In request order. `None` for a root that is not available at the moment.
     Roots(Vec<Option<Root>>),
-    /// The leaves of a tree, in order.
     Leaves(Vec<u64>),
-    /// What is remembered of the node that asks.
+    /// What the node remembers of the sender's journals.
     Remembered(Remembered),
-    /// The floor is raised; and of each tombstone, in the order asked for, whether it may go.
+    /// The floor is raised. For each tombstone, in request order, whether it may be purged.
     Agreed(Vec<bool>),
     Removed,
-    /// What is known of it.
     Diagnosis(Box<DiagnosisResponse>),
     Task(Box<TaskResponse>),
     /// In the order of [`Request::Merges`].
     Merged(Vec<Merged>),
     Changes(Box<Page>),
-    /// Whether it was free.
+    /// Whether the lease was free.
     Lease(bool),
     Sink(Box<SinkResponse>),
     /// In the order of [`Request::Votes`].
@@ -370,47 +354,41 @@ pub enum Response {
     Index(Box<IndexResponse>),
 }
 
-/// An answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResponseFrame {
-    /// How far this node's view has come.
+    /// The control log index of this node's view.
     pub view: u64,
     pub steady_ms: u64,
-    /// How far its journals are durable; none where it is in doubt about them.
+    /// `None` while the node is in doubt about its journals.
     pub durable_positions: Option<DurablePositions>,
-    /// Its floor of the partition that was asked about, before it read what it tells.
+    /// The node's floor for the partition before it read the data in the response.
     pub floor: u64,
-    /// The highest stamp of what was purged there, as far as it knows.
+    /// The highest stamp that the node knows to be purged in the partition.
     pub purged: Option<Stamp>,
-    /// When it was answered, as in a [`RequestFrame`].
+    /// The hybrid stamp of the response.
     pub stamp: u64,
     pub response: Response,
 }
 
-/// Why nothing was stored, as it is told to the node that forwarded a write.
+/// Tells the node that forwarded a write why nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     Refused(Refusal),
-    /// Too much is under way.
     Busy,
-    /// No room on the owner's disk.
     DiskFull {
-        /// MiB that it keeps free.
         reserve_mib: u64,
     },
-    /// The values together are too large.
+    /// The key's values together are too large.
     TooLarge {
-        /// Bytes.
         len: u64,
     },
-    /// What is stored there is damaged.
     Corrupt(String),
     /// Too few owners could be asked.
     NoQuorum {
         answered: u8,
         need: u8,
     },
-    /// The log of the bucket is full on the owner.
+    /// The bucket's log is full on the owner.
     LogFull,
 }
 
@@ -418,38 +396,38 @@ pub enum Failure {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ended {
     Ok {
-        /// For whoever saw this write only.
+        /// The context of a client that has seen only this write.
         context: Context,
         stamp: Stamp,
-        /// Owners on whose disk it is.
+        /// The owners that hold it durably.
         acked_by: Vec<NodeId>,
     },
     Failed(Failure),
     Unknown {
-        /// Owners on whose disk it is for sure.
+        /// The owners that are known to hold it durably.
         acked_by: Vec<NodeId>,
     },
 }
 
-/// What is said without an answer. Variants are appended, never reordered.
+/// A message without a response. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
     Ended {
-        /// Of [`Forwarded`].
+        /// [`Forwarded::job`].
         job: u64,
         ended: Ended,
     },
-    /// I am here, and do not reach who leads: perhaps nobody knows where I am, nor I where that one is.
+    /// The sender cannot reach the leader, and its address or the leader's may have changed.
     IAmHere {
-        /// Where others reach the sender.
+        /// The sender's addresses.
         addresses: Vec<String>,
     },
-    /// The answer to that: where nodes are, as far as the sender knows. Whoever is there has to prove who it is.
+    /// The reply to [`Notice::IAmHere`]: the addresses that the sender knows. A node found at one must still
+    /// authenticate.
     TheyAreHere { nodes: Vec<(NodeId, Vec<String>)> },
-    /// This is remembered of you, and you speak of less: you have lost something.
+    /// The receiver has reported less than the sender remembers of it, so it has lost data.
     YouHad(Remembered),
     LastWords {
-        /// Why, for people.
         reason: String,
     },
     /// About the link to a second site. Needs format level 1.
@@ -459,17 +437,12 @@ pub enum Notice {
 macro_rules! travels {
     ($type:ty, $context:expr, $body_bytes:expr) => {
         impl $type {
-            /// Bytes for the wire.
             #[must_use]
             pub fn encode(&self) -> Vec<u8> {
                 let body_bytes: fn(&Self) -> usize = $body_bytes;
                 codec::seal_about(VERSION, $context, self, 128 + body_bytes(self))
             }
 
-            /// Reverses [`Self::encode`].
-            ///
-            /// # Errors
-            /// The bytes are not one of these.
             pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
                 read($context, bytes)
             }
@@ -493,7 +466,7 @@ travels!(ResponseFrame, ANSWER, |frame| if let Response::Object(Some(object)) = 
 });
 travels!(Notice, WORD, |_| 0);
 
-/// What is answered on the control lane, with what the node says of itself: that layer knows of the group only.
+/// A response on the control lane with the node's journal positions, which the control layer itself does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vouched {
     /// See [`ResponseFrame::durable_positions`].
@@ -508,7 +481,7 @@ fn read<T: DeserializeOwned>(context: &[u8], bytes: &[u8]) -> Result<T, DecodeEr
 }
 
 impl RequestFrame {
-    /// The partition that it is about; `None` where a place is not one, and where it is about many.
+    /// `None` if the key is invalid or the request is not about a single partition.
     #[must_use]
     pub fn partition(&self) -> Option<PartitionId> {
         match &self.request {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use ringfort_base::time::millis;
 
-/// What the names of all files end with.
 const ENDING: &str = ".backup.gz";
 
 /// A clock that was corrected by less than this causes no extra backup.
@@ -25,20 +24,19 @@ pub struct Saved {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule {
     pub dir: PathBuf,
-    /// From one to the next.
     pub every: Duration,
-    /// How many of this node's own stay.
+    /// How many of this node's own backups are kept.
     pub keep: usize,
 }
 
 impl Schedule {
-    /// Whether it is the turn of a node, which is the one at this place of so many, and made its last backup at `newest_ms`.
+    /// `turn` is the node's position and the number of nodes. `newest_ms` is the time of its last backup.
     #[must_use]
     pub fn is_due(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> bool {
         newest_ms < self.last_turn_ms(now_ms, turn)
     }
 
-    /// When that node makes its next backup; `now_ms` if one is due.
+    /// The time of the node's next backup; `now_ms` if one is due.
     #[must_use]
     pub fn next_ms(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> u64 {
         if self.is_due(newest_ms, now_ms, turn) { now_ms } else { self.last_turn_ms(now_ms, turn) + millis(self.every) }
@@ -50,12 +48,12 @@ impl Schedule {
         now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
     }
 
-    /// The time of the newest backup. Files from the future do not count: a wrong clock named them, or reads them now.
+    /// The time of the newest backup. Files from the future are ignored: the clock was wrong then, or is wrong now.
     pub fn newest(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
         times.filter(|at_ms| *at_ms <= now_ms + millis(self.every.min(CLOCK_TOLERANCE))).max()
     }
 
-    /// The times of the backups that `new` pushes out. It never pushes out a later one, and an empty backup pushes out
+    /// The times of the backups that `new` displaces. It never displaces a later backup, and an empty backup displaces
     /// only empty ones.
     #[must_use]
     pub fn pushed_out(&self, mut saved: Vec<Saved>, new: Saved) -> Vec<u64> {
@@ -69,20 +67,20 @@ impl Schedule {
         saved.iter().skip(self.keep.saturating_sub(1)).map(|old| old.at_ms).collect()
     }
 
-    /// Whether a turn was missed since the last good one. A backup takes its time.
+    /// Whether a backup was missed since the last good one. Half an interval is allowed for the backup itself.
     #[must_use]
     pub fn is_too_old(&self, good_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(good_ms) > 2 * millis(self.every) + millis(self.every) / 2
     }
 }
 
-/// `ringfort-n1-1766232000000.backup.gz`: the node, and the time at which it was begun.
+/// `ringfort-n1-1766232000000.backup.gz`: the node and the start time.
 #[must_use]
 pub fn name_of(node: &str, at_ms: u64) -> String {
     format!("ringfort-{node}-{at_ms}{ENDING}")
 }
 
-/// When a file was begun; none for one that is no backup.
+/// The start time in a file name; `None` if the file is no backup.
 #[must_use]
 pub fn time_of(name: &str) -> Option<u64> {
     name.strip_prefix("ringfort-")?.strip_suffix(ENDING)?.rsplit('-').next()?.parse().ok()

@@ -1,16 +1,16 @@
-//! A bucket's definition: what kind of objects it holds and what is promised for them.
+//! A bucket's definition: the kind of its objects and their guarantees.
 
 use serde::{Deserialize, Deserializer, Serialize};
 
 use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 
-/// How concurrent writes of one key are settled.
+/// How concurrent writes to one key are resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// Both are kept until a writer that saw both replaces them.
     Siblings,
-    /// The one with the higher hybrid stamp stays. For data whose owner writes alone.
+    /// The write with the higher hybrid stamp wins. For data with a single writer.
     Lww,
     /// The owners agree on each write: see `kv::strong`.
     Strong,
@@ -42,7 +42,7 @@ impl Kind {
 pub const NO_TTL: &str =
     "a strong bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
 
-/// How much the data matters, for what is dropped first when something must be.
+/// Decides which data is shed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
@@ -52,37 +52,31 @@ pub enum Class {
     Critical,
 }
 
-/// How much a bucket holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BucketSize {
     /// Keys with a value.
     pub keys: u64,
-    /// Bytes of these values.
     pub bytes: u64,
 }
 
 impl BucketSize {
-    /// Adds another part of it.
     pub fn add(&mut self, more: Self) {
         self.keys += more.keys;
         self.bytes += more.bytes;
     }
 }
 
-/// A bucket's definition as stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
-    /// How concurrent writes are settled.
     pub kind: Kind,
-    /// Replicas wanted, 1 to 9. With fewer nodes all of them are owners.
+    /// Replicas, 1 to 9. In a smaller cluster every node is an owner.
     pub n: u8,
     /// Replicas that must agree for a read; at most `n`.
     pub r: u8,
     /// Replicas that must be on disk for a write; at most `n`.
     pub w: u8,
-    /// Time to live of a value that names none itself, in milliseconds.
+    /// The default time to live of a value, in milliseconds.
     pub ttl_ms: Option<u64>,
-    /// How much the data matters.
     pub class: Class,
 }
 
@@ -92,22 +86,18 @@ impl Default for Definition {
     }
 }
 
-/// A word of ours in a refusal.
+/// A fixed term in an error, such as a field's name.
 pub type Word = &'static str;
 
-/// All of them, so that a refusal that another node sent is the same as one of this node.
+/// Every [`Word`], so that an error from another node decodes to the same value as a local one.
 const WORDS: [&str; 10] = ["bucket", "buckets", "n", "r", "token", "tokens", "ttl", "user", "users", "w"];
 
-/// Reads one; one that this release does not know becomes `thing`.
-///
-/// # Errors
-/// Where there is no text.
+/// Deserializes a [`Word`]. One that this release does not know becomes `thing`.
 pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Word, D::Error> {
     let text = String::deserialize(deserializer)?;
     Ok(WORDS.into_iter().find(|word| *word == text).unwrap_or("thing"))
 }
 
-/// Which field of a definition is out of its range, and what the range is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{field} is {given}; it must be {range}")]
 pub struct OutOfRange {
@@ -118,10 +108,6 @@ pub struct OutOfRange {
 }
 
 impl Definition {
-    /// Checks every field's range.
-    ///
-    /// # Errors
-    /// The first field that is out of it.
     pub fn check(&self) -> Result<(), OutOfRange> {
         let within = |field, given: u8, max: u8| {
             let range = format!("1 to {max}");
@@ -138,13 +124,13 @@ impl Definition {
         }
     }
 
-    /// Whether a bucket that is made without a word has this one.
+    /// Whether this is the default definition.
     #[must_use]
     pub fn is_usual(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether a read may miss an acked write (`R + W <= N`): marked on screen and in the receipt.
+    /// Whether a read may miss an acked write (`R + W <= N`). The console and the receipt show this.
     #[must_use]
     pub fn is_weak(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)

@@ -1,5 +1,4 @@
-//! Causality: actors, dots and version vectors. What a context means and how two of them compare lives here; how
-//! values are kept or dropped by them lives in `object`.
+//! Actors, dots, version vectors and contexts, and how they compare. `object` uses them to keep or drop values.
 //!
 //! Source: Preguiça et al. 2010, "Dotted Version Vectors"; Almeida et al. 2014.
 
@@ -11,7 +10,7 @@ use ringfort_base::id::{BucketId, Incarnation, NodeId};
 
 pub mod token;
 
-/// Who mints dots: a node in one of its lives.
+/// One incarnation of a node, which mints dots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     pub node: NodeId,
@@ -37,11 +36,10 @@ impl Actor {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     pub actor: Actor,
-    /// From 1.
     pub counter: u64,
 }
 
-/// For each actor how many of its writes are known; sorted by actor, no zero counters.
+/// The highest known counter of each actor. Sorted by actor, without zero counters.
 #[derive(Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct VersionVector(SmallVec<[(Actor, u64); 3]>);
 
@@ -53,26 +51,23 @@ impl Clone for VersionVector {
 }
 
 impl VersionVector {
-    /// Knows nothing.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// How many writes of `actor` are known.
     #[must_use]
     pub fn counter(&self, actor: Actor) -> u64 {
         let found = self.0.binary_search_by_key(&actor, |(actor, _)| *actor);
         found.ok().and_then(|at| self.0.get(at)).map_or(0, |(_, counter)| *counter)
     }
 
-    /// Whether a write is known.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.counter(dot.actor) >= dot.counter
     }
 
-    /// Learns a write and all of its actor before it.
+    /// Adds a write and all earlier writes of its actor.
     pub fn add(&mut self, dot: Dot) {
         match self.0.binary_search_by_key(&dot.actor, |(actor, _)| *actor) {
             Ok(at) => {
@@ -84,7 +79,6 @@ impl VersionVector {
         }
     }
 
-    /// Learns everything the other knows.
     pub fn merge(&mut self, other: &Self) {
         for (actor, counter) in &other.0 {
             self.add(Dot { actor: *actor, counter: *counter });
@@ -97,9 +91,9 @@ impl VersionVector {
     }
 }
 
-/// The writes somebody has seen of one key: whole runs of them, and some that stand apart. A client that wrote without
-/// reading has seen its own write but not the ones before it, which a version vector alone cannot say: it would claim
-/// them too, and the next write would drop them unread.
+/// The writes to one key that a client or replica has seen: a version vector plus single dots. A client that wrote
+/// without reading has seen its own write but not the earlier ones. A version vector alone would cover those too, and
+/// the next write would drop them unread.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
     runs: VersionVector,
@@ -108,25 +102,23 @@ pub struct Context {
 }
 
 impl Context {
-    /// Has seen nothing.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether a write was seen.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.runs.covers(dot) || self.apart.binary_search(&dot).is_ok()
     }
 
-    /// Of how many parts it is: runs, and writes that stand apart.
+    /// The number of runs and single dots.
     #[must_use]
     pub fn parts(&self) -> usize {
         self.runs.0.len() + self.apart.len()
     }
 
-    /// Notes a write and every earlier one of its actor: for the actor itself, who knows them all.
+    /// Adds a write and all earlier writes of its actor. Only that actor may do this, because it has seen them all.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
         self.apart.retain(|apart| !self.runs.covers(*apart));
@@ -144,7 +136,7 @@ impl Context {
         self.runs.0.iter().fold(0, |sum, (_, counter)| sum.saturating_add(*counter))
     }
 
-    /// Notes this one write.
+    /// Adds only this write.
     pub fn add(&mut self, dot: Dot) {
         if !self.covers(dot)
             && let Err(at) = self.apart.binary_search(&dot)
@@ -153,7 +145,6 @@ impl Context {
         }
     }
 
-    /// Notes everything the other has seen.
     pub fn merge(&mut self, other: &Self) {
         self.runs.merge(&other.runs);
         self.apart.retain(|apart| !self.runs.covers(*apart));
@@ -162,15 +153,15 @@ impl Context {
         }
     }
 
-    /// Whether all that the other has seen was seen here. A run is included in a run only: that some writes that stand apart
-    /// are all there is of it, nobody can tell.
+    /// Whether this context covers all that `other` covers. Only a run can include a run, because single dots may have
+    /// gaps.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         let run = |(actor, counter): &(Actor, u64)| self.runs.counter(*actor) >= *counter;
         other.apart.iter().all(|dot| self.covers(*dot)) && other.runs.0.iter().all(run)
     }
 
-    /// The same runs, and of the writes apart only those that are asked for.
+    /// Keeps the runs, and replaces the single dots by `dots`.
     #[must_use]
     pub fn narrowed(&self, dots: impl IntoIterator<Item = Dot>) -> Self {
         let mut narrow = Self { runs: self.runs.clone(), apart: Vec::new() };
@@ -180,7 +171,7 @@ impl Context {
         narrow
     }
 
-    /// Whether a context read from outside keeps this type's invariants.
+    /// Checks this type's invariants on a decoded context.
     #[must_use]
     pub fn is_canonical(&self) -> bool {
         let sorted = self.apart.windows(2).all(|pair| matches!(pair, [a, b] if a < b));

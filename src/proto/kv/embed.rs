@@ -10,7 +10,6 @@ pub const NUMBER_BYTES_MAX: usize = 100;
 /// PostgreSQL refuses an exponent of five digits, even a negative one.
 const EXPONENT_DIGITS_MAX: usize = 3;
 
-/// What the bytes of a value are.
 #[derive(Debug, Clone, Copy)]
 pub enum Json<'b> {
     /// JSON that every common parser takes.
@@ -36,7 +35,7 @@ impl<'b> Json<'b> {
     }
 }
 
-/// The same JSON without line ends. It has them only where a space does as well.
+/// Replaces line ends by spaces. Valid JSON has them only between tokens.
 #[must_use]
 pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
@@ -68,7 +67,7 @@ fn is_portable(json: &str) -> bool {
     true
 }
 
-/// A text with its quotes, a number without its sign, or a bracket.
+/// A string with its quotes, a number without its sign, or a bracket.
 fn first_token(json: &str) -> &str {
     let mut is_escaped = false;
     let ends_text = |byte: u8| {

@@ -14,45 +14,41 @@ use ringfort_base::id::NodeId;
 
 use crate::mutant::Mutant;
 
-/// How long an owner may take to say that it has received a forward: several round trips on a bad line.
+/// How long an owner may take to confirm receipt: several round trips on a bad line.
 pub const RECEIVED_MS: u64 = 100;
 /// A forward waits at least this long before it gives up on slow owners: as long as a write waits for a silent owner.
 const PATIENCE_MS: u64 = 1_000;
 
-/// What comes back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
-    /// The owner has it and works on it.
+    /// The owner has received the write and is working on it.
     Received,
-    /// The owner has done nothing and will not; another one may.
+    /// The owner has done nothing and will do nothing. Another owner may try.
     NotDone,
-    /// The owner took it and has stored nothing, for trouble of its own; another one may.
+    /// The owner took the write but stored nothing, because of a local fault. Another owner may try.
     Undone,
-    /// The owner refuses what is asked for, as every other would: nothing is stored by it.
+    /// The owner rejects the write and stores nothing. Every other owner would do the same.
     Failed,
-    /// The owner cannot be reached; whether it got this is unknown.
+    /// The owner is unreachable and may or may not have received the write.
     Silent,
 }
 
-/// What to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// Send it to this owner.
     Ask(NodeId),
-    /// It is refused, or there is no owner left to ask, or no time.
+    /// The write was rejected, or no owner or no time is left.
     GiveUp {
-        /// Whether an owner may have taken it: the answer is then `unknown`, not `failed`.
+        /// An owner may have applied the write, so the outcome is `unknown`, not `failed`.
         perhaps_done: bool,
     },
 }
 
-/// One forward.
 #[derive(Debug)]
 pub struct Forward {
     owners: Vec<NodeId>,
     asked: usize,
     perhaps_done: bool,
-    /// The owner that was asked last has taken it.
+    /// The owner that was asked last has confirmed receipt.
     received: bool,
     /// An owner has not answered in time, and may still send its result.
     is_overdue: bool,
@@ -65,7 +61,7 @@ pub struct Forward {
 }
 
 impl Forward {
-    /// To these owners, the best first.
+    /// `owners` is in order of preference.
     #[must_use]
     pub fn new(owners: Vec<NodeId>, now_ms: u64, deadline_ms: u64) -> Self {
         let mut forward = Self {
@@ -85,7 +81,7 @@ impl Forward {
         forward
     }
 
-    /// The same, but the next owner is asked only if the last one certainly did nothing.
+    /// Asks the next owner only if the previous one certainly did nothing.
     #[must_use]
     pub fn once(self) -> Self {
         Self { is_once: !Mutant::ForwardTwice.is_on(), ..self }
@@ -108,12 +104,12 @@ impl Forward {
 
     fn give_up(&mut self) {
         self.over = true;
-        // An owner that was asked before may have done it, whatever the last one says.
+        // An earlier owner may have applied the write, whatever the last one reports.
         self.todo = Some(Effect::GiveUp { perhaps_done: self.perhaps_done });
     }
 
-    /// An owner answers. What an owner says that was given up counts no more, but a result does: the driver takes the
-    /// first result from anyone.
+    /// Ignores input from an owner that was passed over. Its result still counts: the driver takes the first from any
+    /// owner.
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
         if self.over || self.owners.get(self.asked.saturating_sub(1)) != Some(&from) {
             return;
@@ -124,7 +120,8 @@ impl Forward {
                 self.next_at_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
             }
             Input::NotDone => {
-                // It has taken the forward, and refuses another copy of it.
+                // An owner that confirmed receipt is rejecting a duplicate of the forward, and may apply the first
+                // copy.
                 self.perhaps_done |= self.received;
                 self.ask_next(now_ms);
             }
@@ -137,18 +134,15 @@ impl Forward {
         }
     }
 
-    /// What to do now.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.todo.take()
     }
 
-    /// When to call [`Forward::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         (!self.over).then_some(if self.is_once { self.deadline_ms } else { self.next_at_ms })
     }
 
-    /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if self.poll_timeout().is_some_and(|at_ms| now_ms >= at_ms) {
             (self.perhaps_done, self.is_overdue) = (true, true);

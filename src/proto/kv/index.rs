@@ -24,13 +24,13 @@ use super::object::Object;
 use super::pointer;
 use super::rows::{Partitions, Way, end_of};
 
-/// Of one bucket. Each write reads its value once for each.
+/// Per bucket. Each write parses its value once for each index.
 pub const INDEXES_MAX: usize = 8;
 /// Elements of one list that are indexed.
 pub const ELEMENTS_MAX: usize = 1000;
 /// Longer values are found, but sort as if they ended here.
 pub const TERM_BYTES_MAX: usize = 256;
-/// More than any position has.
+/// An upper bound on the length of a position.
 pub const POSITION_BYTES_MAX: usize = 2048;
 
 /// Stored: variants are appended, never reordered.
@@ -57,7 +57,8 @@ impl Type {
         }
     }
 
-    /// For a query's term or a JSON number: bytes that sort as the values do; none where a number is needed and this is none.
+    /// Encodes a query term or a JSON number as bytes that sort like the values. `None` if the type needs a number and
+    /// the text is not one.
     #[must_use]
     pub fn value(self, text: &str) -> Option<Vec<u8>> {
         match self {
@@ -79,7 +80,7 @@ impl Type {
     }
 }
 
-/// The nearest float, then how far a whole number is from it. So all 64-bit integers stay apart.
+/// Encodes the nearest float, then an integer's distance from it, so that all 64-bit integers stay distinct.
 #[expect(clippy::cast_possible_truncation, reason = "the float of a whole number is whole, and fits as that does")]
 fn number(text: &str) -> Option<Vec<u8>> {
     // The sum makes -0 into 0.
@@ -113,13 +114,13 @@ impl Index {
         Self { bucket, path: pointer::of_field(&definition.field).unwrap_or_default(), of_type: definition.of_type }
     }
 
-    /// The start of all its rows. Never 0.
+    /// The prefix of all its rows. Never 0.
     #[must_use]
     pub fn id(&self) -> u64 {
         checksum::sha256_u64(&[&postcard::to_stdvec(self).unwrap_or_default()]).max(1)
     }
 
-    /// The values of the field in all siblings that live at this time.
+    /// The field's values in all siblings that are live at `now_ms`.
     fn values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
         let plain = object.siblings.iter().filter(|sibling| sibling.coding().is_empty());
         let found = plain.filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
@@ -165,7 +166,6 @@ fn position(value: &[u8], key: &[u8]) -> Vec<u8> {
     position
 }
 
-/// The key in a position.
 #[must_use]
 pub fn key_of(position: &[u8]) -> Option<&[u8]> {
     position.get(position.windows(2).position(|pair| pair == [0, 0])? + 2..)
@@ -178,7 +178,7 @@ pub struct Selection {
     pub starts: Option<Vec<u8>>,
     pub from: Option<Vec<u8>>,
     pub before: Option<Vec<u8>>,
-    /// Of the keys.
+    /// A prefix of the keys.
     pub prefix: Vec<u8>,
 }
 
@@ -191,7 +191,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Leaves out this position and all that come before it on the way.
+    /// Skips this position and all before it in the scan order.
     pub fn pass(&mut self, position: &[u8]) {
         match self.way {
             Way::Forward => self.from = self.from.clone().max(Blob([position, &[0]].concat().into())),
@@ -221,7 +221,7 @@ impl Selection {
         Span { from: Blob(from.unwrap_or_default().into()), to: Blob(to.into()), way }
     }
 
-    /// Whether a candidate is right for what its key holds. A key with several fitting values is a hit only at the first.
+    /// Checks a candidate against the key's object. A key with several matching values is a hit only at the first.
     #[must_use]
     pub fn is_hit(&self, index: &Index, candidate: &[u8], object: &Object, way: Way, now_ms: u64) -> bool {
         let values = index.values(object, now_ms);
@@ -231,7 +231,7 @@ impl Selection {
     }
 }
 
-/// What an owner is asked for: the next positions of keys in these partitions.
+/// Asks an owner for the next positions of keys in these partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Search {
     pub index: Index,
@@ -241,16 +241,17 @@ pub struct Search {
     pub limit: u32,
 }
 
-/// Positions in the order of their way.
+/// Positions in scan order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Candidates {
     pub positions: Vec<Blob>,
-    /// They are complete up to and including this one, which may be of a key that the client may not see. None: to the end.
+    /// The positions are complete up to and including this one, whose key the client may not be allowed to see. `None`
+    /// if they are complete to the end.
     pub reached: Option<Blob>,
 }
 
 impl Candidates {
-    /// Those of all owners, as far as each of them has looked.
+    /// Joins the candidates of all owners, up to the position that every owner has reached.
     #[must_use]
     pub fn join(all: Vec<Self>, way: Way) -> Self {
         let reached = all.iter().filter_map(|one| one.reached.clone());
@@ -267,7 +268,7 @@ impl Candidates {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexRequest {
     Search(Search),
-    /// How far have you built these?
+    /// Asks how much of these indexes is built.
     Progress(Vec<Index>),
 }
 
@@ -275,10 +276,10 @@ pub enum IndexRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexResponse {
     Found(Candidates),
-    /// The owner is still building the index for these.
+    /// The owner is still building the index for these partitions.
     Building(Partitions),
-    /// It does not own these, or cannot read them.
+    /// The node does not own these partitions, or cannot read them.
     Without(Partitions),
-    /// The partitions that are built, in the order asked for, and why the owner cannot go on.
+    /// The built partitions of each index, in request order, and the error that stops the build.
     Progress(Vec<Partitions>, Option<String>),
 }

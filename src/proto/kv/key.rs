@@ -1,4 +1,4 @@
-//! Keys and bucket names as users type them, and the key under which the index files an object.
+//! Keys and bucket names as users type them, and the key under which the index stores an object.
 //!
 //! ```text
 //! index key = [partition: u8][bucket: u32 big-endian][key: 1 to 1024 bytes]
@@ -14,19 +14,14 @@ use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Vec<u8>);
 
-/// Why bytes are not a key or a bucket's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// No bytes at all.
     #[error("the key is empty; a key has 1 to {KEY_BYTES_MAX} bytes")]
     Empty,
-    /// More than 1024 bytes.
     #[error("the key has {len} bytes; a key has 1 to {KEY_BYTES_MAX}")]
     TooLong {
-        /// Bytes given.
         len: usize,
     },
-    /// Characters outside the set, or the wrong length.
     #[error(
         "a bucket's name has 1 to {BUCKET_NAME_BYTES_MAX} characters a-z 0-9 . _ - and begins with a letter or digit"
     )]
@@ -34,10 +29,6 @@ pub enum KeyError {
 }
 
 impl Key {
-    /// Checks the length.
-    ///
-    /// # Errors
-    /// [`KeyError::Empty`], [`KeyError::TooLong`].
     pub fn new(bytes: Vec<u8>) -> Result<Self, KeyError> {
         match bytes.len() {
             0 => Err(KeyError::Empty),
@@ -46,23 +37,18 @@ impl Key {
         }
     }
 
-    /// The bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The text, where the bytes are UTF-8.
     #[must_use]
     pub fn as_text(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
     }
 }
 
-/// Checks a bucket's name: `[a-z0-9][a-z0-9._-]{0,62}`.
-///
-/// # Errors
-/// [`KeyError::BucketName`].
+/// A bucket's name must match `[a-z0-9][a-z0-9._-]{0,62}`.
 pub fn check_bucket_name(name: &str) -> Result<(), KeyError> {
     let alnum = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let good = name.len() <= BUCKET_NAME_BYTES_MAX
@@ -77,7 +63,7 @@ pub fn is_internal_bucket(name: &str) -> bool {
     name.starts_with('~')
 }
 
-/// The key under which the index files an object: its own partition first, so that a partition is one range.
+/// The key of an object in the index. The partition comes first, so that each partition is one range.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IndexKey(SmallVec<[u8; 32]>);
 
@@ -88,17 +74,15 @@ impl Clone for IndexKey {
     }
 }
 
-/// Bytes before the user's key in an [`IndexKey`].
 pub const INDEX_KEY_PREFIX_BYTES: usize = 5;
 
 impl IndexKey {
-    /// The place of a key.
     #[must_use]
     pub fn new(bucket: BucketId, key: &Key) -> Self {
         Self::in_partition(ring::partition_of(bucket, key.as_bytes()), bucket, key.as_bytes())
     }
 
-    /// A place within one partition, for ranges; `key` may be empty.
+    /// A range bound within one partition. `key` may be empty.
     #[must_use]
     pub fn in_partition(partition: PartitionId, bucket: BucketId, key: &[u8]) -> Self {
         let mut bytes = SmallVec::with_capacity(INDEX_KEY_PREFIX_BYTES + key.len());
@@ -108,10 +92,7 @@ impl IndexKey {
         Self(bytes)
     }
 
-    /// Takes bytes read from disk.
-    ///
-    /// # Errors
-    /// `None` where they are too short, too long or filed under a partition that is not theirs.
+    /// Validates bytes from disk. `None` if the length is wrong or the key does not hash to the partition.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (prefix, key) = bytes.split_first_chunk::<INDEX_KEY_PREFIX_BYTES>()?;
@@ -121,33 +102,29 @@ impl IndexKey {
         (fits && ring::partition_of(bucket, key).0 == partition).then(|| Self(SmallVec::from_slice(bytes)))
     }
 
-    /// Takes bytes of one of our own records, which are checked already: hashing them again would cost as much as
-    /// everything else that is done with them.
+    /// Takes already validated bytes from one of this node's records. Hashing them again would double the cost of using
+    /// them.
     #[must_use]
     pub fn of_record(bytes: &[u8]) -> Self {
         Self(SmallVec::from_slice(bytes))
     }
 
-    /// The bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The partition.
     #[must_use]
     pub fn partition(&self) -> PartitionId {
         PartitionId(self.0.first().copied().unwrap_or_default())
     }
 
-    /// The bucket.
     #[must_use]
     pub fn bucket(&self) -> BucketId {
         let bytes = self.0.get(1..INDEX_KEY_PREFIX_BYTES).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
         BucketId(u32::from_be_bytes(bytes))
     }
 
-    /// The user's key.
     #[must_use]
     pub fn user_key(&self) -> &[u8] {
         self.0.get(INDEX_KEY_PREFIX_BYTES..).unwrap_or_default()

@@ -31,9 +31,9 @@ use super::object::apply::{self, Outcome, Refusal};
 use super::object::{Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update};
 
 pub const JSON: &str = "application/json";
-/// Fields and put elements of one record. A counter is one, however many machines have added to it.
+/// Fields and put elements in one record. A counter is one item, however many machines have added to it.
 pub const ITEMS_MAX: usize = 1000;
-/// Of a record as JSON. Each write sends and stores all of it.
+/// The size of a record as JSON. Each write sends and stores all of it.
 pub const BYTES_MAX: usize = 256 * 1024;
 /// Idempotency keys that one record remembers.
 pub const NAMED_MAX: usize = 256;
@@ -46,7 +46,7 @@ const VERSION: u8 = 1;
 struct Record {
     #[serde(with = "record::flat")]
     root: Field,
-    /// When it expires, as the latest write that was no deletion said.
+    /// The expiry set by the latest write that was not a deletion, with that write's stamp.
     ends: Option<(Stamp, Option<u64>)>,
 }
 
@@ -58,7 +58,7 @@ impl Record {
             .and_then(|(version, record): (u8, Self)| (version == VERSION).then_some(record))
     }
 
-    /// `top` is the latest write in it.
+    /// `(stamp, dot)` is the latest write in the record.
     fn siblings(&self, json: Option<String>, (stamp, dot): (Stamp, Dot)) -> Vec<Sibling> {
         let body = Blob(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default().into());
         let items =
@@ -67,7 +67,8 @@ impl Record {
     }
 }
 
-/// No single write makes it. Its dot is a hash, so that the ETag changes with each write and each merge that shows.
+/// Builds the sibling that readers see. No single write creates it, so its dot is a hash: the ETag changes with each
+/// write and each visible merge.
 fn view(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
     let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
     let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)].map(|half| u64::try_from(half).unwrap_or_default());
@@ -88,7 +89,6 @@ pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
     (items.expires_ms == Some(0) && items.content != Content::Tombstone).then_some((items.stamp, items.dot))
 }
 
-/// Applies an update to what is stored.
 pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome {
     let mut record = Record::of(old).unwrap_or_default();
     let digest = apply::digest(update);
@@ -147,7 +147,7 @@ fn change(root: &mut Field, action: &Action, write: &Write<'_>, old_bytes: usize
     }
 }
 
-/// Keeps the latest operations of each sort, from a list that has the oldest first.
+/// Keeps the latest keyed and the latest random operations. `ops` has the oldest first.
 fn latest(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
     let mut named = ops.iter().filter(|seen| seen.answer.is_some()).count();
     let mut random = ops.len() - named;
@@ -159,7 +159,7 @@ fn latest(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
     ops
 }
 
-/// Two owners' records as one: commutative, associative and idempotent.
+/// Commutative, associative and idempotent.
 pub(super) fn merge(a: &Object, b: &Object) -> Object {
     let mut ops = [a.ops.as_slice(), &b.ops].concat();
     ops.sort_by_key(|seen| (seen.stamp, seen.dot));
@@ -179,13 +179,13 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     Object { context, siblings, ops: latest(ops) }
 }
 
-/// What a client gets as `Ringfort-Context`. It is empty where it would be too long, and then names no read.
+/// The context that a client gets as `Ringfort-Context`. One that would be too long is empty, which counts as no read.
 #[must_use]
 pub fn client_context(object: &Object) -> Context {
     Record::of(object).unwrap_or_default().root.context_within(&object.context)
 }
 
-/// Whether an object from another cluster is a record.
+/// Validates a record from another cluster.
 #[must_use]
 pub fn is_sound(object: &Object) -> bool {
     let Some((record, top)) = Record::of(object).zip(top(object)) else { return false };
@@ -196,7 +196,7 @@ pub fn is_sound(object: &Object) -> bool {
         && record.siblings(json, top) == object.siblings
 }
 
-/// Whether a record has a whole number that was set, and whether it has an add.
+/// Whether a record contains an integer that was set, and whether it contains an add.
 #[must_use]
 pub fn counter_parts(object: &Object) -> (bool, bool) {
     let mut parts = (false, false);
@@ -243,16 +243,13 @@ fn fields_set_by(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
     set.map(|()| root).map_err(|fault| Refusal::Field { edit: None, fault })
 }
 
-/// The JSON that a read would give after a `PUT` of this, if a record had no limit of size.
-///
-/// # Errors
-/// It is no JSON object, or too deep.
+/// The JSON that a read would return after a `PUT` of `body`, ignoring the size limits. Fails if `body` is no JSON
+/// object or is too deep.
 pub fn normal(body: &[u8]) -> Result<String, Refusal> {
     Ok(fields_set_by(&first_write(1), body)?.json().unwrap_or_default())
 }
 
-/// # Errors
-/// As a `PUT` of this to a new key.
+/// Fails if a `PUT` of `body` to a new key would.
 pub fn check_put(body: &[u8]) -> Result<(), Refusal> {
     let put = Action::Put { content_type: String::new(), body: Blob(body.to_vec().into()), ttl_ms: None };
     change(&mut Field::default(), &put, &first_write(1), 0).map(drop)
@@ -265,10 +262,8 @@ pub(super) fn restored(body: &[u8], (stamp, dot): (Stamp, Dot), ends_ms: Option<
     Ok(record.siblings(record.root.json(), (stamp, dot)))
 }
 
-/// Applies a patch to plain JSON, which is how the owners of strong fields hold them. None if no field is left.
-///
-/// # Errors
-/// The patch does not fit; nothing of it counts.
+/// Applies a patch, all or nothing, to plain JSON, the form in which strong fields are stored. `None` if no field is
+/// left.
 pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
     let mut root = Field::default();
     let whole = |fault| Refusal::Field { edit: None, fault };

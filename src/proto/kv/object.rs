@@ -1,8 +1,8 @@
-//! An object: what one key holds, read-modify-write of it as a pure function ([`apply`]), and the merge of two replicas'
-//! views ([`merge`]). Who calls them in which order is the business of `kv::requests`, what is on disk that of `store`.
+//! An object is what one key holds. [`apply`] is its read-modify-write as a pure function, and [`merge`] combines the
+//! copies of two replicas. The crate `kv` calls them, and `store` writes the result to disk.
 //!
 //! Invariants: every sibling's dot is covered by the object's context; no two siblings share a dot; an `lww` object has
-//! one sibling at most.
+//! at most one sibling.
 //!
 //! Source: Almeida et al. 2014 (dotted version vector sets).
 
@@ -40,12 +40,11 @@ impl Stamp {
     }
 }
 
-/// Why a content type is not one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a content type has {CONTENT_TYPE_BYTES_MAX} bytes at most, all of them printable ASCII")]
 pub struct BadContentType;
 
-/// Checks a content type before it is stored: it goes out again as a header, whichever way it came in.
+/// A stored content type is sent as an HTTP header, whichever protocol wrote it.
 pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
     let printable = content_type.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
     if printable && content_type.len() <= CONTENT_TYPE_BYTES_MAX { Ok(()) } else { Err(BadContentType) }
@@ -54,11 +53,9 @@ pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
 /// A value with its type, or the tombstone of one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
-    /// Bytes as the client sent them.
     Value {
-        /// `Content-Type` as sent, empty for none; and how the bytes are coded ([`coding`]).
+        /// `Content-Type` as sent, or empty, followed by the value's [`coding`].
         content_type: String,
-        /// The bytes.
         body: Blob,
     },
     /// Deleted. Kept so that a replica that missed the deletion cannot bring the value back.
@@ -68,11 +65,11 @@ pub enum Content {
 /// One of the values that are concurrent for a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sibling {
-    /// The write that made it.
+    /// The write that created it.
     pub dot: Dot,
-    /// Its place in time, by the hybrid clock.
+    /// The time of that write, by the hybrid clock.
     pub stamp: Stamp,
-    /// Wall milliseconds after which it counts as deleted.
+    /// The wall time from which it counts as deleted.
     pub expires_ms: Option<u64>,
     pub content: Content,
 }
@@ -81,22 +78,20 @@ pub struct Sibling {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenOp {
     pub id: OpId,
-    /// The write it became: the actor tells a resend from a duplicate.
+    /// The write that it became. The actor distinguishes a resend from a duplicate.
     pub dot: Dot,
-    /// The stamp it was given.
     pub stamp: Stamp,
-    /// A digest of what it asked for: the same id with another request is a client's mistake.
+    /// A digest of the request, to detect a client that reuses the id for another request.
     pub digest: u64,
-    /// Until when it is remembered, by the steady clock of the node that holds this: see [`Object::rebase`].
+    /// When it is forgotten, by the steady clock of the node that holds the object. See [`Object::rebase`].
     pub until_ms: u64,
-    /// Whether the client named it (`Idempotency-Key`); the answer it got is then kept with it.
+    /// The context that the client got back. Set only if the client sent an `Idempotency-Key`.
     pub answer: Option<Context>,
 }
 
-/// What one key holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Object {
-    /// Every write that is in, or was replaced by, what is here.
+    /// Covers the siblings and every write that they replaced.
     pub context: Context,
     /// The concurrent values, in the order of their dots.
     pub siblings: Vec<Sibling>,
@@ -115,7 +110,7 @@ impl Sibling {
         }
     }
 
-    /// How the value's bytes are coded (`Content-Encoding`); empty for as they are.
+    /// The value's `Content-Encoding`, or empty.
     #[must_use]
     pub fn coding(&self) -> &str {
         match &self.content {
@@ -132,12 +127,12 @@ impl Sibling {
 }
 
 impl Object {
-    /// Siblings whose value can be read at `now_ms`. None = the key is not there.
+    /// The siblings that are readable at `now_ms`. Without any, the key does not exist.
     pub fn live(&self, now_ms: u64) -> impl Iterator<Item = &Sibling> {
         self.siblings.iter().filter(move |sibling| sibling.live(now_ms).is_some())
     }
 
-    /// Bytes of the values that can be read, and when the last of them was written.
+    /// The total bytes of the readable values, and the time of the latest.
     #[must_use]
     pub fn size_and_time(&self, now_ms: u64) -> (u64, u64) {
         let values =
@@ -145,7 +140,7 @@ impl Object {
         values.fold((0, 0), |(size, last_ms), (more, at_ms)| (size + more, last_ms.max(at_ms)))
     }
 
-    /// Names exactly the values that can be read at `now_ms`: a write changes it, and so does a value's end.
+    /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change it.
     #[must_use]
     pub fn etag(&self, now_ms: u64) -> String {
         let mut bytes = Vec::with_capacity(self.siblings.len() * 24);
@@ -157,25 +152,25 @@ impl Object {
         ["\"", &codec::hex(&checksum::sha256_16(&[&bytes])), "\""].concat()
     }
 
-    /// Carries what is remembered for a while from the steady clock of the node that sent this to the own one.
+    /// Converts the expiry of remembered operations from the sender's steady clock to this node's.
     pub fn rebase(&mut self, theirs_ms: u64, mine_ms: u64) {
         for op in &mut self.ops {
             op.until_ms = op.until_ms.saturating_sub(theirs_ms).saturating_add(mine_ms);
         }
     }
 
-    /// Whether a value of this write is here.
     fn has(&self, dot: Dot) -> bool {
         self.siblings.iter().any(|sibling| sibling.dot == dot)
     }
 
-    /// The highest stamp with its write: what stands in an `lww` bucket.
+    /// The highest stamp and its dot: the winner in an `lww` bucket.
     #[must_use]
     pub fn top(&self) -> Option<(Stamp, Dot)> {
         self.siblings.iter().map(|sibling| (sibling.stamp, sibling.dot)).max()
     }
 
-    /// Tells two views of a key apart: the same for the same context and values, whatever operations are remembered.
+    /// A hash that compares two copies of a key. It covers the context and the values, but not the remembered
+    /// operations.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let values: Vec<_> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
@@ -183,19 +178,19 @@ impl Object {
         xxhash_rust::xxh3::xxh3_64(&bytes)
     }
 
-    /// Bytes on disk, sealed for its place.
+    /// The stored form. Its checksum also covers `key`.
     #[must_use]
     pub fn encode(&self, key: &IndexKey) -> Vec<u8> {
         self.encode_onto(Vec::with_capacity(self.bytes_about()), key)
     }
 
-    /// The same, appended to `bytes`.
+    /// Like [`Self::encode`], but appends to `bytes`.
     #[must_use]
     pub fn encode_onto(&self, bytes: Vec<u8>, key: &IndexKey) -> Vec<u8> {
         codec::seal_onto(bytes, VERSION, key.as_bytes(), self)
     }
 
-    /// Bytes that it takes in memory and on disk, about; rather too many.
+    /// A generous estimate of its size in memory and on disk.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         let values = self.siblings.iter().map(|sibling| match &sibling.content {
@@ -205,10 +200,7 @@ impl Object {
         128 + values.map(|bytes| bytes + 64).sum::<usize>() + 64 * self.ops.len()
     }
 
-    /// Reverses [`Object::encode`].
-    ///
-    /// # Errors
-    /// The bytes are not what was written for this place: the key is corrupt.
+    /// Fails if the bytes are corrupt or were written for another key.
     pub fn decode(key: &IndexKey, bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::unseal(VERSION, key.as_bytes(), bytes)
     }
@@ -220,12 +212,11 @@ pub enum Action {
     Put {
         /// As in [`Content::Value`].
         content_type: String,
-        /// The bytes.
         body: Blob,
-        /// Milliseconds it lives from now on.
+        /// Counted from the write.
         ttl_ms: Option<u64>,
     },
-    /// Remove what the context covers (all of it in an `lww` bucket).
+    /// Removes what the context covers, or everything in an `lww` bucket.
     Delete,
     /// Only for a `map` bucket and its strong fields.
     Patch(Patch),
@@ -240,7 +231,7 @@ impl Action {
         }
     }
 
-    /// The same, with this time to live where it stores something.
+    /// Sets the time to live, unless this is a deletion.
     #[must_use]
     pub fn living(self, ttl_ms: Option<u64>) -> Self {
         match self {
@@ -251,40 +242,38 @@ impl Action {
     }
 }
 
-/// A condition on what is there before.
+/// A precondition on the stored value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     None,
-    /// `If-None-Match: *`: only where no value is.
+    /// `If-None-Match: *`: the key has no value.
     Absent,
-    /// `If-Match`: only where one of these etags fits; `*` fits any value.
+    /// `If-Match`: one of these ETags matches. `*` matches any value.
     Matches(Vec<String>),
 }
 
 /// Where the context of a write comes from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Basis {
-    /// A client's earlier read: what was written since stays beside the new value. `None` comes from nodes of release 0.1.0 and
-    /// means the same as `Current`.
+    /// The context of the client's earlier read. Values written since stay as siblings. `None` comes from nodes of
+    /// release 0.1.0 and means the same as `Current`.
     Read(Option<Context>),
-    /// The client names no read: whatever is there now is replaced.
+    /// The client sent no context, so the write replaces all current values.
     Current,
 }
 
 /// One operation on one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Update {
-    /// How the bucket settles concurrent writes.
     pub kind: Kind,
     pub action: Action,
     /// Which earlier values it replaces.
     pub basis: Basis,
-    /// A condition on what is there.
     pub condition: Condition,
     pub op: OpId,
-    /// Whether the client named it.
+    /// Whether `op` comes from an `Idempotency-Key`.
     pub keyed: bool,
-    /// Until when the id is remembered, by the node's steady clock; `None` for not at all.
+    /// When the id is forgotten, by the node's steady clock. With `None` it is never stored.
     pub op_until_ms: Option<u64>,
 }
 
@@ -299,36 +288,34 @@ impl Update {
     }
 }
 
-/// The write about to be minted: who, which number, when.
+/// The actor, counter and time for the write that is about to be minted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewVersion {
     pub actor: Actor,
     /// The next number of this actor in this partition.
     pub counter: u64,
-    /// The wall clock.
     pub now_ms: u64,
-    /// By how much that is behind the clocks of most others: a lifetime that is counted from it ends that much later.
+    /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by this much.
     pub behind_ms: u64,
-    /// No lower one is given where nothing is: the highest stamp of what was purged here (`proto::cluster::purge`), which
-    /// may come back for a moment and must not win over a later write.
+    /// The highest stamp purged on this node (`proto::cluster::purge`). A write to an empty key is stamped above it,
+    /// because a purged tombstone may return briefly and must not win.
     pub above: Option<Stamp>,
     pub memory: Memory,
 }
 
-/// Which operations are remembered, by a clock of the node that never jumps while it lives: a wall clock that does would
-/// have a retry applied twice.
+/// Decides which operations are still remembered. It uses the node's steady clock, because a jump of the wall clock
+/// could make a retry apply twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
-    /// The present by that clock, in milliseconds.
     pub now_ms: u64,
-    /// The node has just begun a life, and the clock of the last one may have been another: what is there is taken for
-    /// remembered, so that no retry is applied again. It counts towards no limit.
+    /// The node has just started, and its previous run may have had another steady clock. All stored operations then
+    /// count as remembered, so that no retry applies twice. They count towards no limit.
     pub just_begun: bool,
 }
 
 impl Memory {
-    /// Whether an operation is within its time. One that says it is for longer than any may be was noted by a clock that
-    /// was far ahead.
+    /// Whether the operation has not expired. An expiry beyond the longest possible one came from a clock that was far
+    /// ahead.
     #[must_use]
     pub fn is_fresh(self, seen: &SeenOp) -> bool {
         let most = self.now_ms.saturating_add(time::millis(KEYED_OP_TTL));

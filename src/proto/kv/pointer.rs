@@ -6,10 +6,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// The names that lead to a field. Users give a pointer, or the plain name of a field at the top.
-///
-/// # Errors
-/// A sentence.
+/// The path of a field, given as a pointer or as the plain name of a top-level field.
 pub fn of_field(field: &str) -> Result<Vec<String>, String> {
     let Some(pointer) = field.strip_prefix('/') else { return Ok(vec![field.to_owned()]) };
     if pointer.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1'])) {
@@ -23,7 +20,8 @@ pub fn join(path: &[String]) -> String {
     path.iter().flat_map(|name| ["/".to_owned(), name.replace('~', "~0").replace('/', "~1")]).collect()
 }
 
-/// The JSON at a path; none where nothing is, or the bytes are no JSON. It builds no tree, because each write pays for it.
+/// The JSON at a path; `None` if it is missing or the bytes are not JSON. It builds no tree, because it runs on each
+/// write.
 #[must_use]
 pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
     let json = std::str::from_utf8(json).ok()?.trim_start_matches('\u{feff}');

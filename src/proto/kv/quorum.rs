@@ -10,32 +10,32 @@ pub mod fanout;
 pub mod read;
 pub mod write;
 
-/// Some owners of a key. The usual number needs no allocation.
+/// Owners of a key. The usual three need no allocation.
 pub type Owners = SmallVec<[NodeId; 3]>;
 
-/// A rule: so many of these owners.
+/// A rule that requires `need` of these owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quorum {
-    /// Those that count, in the order of preference.
+    /// In order of preference.
     pub owners: Vec<NodeId>,
     pub need: usize,
 }
 
 impl Quorum {
-    /// Whether these are enough.
+    /// `less` lowers the requirement. Only mutants use it.
     #[must_use]
     pub fn is_met(&self, by: &[NodeId], less: usize) -> bool {
         self.owners.iter().filter(|owner| by.contains(owner)).count() + less >= self.need
     }
 
-    /// Whether there can still be enough without these.
+    /// Whether enough owners remain without these.
     #[must_use]
     pub fn can_be_met(&self, without: &[NodeId]) -> bool {
         self.owners.iter().filter(|owner| !without.contains(owner)).count() >= self.need
     }
 }
 
-/// All owners of some rules, each once, in order.
+/// The distinct owners of all rules, in order.
 #[must_use]
 pub fn owners_of(rules: &[Quorum]) -> Owners {
     let mut owners = Owners::new();

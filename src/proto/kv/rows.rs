@@ -23,7 +23,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 #[cfg(test)]
 mod tests;
 
-/// In which order keys are walked.
+/// The scan order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Way {
     /// In byte order.
@@ -32,7 +32,6 @@ pub enum Way {
 }
 
 impl Way {
-    /// Whether one key comes before another on this way.
     #[must_use]
     pub fn is_before(self, one: &[u8], other: &[u8]) -> bool {
         match self {
@@ -42,7 +41,7 @@ impl Way {
     }
 }
 
-/// The first key behind all that begin so; none where nothing is behind them.
+/// The first key after all keys with this prefix; `None` if there is none.
 #[must_use]
 pub fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
@@ -69,27 +68,25 @@ pub fn key_before(key: &[u8]) -> Vec<u8> {
     before
 }
 
-/// How much of an object is told.
+/// How much of an object a row carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Depth {
-    /// What it takes to merge it and to name it in a list.
+    /// Enough to merge the object and to list it.
     Brief,
     Whole,
 }
 
-/// Some of the 256 partitions.
+/// A set of the 256 partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Partitions([u64; 4]);
 
 impl Partitions {
-    /// Each of them.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
     fn word(partition: PartitionId) -> (usize, u64) {
         (usize::from(partition.0 / 64), 1 << (partition.0 % 64))
     }
 
-    /// Adds one.
     pub fn insert(&mut self, partition: PartitionId) {
         let (at, bit) = Self::word(partition);
         if let Some(word) = self.0.get_mut(at) {
@@ -97,7 +94,6 @@ impl Partitions {
         }
     }
 
-    /// Takes one out.
     pub fn remove(&mut self, partition: PartitionId) {
         let (at, bit) = Self::word(partition);
         if let Some(word) = self.0.get_mut(at) {
@@ -105,21 +101,19 @@ impl Partitions {
         }
     }
 
-    /// Adds all of the other.
     pub fn extend(&mut self, other: Self) {
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
             *mine |= theirs;
         }
     }
 
-    /// Whether one is among them.
     #[must_use]
     pub fn contains(&self, partition: PartitionId) -> bool {
         let (at, bit) = Self::word(partition);
         self.0.get(at).is_some_and(|word| word & bit != 0)
     }
 
-    /// Those that both have.
+    /// The intersection.
     #[must_use]
     pub fn common(mut self, other: Self) -> Self {
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
@@ -128,19 +122,16 @@ impl Partitions {
         self
     }
 
-    /// How many.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0 == [0; 4]
     }
 
-    /// In order.
     pub fn iter(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let these = *self;
         PartitionId::all().filter(move |partition| these.contains(*partition))
@@ -157,23 +148,21 @@ impl FromIterator<PartitionId> for Partitions {
     }
 }
 
-/// What an owner is asked for: its next rows of these partitions together, in key order.
+/// Asks an owner for its next rows across these partitions, in key order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowsRequest {
     pub partitions: Partitions,
     pub bucket: BucketId,
-    /// Only keys that begin so.
     pub prefix: Blob,
-    /// Only keys beyond this one on the way.
+    /// Only keys after this one in the scan order.
     pub after: Blob,
-    /// In which order.
     pub way: Way,
-    /// So many at most; the owner may tell fewer.
+    /// The owner may send fewer.
     pub limit: u32,
     pub depth: Depth,
 }
 
-/// A row as it travels: checked before it is used.
+/// A row on the wire. [`Row::open`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
     key: Blob,
@@ -182,7 +171,7 @@ pub struct Row {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Held {
-    /// The values without their bytes, and how many each had.
+    /// The values without their bodies, and the size of each body.
     Brief {
         object: Object,
         sizes: Vec<u64>,
@@ -191,7 +180,6 @@ enum Held {
 }
 
 impl Row {
-    /// Of an entry of this depth.
     #[must_use]
     pub fn of(entry: &Entry, depth: Depth) -> Self {
         let held = match depth {
@@ -204,7 +192,7 @@ impl Row {
         Self { key: Blob(bytes::Bytes::copy_from_slice(entry.key())), held }
     }
 
-    /// What it says; `None` where it says nothing that can be.
+    /// `None` if the row is invalid.
     #[must_use]
     pub fn open(self, bucket: BucketId) -> Option<Entry> {
         let key = Key::new(self.key.0.into()).ok()?;
@@ -225,23 +213,23 @@ impl Row {
     }
 }
 
-/// What is held at one place.
+/// A key with its object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub key: IndexKey,
-    /// What; in brief without the bytes of its values.
+    /// A brief entry omits the bodies.
     pub object: Object,
-    /// In brief how many bytes each value had, by its write.
+    /// In a brief entry, the size of each body by its dot.
     sizes: Vec<(Dot, u64)>,
-    /// Of a strong key: the owners that were asked differ, or a proposal is under way. Its value may never be chosen.
+    /// For a strong key: the owners that were asked differ, or a proposal is under way. Its value may never be chosen.
     pub is_doubtful: bool,
 }
 
-/// Bytes of an actor with a count, of numbers as long as they get.
+/// The maximum encoded size of an actor with a counter.
 const DOT_BYTES: usize = 32;
 
 impl Entry {
-    /// With nothing but what it takes to merge it and to name it in a list.
+    /// Keeps only what is needed to merge the object and to list it.
     #[must_use]
     pub fn brief(key: IndexKey, mut object: Object, kind: Kind) -> Self {
         let mut sizes = Vec::with_capacity(object.siblings.len());
@@ -253,12 +241,12 @@ impl Entry {
             }
         }
         match kind {
-            // The highest stamp or ballot stays, whatever was seen. Records are merged only whole.
+            // The highest stamp or ballot wins regardless of the context. Records are merged only whole.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::Map => {
                 object = Object { siblings: object.siblings, ..Object::default() }
             }
             Kind::Siblings => {
-                // That there is an answer counts for which operations are forgotten first; what it is does not.
+                // The presence of an answer decides which operations are forgotten first. Its content does not matter.
                 for answer in object.ops.iter_mut().filter_map(|op| op.answer.as_mut()) {
                     *answer = Context::default();
                 }
@@ -267,19 +255,17 @@ impl Entry {
         Self { key, object, sizes, is_doubtful: false }
     }
 
-    /// With all that is there.
     #[must_use]
     pub fn whole(key: IndexKey, object: Object) -> Self {
         Self { key, object, sizes: Vec::new(), is_doubtful: false }
     }
 
-    /// The user's key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         self.key.user_key()
     }
 
-    /// Bytes that it takes on the way, at most.
+    /// An upper bound on its bytes on the wire.
     #[must_use]
     pub fn weight(&self) -> usize {
         let of_value = |content: &Content| match content {
@@ -292,7 +278,7 @@ impl Entry {
         self.key().len() + values + (1 + context.parts() + answers + 3 * ops.len()) * DOT_BYTES
     }
 
-    /// Bytes of all values that can be read, and when the last of them was written; `None` where there is none.
+    /// The total bytes of the readable values and the time of the latest; `None` if there is no such value.
     #[must_use]
     pub fn live(&self, now_ms: u64) -> Option<(u64, u64)> {
         let mut live = None;
@@ -328,9 +314,9 @@ pub struct TooFew {
     pub need: usize,
 }
 
-/// Which partitions each node is asked for, so that each partition is asked of as many of its owners as its rule needs.
-/// Those of the first class are asked before those of the second; within a class whoever answers for the most partitions,
-/// so that few are asked. `without`: what nodes cannot tell.
+/// Assigns partitions to nodes, so that each partition is read from as many owners as its rule needs. Earlier classes
+/// come first. Within a class the node that covers the most partitions comes first, so that few nodes are asked.
+/// `without` lists the partitions that each node cannot serve.
 pub fn plan(
     rules: &[(PartitionId, Quorum)],
     classes: &[Vec<NodeId>],
@@ -352,7 +338,7 @@ pub fn plan(
         let gain = |can: &BTreeMap<NodeId, Partitions>, open: Partitions, node: &NodeId| {
             can.get(node).map_or(0, |these| these.common(open).len())
         };
-        // Of several with the same gain `rev` makes the first one stay.
+        // `rev` makes the first node win a tie.
         while let Some(best) = class.iter().rev().max_by_key(|node| gain(&can, open, node))
             && gain(&can, open, best) > 0
         {
@@ -376,21 +362,20 @@ pub fn plan(
     }
 }
 
-/// An owner told rows that it was not asked for, or in another order.
+/// An owner sent rows that were not requested, or sent them out of order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disorder;
 
-/// What comes next of a list that is being merged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// This, dead or alive.
+    /// The next entry, which may be deleted.
     Entry(Box<Entry>),
-    /// First somebody must tell more: see [`Merging::wanted`].
+    /// An owner must send more rows first: see [`Merging::wanted`].
     Wanting,
     End,
 }
 
-/// Rows of several owners on their way to one list.
+/// Merges the rows of several owners into one list.
 #[derive(Debug, Clone)]
 pub struct Merging {
     way: Way,
@@ -407,23 +392,20 @@ struct Stream {
 }
 
 impl Merging {
-    /// Of a plan, from behind this key.
+    /// Starts after the key `after`.
     #[must_use]
     pub fn new(plan: BTreeMap<NodeId, Partitions>, way: Way, kind: Kind, after: &[u8]) -> Self {
         let stream = |partitions| Stream { partitions, ready: VecDeque::new(), after: after.to_vec(), more: true };
         Self { way, kind, streams: plan.into_iter().map(|(node, these)| (node, stream(these))).collect() }
     }
 
-    /// Who must tell more, of which partitions, from behind which key.
+    /// The owners that must send more rows, each with its partitions and the key to continue after.
     pub fn wanted(&self) -> impl Iterator<Item = (NodeId, Partitions, &[u8])> {
         let wanted = self.streams.iter().filter(|(_, stream)| stream.is_wanted());
         wanted.map(|(node, stream)| (*node, stream.partitions, stream.after.as_slice()))
     }
 
-    /// An owner's next rows.
-    ///
-    /// # Errors
-    /// [`Disorder`]; nothing of it counts.
+    /// Takes an owner's next rows. On an error it takes none of them.
     pub fn take(&mut self, from: NodeId, rows: Vec<Entry>, more: bool) -> Result<(), Disorder> {
         let stream = self.streams.get_mut(&from).ok_or(Disorder)?;
         if more && rows.is_empty() {
@@ -444,7 +426,7 @@ impl Merging {
         Ok(())
     }
 
-    /// The next key, as all who were asked for it hold it together.
+    /// The next key, merged from all owners that were asked for it.
     pub fn step(&mut self) -> Step {
         if self.streams.values().any(Stream::is_wanted) {
             return Step::Wanting;

@@ -19,12 +19,12 @@ pub mod wire;
 use crate::kv::quorum::{Owners, Quorum, owners_of};
 use ringfort_base::id::NodeId;
 
-/// Who must answer, in one epoch.
+/// The quorums of one epoch.
 #[derive(Debug, Clone)]
 pub struct Rules {
     /// A majority of each list of owners.
     pub writes: Vec<Quorum>,
-    /// Of the owners that hold all that was accepted before their list came.
+    /// A quorum of the synced owners, which hold all that was accepted before their list took effect.
     pub reads: Quorum,
 }
 
@@ -44,7 +44,6 @@ impl Rules {
         self.can_accept(by) && self.reads.is_met(by, 0)
     }
 
-    /// The owners that are left without these.
     fn without(&self, gone: &[NodeId]) -> Owners {
         self.owners().into_iter().filter(|owner| !gone.contains(owner)).collect()
     }

@@ -14,18 +14,16 @@ use ringfort_base::redact::Redacted;
 
 const VERSION: u8 = 1;
 const MAC_BYTES: usize = 16;
-/// Bytes of a token as text. One actor takes about 30; an object with hundreds of actors is folded long before.
+/// One actor takes about 30 bytes. An object with hundreds of actors is folded long before this limit.
 const TOKEN_BYTES_MAX: usize = 12 * 1024;
 
-/// Why a context is refused; nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this is not a context that a read of this key returned")]
 pub struct BadContext;
 
-/// What a client sends that has read nothing and wants to replace nothing: what is there stays beside its value.
+/// The token of a client that has read nothing. Its value becomes a sibling of the existing ones.
 const NOTHING_READ: &str = "none";
 
-/// The text of a context for the key at `key`.
 #[must_use]
 pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {
     let mut bytes = Vec::with_capacity(32 * (1 + context.parts()));
@@ -36,10 +34,7 @@ pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> 
     codec::base64url(&bytes)
 }
 
-/// Reverses [`encode`].
-///
-/// # Errors
-/// [`BadContext`] for anything this cluster did not issue for this key.
+/// Rejects any token that this cluster did not issue for this key.
 pub fn decode(secret: &Redacted<HmacKey>, key: &IndexKey, text: &str) -> Result<Context, BadContext> {
     if text == NOTHING_READ {
         return Ok(Context::new());

@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-/// What else stands between thousands: spaces, also unbreakable ones, and the Swiss apostrophe.
+/// Other thousands separators: spaces, including no-break ones, and the Swiss apostrophe.
 const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 
-/// The text with a decimal point and without grouping. None for a text with a comma that is no number, or has two
-/// meanings, as `1,234` has.
+/// Rewrites a number with a decimal point and without grouping. `None` for a text with a comma that is not a number or
+/// is ambiguous, such as `1,234`.
 #[must_use]
 pub fn with_point(text: &str) -> Option<Cow<'_, str>> {
     let text = text.trim();
@@ -25,7 +25,7 @@ pub fn from_decimal_comma(text: &str) -> Option<String> {
     ungrouped(text.trim(), ',', '.')
 }
 
-/// The value of a text that is a number without doubt.
+/// Parses a text that is unambiguously a number.
 #[must_use]
 pub fn amount(text: &str) -> Option<f64> {
     // Most texts fail here, without an allocation.

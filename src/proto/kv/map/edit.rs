@@ -15,13 +15,13 @@ use crate::mutant::Mutant;
 pub(super) const RESET_KEPT_MS: u64 = 30 * 86_400_000;
 /// Removed totals that one record remembers.
 const RESETS_MAX: usize = 2000;
-/// Bytes of the names of removed fields that one record keeps for them.
+/// The total bytes of removed field names that one record keeps for its resets.
 const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 
 pub(super) struct Write<'w> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// The client's read. Values and elements that came later stay. None: the write replaces all that is here.
+    /// The context of the client's read. Later values and elements stay. With `None` the write replaces everything.
     pub(super) seen: Option<&'w Context>,
 }
 
@@ -42,7 +42,7 @@ impl Field {
         }
     }
 
-    /// Removes the items that `goes` names. Each total leaves its reset.
+    /// Removes the items that `goes` selects. Each total leaves a reset behind.
     fn remove_items(&mut self, write: &Write<'_>, goes: impl Fn(&Item) -> bool) {
         let gone: Vec<Item> = self.items.extract_if(.., |item| item.shape().is_some() && goes(item)).collect();
         for item in gone {
@@ -63,13 +63,14 @@ impl Field {
         self.children.retain(|_, child| !child.is_empty());
     }
 
-    /// Removes what the write has seen. A context cannot tell how much of a total that was, so totals always go.
+    /// Removes what the write has seen. A context cannot express part of a total, so totals are always removed.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| item.run().is_some() || write.has_seen(item.dot));
         self.clear_children(write);
     }
 
-    /// Checks the field's shape, and removes what a concurrent write of another shape has left. That would show later.
+    /// Checks the field's shape, and removes the items of concurrent writes with another shape, which would reappear
+    /// later.
     fn demand(&mut self, shape: Shape, fault: Fault, write: &Write<'_>) -> Result<(), Fault> {
         if !self.allows(shape) {
             return Err(fault);
@@ -122,7 +123,7 @@ impl Field {
         let Some((name, rest)) = path.split_first() else { return self.change(change, depth, write) };
         self.demand(Shape::Map, Fault::NoMap, write)?;
         let child = self.child(name.clone(), depth)?;
-        // Only the last field of a path can go. Its parent is kept then, and so are all above.
+        // Only the last field of a path can disappear. Keeping its parent keeps all ancestors.
         let may_go = rest.is_empty() && child.is_there();
         child.edit(rest, depth + 1, change, write)?;
         let has_gone = may_go && !child.is_there();
@@ -164,7 +165,7 @@ impl Field {
         let old = self.sum();
         let amount = i128::from(amount);
         match old.saturating_add(amount) {
-            // A merge may have taken it out of range, and the way back is open.
+            // A merge may have left the counter out of range. An add towards the range is allowed.
             new if i64::try_from(new).is_err() && new.unsigned_abs() > old.unsigned_abs() => {
                 return Err(Fault::Overflow);
             }
@@ -194,7 +195,7 @@ impl Field {
         taken.into_iter().for_each(|part| self.push(write.item(part)));
     }
 
-    /// Forgets removed totals that are old, too many or too heavy, unless their actor has gone on with them.
+    /// Forgets resets that exceed the limits on age, count or name bytes, unless their actor has continued the total.
     pub(super) fn forget_resets(&mut self, now: Stamp) {
         let mut stamps = Vec::new();
         self.visit(&mut |item| stamps.extend(matches!(item.part, Part::Reset { .. }).then_some(item.stamp)));
@@ -220,7 +221,7 @@ impl Field {
         names.into_iter().rev().find(passes_limit).map(|(stamp, _)| stamp)
     }
 
-    /// Adds the length of each removed field's name, with its latest removal. Returns that of this field.
+    /// Lists the latest stamp and the name length of each removed field. Returns the latest stamp under this field.
     fn list_removed_names(&self, names: &mut Vec<(Stamp, usize)>) -> Stamp {
         let mut latest = self.items.last().map_or(Stamp(0), |item| item.stamp);
         for (name, child) in &self.children {

@@ -32,9 +32,9 @@ pub enum Change {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Patch {
-    /// Each with the names that lead to its field. They take effect in order, all or none.
+    /// Each change with the path of its field. They apply in order, all or none.
     pub edits: Vec<(Vec<String>, Change)>,
-    /// Milliseconds that the record lives from now on.
+    /// Counted from the write.
     pub ttl_ms: Option<u64>,
 }
 
@@ -141,10 +141,8 @@ fn changes(words: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, String> {
 }
 
 impl Patch {
-    /// Reads `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/` is a JSON pointer.
-    ///
-    /// # Errors
-    /// A sentence that names the field.
+    /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/` is a JSON pointer.
+    /// The error names the field.
     pub fn of_operations(body: &[u8]) -> Result<Self, String> {
         let json = read_object(body)?;
         let mut patch = Self::default();
@@ -172,7 +170,7 @@ impl Patch {
         }
     }
 
-    /// Whether it has `least` or `most`. Its answer then tells something of the stored number.
+    /// Whether it has `least` or `most`. The response then reveals something about the stored number.
     #[must_use]
     pub fn has_bound(&self) -> bool {
         self.edits
@@ -180,10 +178,7 @@ impl Patch {
             .any(|(_, change)| matches!(change, Change::Add { least, most, .. } if least.or(*most).is_some()))
     }
 
-    /// Reads a JSON merge patch.
-    ///
-    /// # Errors
-    /// A sentence that names the field.
+    /// Parses a JSON merge patch. The error names the field.
     pub fn of_merge_patch(body: &[u8]) -> Result<Self, String> {
         let mut patch = Self::default();
         patch.read_merge_patch(&[], &read_object(body)?).map(|()| patch)

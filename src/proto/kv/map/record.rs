@@ -21,7 +21,8 @@ use crate::mutant::Mutant;
 /// Stored: variants are appended, never reordered. All texts are JSON.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Part {
-    /// What `set` gave. Of several, the latest is the field's base. An object is `{}` here, and has its fields as children.
+    /// The value of a `set`. The latest one is the field's base. An object is `{}` here, and has its fields as
+    /// children.
     Value(String),
     Element(String),
     /// This element has left the list that the write `of` set.
@@ -84,7 +85,6 @@ impl Item {
     }
 }
 
-/// The elements of a JSON list.
 pub(super) fn elements_of(list: &str) -> Vec<&str> {
     serde_json::from_str::<Vec<&RawValue>>(list).unwrap_or_default().into_iter().map(RawValue::get).collect()
 }
@@ -110,13 +110,13 @@ impl Field {
         self.latest_item().is_some() || self.children.values().rev().any(Self::is_there)
     }
 
-    /// Whether it has this shape or none. Each edit asks this of all its parents, so a map answers without a walk.
+    /// Whether the field has this shape or none. Each edit checks all its parents, so the check of a map avoids a walk.
     pub(super) fn allows(&self, shape: Shape) -> bool {
         let is_map_at_most = self.latest_item().is_none_or(|(.., own)| own == Shape::Map);
         shape == Shape::Map && is_map_at_most || self.shape().is_none_or(|there| there == shape)
     }
 
-    /// Where concurrent writes disagree about it, the latest decides. None: the field is not there.
+    /// The latest write decides the shape. `None` if the field does not exist.
     pub(super) fn shape(&self) -> Option<Shape> {
         self.latest().map(|(.., shape)| shape)
     }
@@ -149,7 +149,7 @@ impl Field {
         self.items.iter().filter_map(counted).fold(base, i128::saturating_add)
     }
 
-    /// Those of the base in their order, then the others sorted.
+    /// The elements of the base in their order, then the others sorted.
     pub(super) fn elements(&self) -> Vec<&str> {
         let base = self.base(Shape::Set);
         let mut put = BTreeSet::new();
@@ -192,7 +192,7 @@ impl Field {
         })
     }
 
-    /// The fields below this one, and all elements that were put.
+    /// Counts the fields below this one and all elements that were put.
     pub(super) fn count(&self) -> usize {
         let elements = self.items.iter().filter(|item| matches!(item.part, Part::Element(_))).count();
         elements + self.children.values().filter(|child| child.is_there()).map(|child| 1 + child.count()).sum::<usize>()
@@ -203,7 +203,8 @@ impl Field {
         self.children.values().for_each(|child| child.visit(visit));
     }
 
-    /// What a context says of the values and elements here. Totals are left out: a counter has those of many old actors.
+    /// The runs of `all` for the actors of this field's values and elements. Totals are left out, because a counter has
+    /// totals of many old actors.
     pub(super) fn context_within(&self, all: &Context) -> Context {
         let mut context = Context::new();
         self.visit(&mut |item| {

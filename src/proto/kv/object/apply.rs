@@ -15,25 +15,22 @@ use crate::kv::object::{
 use ringfort_base::limits::{KEYED_OP_TTL, RANDOM_OPS_MAX};
 use ringfort_base::{checksum, time};
 
-/// Concurrent values kept for one key; beyond it a writer is told to merge (409) rather than let the set grow.
+/// Concurrent values of one key. A write beyond this gets 409, and the client must merge.
 pub const SIBLINGS_MAX: usize = 64;
 
 /// An `Idempotency-Key` this young is never forgotten to make room: the new write is refused instead.
 const RETRY_WINDOW_MS: u64 = 30_000;
 
-/// What became of an update. Only `Applied` changes anything.
+/// Only `Applied` changes anything.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Store this object; the write is `dot`.
     Applied {
-        /// The object with the write in it.
         object: Object,
         /// The context for a client that wants to replace what it just wrote.
         context: Context,
-        /// The stamp given to it.
         stamp: Stamp,
     },
-    /// The same operation was applied before: answer as then.
+    /// The operation was applied before and gets the same response.
     Duplicate {
         context: Context,
         stamp: Stamp,
@@ -41,16 +38,15 @@ pub enum Outcome {
     Refused(Refusal),
 }
 
-/// Why an update is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// `If-Match` or `If-None-Match` does not hold.
     #[error("the condition does not hold for what is stored now")]
     ConditionFailed,
-    /// A condition in an `lww` bucket, where the answer could not be kept.
+    /// An `lww` bucket cannot guarantee a condition.
     #[error("an lww bucket cannot keep a condition, as two writers could both succeed; use a bucket of kind `strong`")]
     ConditionOnLww,
-    /// A deletion without a context, as nodes of release 0.1.0 refuse it: its place on the wire.
+    /// Only nodes of release 0.1.0 send this. It stays to keep the variant numbers on the wire.
     #[error("a deletion needs the context of the read that it is based on")]
     ContextNeeded,
     /// The operation id was used for another request.
@@ -62,12 +58,11 @@ pub enum Refusal {
     TooManySiblings,
     #[error("a map bucket takes no condition, because its writes merge; use `least` or `most` on a strong field")]
     ConditionOnMap,
-    /// `edit` is a place in the patch, where one edit is to blame.
+    /// `edit` is the index of the failed edit, if a single one is to blame.
     #[error("{fault}")]
     Field { edit: Option<u16>, fault: Fault },
 }
 
-/// Applies an update to what is stored. Pure: the same arguments give the same outcome.
 #[must_use]
 pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome {
     let empty = Object::default();
@@ -105,8 +100,8 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
     Outcome::Applied { object: Object { context, siblings, ops }, context: answer, stamp }
 }
 
-/// Mints an `lww` write again, above a higher stamp that it met elsewhere and above what stands here: the same operation
-/// under a new dot. What stands here may have replaced it; the write is on its way all the same, so it may come after that.
+/// Mints an `lww` write again under a new dot, above both `above` and the local winner. The local winner may have
+/// replaced the write already, but the write is still in flight, so it may be ordered later.
 #[must_use]
 pub fn remint(old: &Object, update: &Update, above: Stamp, mint: NewVersion) -> (Object, Context, Stamp) {
     let dot = Dot { actor: mint.actor, counter: mint.counter };
@@ -120,15 +115,14 @@ pub fn remint(old: &Object, update: &Update, above: Stamp, mint: NewVersion) -> 
     (Object { context: context.clone(), siblings, ops }, context, stamp)
 }
 
-/// Whether a repeated operation may be minted again above what it meets elsewhere. One that a client named may have been
-/// answered long ago, and what stands above it may have come since. One of a node that forwards is seconds old, and was not
-/// answered as long as its value stands here.
+/// Whether a repeated operation may be minted again above a higher stamp. A keyed one may have been acked long ago, so
+/// the higher stamp may be a later write. A repeated forward is seconds old, and counts as unanswered while its value
+/// is still stored here.
 #[must_use]
 pub fn may_remint_repeat(old: &Object, update: &Update, minted: Dot) -> bool {
     !update.keyed && old.has(minted)
 }
 
-/// The answer to an operation seen before.
 fn repeat(seen: &SeenOp, digest: u64) -> Outcome {
     if seen.digest != digest {
         return Outcome::Refused(Refusal::OpReused);
@@ -157,15 +151,15 @@ fn refuse(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
     condition.or_else(|| (update.keyed && is_flooded(old, mint.memory)).then_some(Refusal::TooManyOps))
 }
 
-/// Whether one more `Idempotency-Key` would push out one that a client may still retry.
+/// Whether one more `Idempotency-Key` would evict one that a client may still retry.
 fn is_flooded(old: &Object, memory: Memory) -> bool {
     let young_above = memory.now_ms.saturating_add(time::millis(KEYED_OP_TTL) - RETRY_WINDOW_MS);
     let young = old.ops.iter().filter(|seen| is_keyed(seen) && memory.is_fresh(seen) && seen.until_ms >= young_above);
     old.ops.len() >= KEYED_OPS_MAX && young.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
 }
 
-/// The old siblings that stay beside the new one: those the writer had not read, under any dot of theirs. None in an `lww`
-/// bucket, where the new stamp is above every old one. Expired values stay as tombstones would: the context covers them
+/// The old siblings that stay: those that the writer has not read under any of their dots. None stay in an `lww`
+/// bucket, where the new stamp is above every old one. Expired values stay like tombstones; the context covers them
 /// anyway.
 fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     match kind {
@@ -177,7 +171,6 @@ fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     }
 }
 
-/// The sibling that an update makes.
 #[must_use]
 pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
     let (content, ttl_ms) = match &update.action {
@@ -189,8 +182,8 @@ pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling 
     Sibling { dot, stamp, expires_ms: ttl_ms.map(|ttl| now_ms.saturating_add(ttl)), content }
 }
 
-/// What the writer has seen now: everything, where nothing unread stands beside its write; else what it had read, its
-/// own write, and of the values still there those it had read.
+/// The context to return to the writer. It is the object's whole context if no unread sibling remains. Otherwise it
+/// covers the runs that the writer had read, its own write, and the remaining siblings that it had read.
 fn answer_context(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot) -> Context {
     let seen = |sibling: &&Sibling| sibling.dot == dot || read.covers(sibling.dot);
     if siblings.iter().all(|sibling| seen(&sibling)) {
@@ -199,7 +192,7 @@ fn answer_context(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot)
     read.narrowed(siblings.iter().filter(seen).map(|sibling| sibling.dot))
 }
 
-/// The entry by which an object remembers an operation, if it is to.
+/// `None` if the operation need not be remembered.
 fn seen_op(update: &Update, dot: Dot, stamp: Stamp, digest: u64, answer: &Context) -> Option<SeenOp> {
     let until_ms = update.op_until_ms?;
     Some(SeenOp { id: update.op, dot, stamp, digest, until_ms, answer: update.keyed.then(|| answer.clone()) })
@@ -210,7 +203,7 @@ fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>
     let fresh = |seen: &&SeenOp| memory.holds(seen);
     let kept = |seen: &&SeenOp| seen.id != update.op && old.ops.iter().filter(fresh).any(|other| other.id == seen.id);
     let mut ops: Vec<SeenOp> = old.ops.iter().filter(kept).cloned().collect();
-    // Under a storm of writes the oldest random ids give way. They only guard against forwards of the last seconds.
+    // Under heavy load the oldest random ids are dropped. They only guard against forwards of the last seconds.
     keep_latest(&mut ops, is_random, RANDOM_OPS_MAX - usize::from(new.is_some()));
     if update.keyed {
         keep_latest(&mut ops, is_keyed, KEYED_OPS_MAX - 1);
@@ -220,10 +213,10 @@ fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>
     ops
 }
 
-/// Tells a repeated request from another one under the same id.
+/// Distinguishes a retry from another request with the same id.
 pub(crate) fn digest(update: &Update) -> u64 {
     if !update.keyed {
-        // A random id is never reused by anyone but us: no need to hash a megabyte.
+        // Only the cluster itself repeats a random id, so there is no need to hash a large value.
         return 0;
     }
     digest_of(&update.action)

@@ -1,17 +1,16 @@
-//! `Content-Encoding` of a value: how its bytes are coded. It is kept behind the content type, after a line feed, which no type
-//! has. So a value without one is stored as ever, and a node that knows nothing of codings keeps and passes it on.
+//! Stores a value's `Content-Encoding` after its content type, separated by a line feed, which no type contains. A
+//! value without a coding stores only its type, and a node that does not know codings preserves them.
 
-/// Bytes of a value's `Content-Encoding`: several names fit, and no document.
+/// Enough for several coding names.
 const CONTENT_ENCODING_BYTES_MAX: usize = 64;
 
-/// Why a content coding is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a content encoding is a name such as gzip, or several with commas, and has {CONTENT_ENCODING_BYTES_MAX} bytes at most"
 )]
 pub struct BadCoding;
 
-/// A content type and the coding of the value, as they are stored. `identity` says that there is none.
+/// The stored form of a content type and a coding. `identity` means no coding.
 pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
     let coding = coding.trim();
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~, \t".contains(&byte);
@@ -22,15 +21,15 @@ pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
     Ok(if plain { content_type.to_owned() } else { format!("{content_type}\n{coding}") })
 }
 
-/// The content type and the coding; the second is empty where there is none.
+/// Returns the content type and the coding, which may be empty.
 #[must_use]
 pub fn split(stored: &str) -> (&str, &str) {
-    // Each read comes here several times, and a search by `split_once` takes longer to set up than this one takes.
+    // Each read calls this several times, and `split_once` takes longer to set up than this search takes.
     let end = stored.bytes().position(|byte| byte == b'\n').unwrap_or(stored.len());
     (stored.get(..end).unwrap_or_default(), stored.get(end + 1..).unwrap_or_default())
 }
 
-/// Whether a value of this type is shown as JSON where it parses. Whoever sends JSON with curl's `-d` names a form.
+/// Whether a value of this type is shown as JSON if it parses. `curl -d` labels JSON as a form.
 #[must_use]
 pub fn may_be_json(content_type: &str) -> bool {
     content_type.is_empty()

@@ -1,10 +1,10 @@
-//! Two replicas' views of one key become one: commutative, associative and idempotent, so that it does not matter who
-//! tells whom in which order, and how often.
+//! Merges two replicas' copies of one key. The merge is commutative, associative and idempotent, so the order and
+//! repetition of messages do not matter.
 //!
-//! A value stays that the other side has too, or has not heard of. One that the other side has heard of and does not have
-//! was replaced there by somebody who had seen it. An operation that two owners applied, because a forward was tried
-//! twice, is one operation under several dots: hearing of one of them is hearing of it, and of several live copies the
-//! one with the lowest dot stays.
+//! A value stays if the other side holds it too or has not seen it. If the other side has seen it and does not hold it,
+//! a writer that read it has replaced it. A forward that was tried twice can apply one operation under several dots.
+//! Seeing one of these dots counts as seeing the operation, and of several live copies the one with the lowest dot
+//! stays.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
@@ -20,8 +20,7 @@ pub(super) const KEYED_OPS_MAX: usize = 64;
 /// A merge keeps some more, because two coordinators may each have accepted writes that the other had not seen.
 pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
 
-/// Merges two views of a key in a bucket of this kind. More siblings than a write may leave can come of it; nothing is
-/// dropped for that.
+/// The result may exceed the limit on siblings of a write, because a merge never drops a concurrent value.
 #[must_use]
 pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if a == b {
@@ -34,8 +33,8 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     context.merge(&b.context);
     let ops = operations(a, b);
     let mut siblings = match kind {
-        // Stamps never contradict contexts, and nothing else is as simple to agree on. So a copy that another owner applies
-        // late counts as a write of then: whoever cannot have that declares a bucket of siblings.
+        // Stamps never contradict contexts and are the simplest order to agree on. So a copy that another owner applies
+        // late counts as a new write. Users who cannot accept that need a `siblings` bucket.
         Kind::Lww => {
             let both = a.siblings.iter().chain(&b.siblings);
             both.max_by_key(|sibling| (sibling.stamp, sibling.dot)).cloned().into_iter().collect()
@@ -66,24 +65,24 @@ fn concurrent(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
     siblings
 }
 
-/// Whether an operation with these dots took effect here and was replaced by somebody who had seen it.
+/// Whether this side applied the operation with these dots, and a writer that had seen it replaced it.
 fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     let heard = |dot: &&Dot| side.context.covers(**dot) && !side.has(**dot);
     let holds = dots.iter().any(|dot| side.has(*dot));
     let knows = |dot: &Dot| side.ops.iter().any(|op| op.dot == *dot);
-    // A copy that is gone while another one stays was merged with it, and is remembered with it; or else it was replaced by
-    // a client that had read it elsewhere, and then the operation is, whatever this side still holds of it.
+    // If one copy is gone and another stays, there are two cases. If both are remembered, they were merged. Otherwise a
+    // client read the missing copy elsewhere and replaced it, which replaces the whole operation.
     let elsewhere = |dot: &&Dot| heard(dot) && !knows(dot) && dots.iter().any(knows);
     if holds { dots.iter().any(|dot| elsewhere(&dot)) } else { dots.iter().any(|dot| heard(&dot)) }
 }
 
-/// All dots of the operation that this one is of; itself at least.
+/// All dots of the operation that `dot` belongs to, including `dot`.
 pub(super) fn copies(ops: &[SeenOp], dot: Dot) -> Vec<Dot> {
     let Some(op) = ops.iter().find(|op| op.dot == dot) else { return vec![dot] };
     ops.iter().filter(|other| other.id == op.id).map(|other| other.dot).collect()
 }
 
-/// The operations that either side remembers, each once for every actor that applied it: of one actor's two the resend.
+/// The operations that either side remembers, once for each actor that applied them. An actor's later entry wins.
 fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
     let mut ops: Vec<SeenOp> = Vec::with_capacity(a.ops.len() + b.ops.len());
     for op in a.ops.iter().chain(&b.ops) {
@@ -93,7 +92,7 @@ fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
             None => ops.push(op.clone()),
         }
     }
-    // By their stamps, for these never go back where something was seen; the clocks behind `until_ms` are of many lives.
+    // Stamps respect causality, whereas `until_ms` comes from the clocks of different runs.
     ops.sort_by_key(|op| (op.stamp, op.dot));
     keep_latest(&mut ops, is_random, RANDOM_OPS_MAX);
     keep_latest(&mut ops, is_keyed, KEYED_OPS_MERGED_MAX);
@@ -109,8 +108,8 @@ pub(super) fn is_random(op: &SeenOp) -> bool {
     op.answer.is_none()
 }
 
-/// Keeps the latest `max` operations of one sort. All copies of one go together: what is left of them would say that
-/// the others were never here.
+/// Keeps the latest `max` operations of one sort. All copies of an operation are dropped together, because a remaining
+/// copy would imply that this node never had the others.
 pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, is_of_sort: fn(&SeenOp) -> bool, max: usize) {
     if ops.len() <= max {
         return;

@@ -6,10 +6,8 @@ use crate::kv::map;
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
-/// The object with these values side by side, or with this record. `actor` must write nothing else to the key.
-///
-/// # Errors
-/// The value of a map is no record.
+/// Builds an object with these values as siblings, or with this record. `actor` must write nothing else to the key.
+/// Fails if the value of a map is not a record.
 pub fn object(kind: Kind, values: &[Action], actor: Actor, stamp: Stamp, now_ms: u64) -> Result<Object, Refusal> {
     let mut object = Object { context: Context::new(), siblings: Vec::new(), ops: Vec::new() };
     for (counter, value) in (1..).zip(values) {

@@ -37,7 +37,7 @@ impl Sampler {
         Fanout::Quorum
     }
 
-    /// A peer answered a sampled read before its client had the result.
+    /// Records that a peer answered a sampled read before the client had its result.
     pub fn was_fast(&mut self, peer: NodeId) {
         self.fastest.retain(|other| *other != peer);
         self.fastest.insert(0, peer);

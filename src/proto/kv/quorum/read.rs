@@ -28,42 +28,38 @@ mod tests;
 /// How long the first owner may take for its object before another is asked as well: a few times what a healthy one
 /// takes, so that hedges are rare.
 pub const HEDGE_MS: u64 = 30;
-/// How long a read stays open for those that are late, to repair them.
+/// How long a read stays open after its answer, to repair owners that respond late.
 const LINGER_MS: u64 = 500;
 
-/// What comes back from an owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// In short, what it holds; `None` = nothing.
+    /// The context of the owner's object; `None` if it has none.
     Digest(Option<Context>),
     Object(Option<Arc<Object>>),
-    /// What was written back is merged and durable there.
+    /// The owner has merged the write-back durably.
     Held {
-        /// Of the [`Effect::WriteBack`] that it answers.
+        /// The round of the [`Effect::WriteBack`].
         round: u32,
     },
-    /// It did nothing, because the read speaks of an older epoch: begin again under the newer rules.
+    /// The owner did nothing, because the read has an older epoch. The read must restart under the newer rules.
     Stale,
-    /// It cannot answer, or its machine says that it is not there.
+    /// The owner cannot answer, or its machine reports that the node is down.
     Refused,
 }
 
-/// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Ask this owner what it holds.
     AskObject {
         to: NodeId,
     },
-    /// Ask this owner in short.
     AskDigest {
         to: NodeId,
     },
-    /// Have this owner merge what was read: before the answer to settle it, after it to repair.
+    /// Has the owner merge the value: before the answer to settle it, afterwards as read repair.
     WriteBack {
         to: NodeId,
         object: Arc<Object>,
-        /// How much that is: comes back with the answer.
+        /// Identifies the state of the merge. The owner's response repeats it.
         round: u32,
     },
     /// Begin again with a new core, under the rules of the newer epoch.
@@ -71,24 +67,21 @@ pub enum Effect {
     Answer(Answer),
 }
 
-/// What the client is told.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// What is there: all concurrent values, and what they replace.
+    /// All concurrent values, with their context.
     Found(Option<Arc<Object>>),
     /// Too few owners answered in time.
     NoQuorum { answered: usize, need: usize },
-    /// It is read, but could not be settled in time.
+    /// The value was read but could not be settled in time.
     NotSettled,
 }
 
-/// What is known of one owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum OwnerState {
     Nothing,
-    /// What it holds, in short.
     Digest(Option<Context>),
-    /// It holds what was read: it said so, or has merged it.
+    /// The owner has sent its object or has merged a write-back.
     Object(Option<Context>),
     /// It will not answer.
     Gone,
@@ -111,13 +104,11 @@ impl OwnerState {
 struct Owner {
     id: NodeId,
     known: OwnerState,
-    /// Its object was asked for.
     asked_object: bool,
-    /// What of the read was sent to it last.
+    /// The context of the last write-back sent to it.
     written_back: Option<Context>,
 }
 
-/// One read.
 #[derive(Debug)]
 pub struct Read {
     kind: Kind,
@@ -126,23 +117,23 @@ pub struct Read {
     owners: Vec<Owner>,
     /// The answer must include this owner's copy.
     included: Option<NodeId>,
-    /// So many of them, from the first on, were asked.
+    /// The first `asked` owners have been asked.
     asked: usize,
     /// The merge of all objects so far.
     merged: Option<Arc<Object>>,
-    /// How often that has grown.
+    /// How often `merged` has grown.
     round: u32,
     hedge_at_ms: u64,
     deadline_ms: u64,
     answered: bool,
-    /// Until when it stays open after the answer.
+    /// When the read closes, once it has answered.
     open_until_ms: u64,
     todo: VecDeque<Effect>,
 }
 
 impl Read {
-    /// A read of `read`, whose owners are in the order in which they should be asked; `settle` are the rules under which
-    /// the key is written, each with the number of owners that settles a value: the smaller of its R and W.
+    /// The owners of `read` are asked in order. `settle` holds the key's write rules, each with the number of owners
+    /// that settles a value: the smaller of R and W.
     #[must_use]
     pub fn new(kind: Kind, read: Quorum, settle: Vec<Quorum>, fanout: Fanout, now_ms: u64, deadline_ms: u64) -> Self {
         let mut all = Owners::from_slice(&read.owners);
@@ -173,7 +164,7 @@ impl Read {
         this
     }
 
-    /// The same read, but it fails unless it includes what this owner holds. It must stand first among the owners of the read.
+    /// Makes the read fail unless it includes this owner's copy. The owner must be the first owner of the read.
     #[must_use]
     pub fn including(self, owner: NodeId) -> Self {
         Self { included: Some(owner), ..self }
@@ -187,7 +178,7 @@ impl Read {
         self.asked = self.asked.max(count);
     }
 
-    /// Asks the next owner of the read for its object; false where nobody is left.
+    /// Asks the next owner for its object. Returns false if none is left.
     fn ask_object(&mut self) -> bool {
         let next = self.owners.iter_mut().find(|owner| {
             let open = matches!(owner.known, OwnerState::Nothing | OwnerState::Digest(_));
@@ -199,7 +190,6 @@ impl Read {
         true
     }
 
-    /// An owner answers.
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
         let Some(at) = self.owners.iter().position(|owner| owner.id == from) else { return };
         let known = match input {
@@ -209,7 +199,7 @@ impl Read {
                 self.take(object);
                 OwnerState::Object(context)
             }
-            // Of less than what was sent last it says too little.
+            // An ack of an earlier write-back does not cover the current merge.
             Input::Held { round } if round != self.round => return,
             Input::Held { .. } => OwnerState::Object(self.owners.get(at).and_then(|owner| owner.written_back.clone())),
             Input::Stale if self.answered => OwnerState::Gone,
@@ -226,7 +216,7 @@ impl Read {
             }
         };
         if let Some(owner) = self.owners.get_mut(at) {
-            // What an owner has said it holds it still does, whatever an older answer says.
+            // An owner still holds what it has reported, even if an older response arrives later.
             if !known.says_less_than(&owner.known) {
                 owner.known = known;
             }
@@ -290,7 +280,7 @@ impl Read {
         self.write_back(|_| true);
     }
 
-    /// Whether an owner has said of something that is not merged yet; its object is asked for.
+    /// Whether a digest covers writes that are not merged yet. Also requests those objects.
     fn is_missing_objects(&mut self) -> bool {
         let empty = Context::new();
         let merged = self.merged.as_ref().map_or(&empty, |merged| &merged.context);
@@ -331,7 +321,7 @@ impl Read {
         }
     }
 
-    /// Those that have said what they hold, and hold too little, are brought up to date.
+    /// Updates the owners that have responded and are behind.
     fn repair(&mut self) {
         self.write_back(|owner| matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_)));
     }
@@ -342,12 +332,10 @@ impl Read {
         self.todo.push_back(Effect::Answer(answer));
     }
 
-    /// What to do next.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.todo.pop_front()
     }
 
-    /// When to call [`Read::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         if self.is_done() {
@@ -356,7 +344,6 @@ impl Read {
         Some(if self.answered { self.open_until_ms } else { self.deadline_ms.min(self.hedge_at_ms) })
     }
 
-    /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if !self.answered && now_ms >= self.hedge_at_ms {
             let has_object = self.answered_by().any(|owner| matches!(owner.known, OwnerState::Object(_)));
@@ -377,7 +364,6 @@ impl Read {
         }
     }
 
-    /// Whether it needs nothing more.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.answered

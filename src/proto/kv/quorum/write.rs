@@ -25,86 +25,80 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// An owner that has said nothing for so long is given a hint and asked no more: longer than a slow sync.
+/// An owner that is silent for this long gets a hint and is not asked again. It is longer than a slow sync.
 const SILENT_MS: u64 = 1_000;
 
-/// What comes back from an owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
-    /// It is merged and durable there. In an `lww` bucket this write or another stands there now.
+    /// The owner has merged the write durably.
     Held {
-        /// Of the [`Effect::Send`] that it answers; [`Write::round`] for the own journal.
+        /// The round of the [`Effect::Send`], or [`Write::round`] for the local journal.
         round: u32,
-        /// What stands there, where that matters.
+        /// The owner's winner after the merge, in an `lww` bucket.
         top: Option<(Stamp, Dot)>,
     },
-    /// It did nothing, because the write speaks of an older epoch: the driver brings the newer rules.
+    /// The owner did nothing, because the write has an older epoch. The driver supplies the newer rules.
     Stale,
-    /// It did nothing for another reason, or its machine says that it is not there.
+    /// The owner did nothing for another reason, or its machine reports that the node is down.
     Refused,
 }
 
-/// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Have this owner merge it.
     Send {
         to: NodeId,
         /// The whole object with the write in it.
         object: Arc<Object>,
-        /// Which minting this is: comes back with the answer.
+        /// How often the write was minted again. The response repeats it.
         round: u32,
     },
-    /// Mint the write again above this stamp, and call [`Write::resend`]; or say [`Input::Refused`] for this node.
+    /// Mint the write again above this stamp and call [`Write::resend`], or pass [`Input::Refused`] for this node.
     Remint {
-        /// The highest stamp that enough owners have named.
+        /// The highest stamp that a quorum reported.
         above: Stamp,
     },
     /// Look up the rules of the newer epoch, and call [`Write::restart`].
     Refresh,
-    /// This owner has to be told later; it may not be there, or its answer did not come.
+    /// Store a hint for this owner, which is down or did not respond.
     Hint {
         to: NodeId,
     },
     Answer(Answer),
 }
 
-/// What the client is told.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// Enough owners of every rule hold it durably.
     Ok { acked_by: Vec<NodeId> },
-    /// Not enough of them said so in time.
+    /// Too few owners confirmed it in time.
     Unknown { acked_by: Vec<NodeId> },
 }
 
-/// What stands at an owner.
 enum OwnerState {
-    /// This write, or what came after it.
+    /// The owner holds this write or a later one.
     Here,
     Lost(Stamp),
-    /// Something older: it has not merged this one yet.
+    /// The owner holds something older and has not merged this write yet.
     NotYet,
 }
 
-/// One write.
 #[derive(Debug)]
 pub struct Write {
     me: NodeId,
     rules: Vec<Quorum>,
     object: Arc<Object>,
-    /// The write, where an owner may say that another one stands there.
+    /// The write's stamp and dot in an `lww` bucket, where an owner may report another winner.
     wins: Option<(Stamp, Dot)>,
-    /// How often it was minted again: what was said of an earlier minting says nothing of this one.
+    /// How often the write was minted again. Responses from an earlier round are ignored.
     round: u32,
-    /// The highest stamp that was met above this write.
+    /// The highest reported stamp that beats this write.
     above: Option<Stamp>,
-    /// Owners that have merged this write, where another one stands above it.
+    /// Owners that have merged this write but hold a higher one.
     beaten_at: Vec<NodeId>,
     held: Owners,
-    /// Owners that have not answered yet, and will not be counted silent before `silent_at_ms`.
+    /// Owners that have not responded yet. They count as silent from `silent_at_ms`.
     asked: Owners,
-    /// Owners that refused it as of an older epoch; they are asked again under the next one, or told later.
+    /// Owners that rejected the write's epoch. They are asked again in the next epoch, or get a hint.
     refused_as_stale: Vec<NodeId>,
     stale: bool,
     answered: bool,
@@ -114,8 +108,8 @@ pub struct Write {
 }
 
 impl Write {
-    /// A write that this owner has just minted and handed to its journal, under these rules. `wins` is given in an `lww`
-    /// bucket: the write's stamp and dot.
+    /// Starts a write that this owner has just minted and passed to its journal. In an `lww` bucket, `wins` is the
+    /// write's stamp and dot.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -146,7 +140,7 @@ impl Write {
         write
     }
 
-    /// Asks everyone who is not known to hold it.
+    /// Sends the write to every owner that is not known to hold it.
     fn send(&mut self, now_ms: u64) {
         self.silent_at_ms = now_ms + SILENT_MS;
         self.refused_as_stale.clear();
@@ -158,7 +152,7 @@ impl Write {
         }
     }
 
-    /// An owner answers; this node itself does so when its own journal is durable.
+    /// Takes an owner's response. This node responds when its own journal is durable.
     pub fn handle(&mut self, from: NodeId, input: Input, _now_ms: u64) {
         match input {
             Input::Held { round, .. } if round != self.round => return,
@@ -170,14 +164,14 @@ impl Write {
                         self.above = self.above.max(Some(stamp));
                         self.beaten_at.push(from);
                     }
-                    // An answer to what was sent before it was minted again.
+                    // This responds to a send from before the write was minted again.
                     OwnerState::NotYet => return,
                 }
                 self.asked.retain(|asked| *asked != from);
             }
             Input::Stale => {
                 self.stale = true;
-                // After the answer nobody asks it again: it is told later.
+                // After the answer nothing is sent again, so the owner gets a hint.
                 if self.answered {
                     self.miss(from);
                 } else if self.asked.contains(&from) {
@@ -190,11 +184,10 @@ impl Write {
         self.decide();
     }
 
-    /// What an owner's answer says of this write.
     fn owner_state(&self, from: NodeId, top: Option<(Stamp, Dot)>) -> OwnerState {
         let Some(((stamp, dot), (top, by))) = self.wins.zip(top) else { return OwnerState::Here };
-        // What this node minted later than this write came later in every respect; and so may whatever stands above it once it
-        // was minted above all that was answered before it began.
+        // A write that this node minted later is later in every respect. Once this write has been minted again above
+        // all earlier acked writes, any higher stamp may count as later too.
         let mine_and_later = by.actor == dot.actor && by.counter > dot.counter;
         let later = mine_and_later || self.round > 0 && (top, by) > (stamp, dot);
         if from == self.me || (top, by) == (stamp, dot) || later || Mutant::LwwAcksALoser.is_on() {
@@ -244,14 +237,14 @@ impl Write {
 
     fn answer(&mut self, answer: Answer) {
         self.answered = true;
-        // Nobody asks them under the next epoch any more.
+        // These owners will not be asked again in the next epoch.
         for to in std::mem::take(&mut self.refused_as_stale) {
             self.todo.push_back(Effect::Hint { to });
         }
         self.todo.push_back(Effect::Answer(answer));
     }
 
-    /// It was minted again: what is held so far does not count any more.
+    /// Sends the write after it was minted again. Earlier acks stop counting.
     pub fn resend(&mut self, object: Arc<Object>, wins: (Stamp, Dot), now_ms: u64) {
         self.object = object;
         self.wins = Some(wins);
@@ -262,10 +255,10 @@ impl Write {
         self.send(now_ms);
     }
 
-    /// The rules of a newer epoch. Of those that held it only this node still does for sure: another may have lost its
-    /// disk in between, which is an epoch too. So the others are asked once more.
+    /// Restarts under the rules of a newer epoch. Only this node's ack still counts: another owner may have lost its
+    /// disk, which also starts an epoch.
     ///
-    /// What is sent is what stands here now: what was read in an earlier epoch may hold what was purged since
+    /// `object` must be the current local object, because one from an earlier epoch may contain what was purged since
     /// (`proto::cluster::purge`).
     pub fn restart(&mut self, rules: Vec<Quorum>, object: Arc<Object>, now_ms: u64) {
         if self.answered {
@@ -287,35 +280,32 @@ impl Write {
         self.held.retain(|owner| *owner != me);
     }
 
-    /// The present minting, for the own journal's answer.
+    /// The current round, for the response of the local journal.
     #[must_use]
     pub fn round(&self) -> u32 {
         self.round
     }
 
-    /// What is sent.
     #[must_use]
     pub fn object(&self) -> &Object {
         &self.object
     }
 
-    /// What to do next.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.todo.pop_front()
     }
 
-    /// When to call [`Write::handle_timeout`]; `None` when all is said.
+    /// `None` once the write is done.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         (!self.is_done())
             .then(|| if self.answered { self.silent_at_ms } else { self.silent_at_ms.min(self.deadline_ms) })
     }
 
-    /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if now_ms >= self.silent_at_ms {
             for owner in self.asked.clone() {
-                // The own journal is waited for: what it does is what this node does.
+                // The local journal never counts as silent before the answer.
                 if owner != self.me || self.answered {
                     self.miss(owner);
                     self.asked.retain(|asked| *asked != owner);
@@ -332,7 +322,7 @@ impl Write {
         self.decide();
     }
 
-    /// Whether it needs nothing more: it is answered, and every owner holds it or has a hint.
+    /// Whether the write is answered and every owner holds it or has a hint.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.answered && self.asked.is_empty() && self.todo.is_empty()

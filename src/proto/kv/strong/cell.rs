@@ -91,8 +91,9 @@ pub fn plain(value: Sibling) -> Object {
     Object { context: context_of(value.dot), siblings: vec![value], ops: Vec::new() }
 }
 
-/// What an owner reports to a watch; none for a key that was never written. A value has the context that [`plain`] gives it, so
-/// a promise or a failed condition is no news. Each deletion has a context of its own, or the watch would take it for the last.
+/// The context that an owner reports to a watch; `None` for a key that was never written. A value has the context that
+/// [`plain`] gives it, so a promise or a failed condition causes no event. Each deletion has its own context, or the
+/// watch would mistake it for the previous one.
 #[must_use]
 pub fn report(object: &Object) -> Option<Context> {
     let version = object.siblings.get(2).or(object.siblings.get(1).filter(|_| !object.ops.is_empty()))?;
@@ -105,8 +106,8 @@ fn context_of(dot: Dot) -> Context {
     context
 }
 
-/// Two owners' cells as one. A state that comes this way under a higher promise is still one that its ballot proposed, and
-/// Paxos allows every later proposer to take it.
+/// Merges two owners' cells. A state that arrives this way under a higher promise is still one that its ballot
+/// proposed, and Paxos allows every later proposer to take it.
 #[must_use]
 pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_a, accepted_a) = ballots(Some(a));
@@ -118,11 +119,9 @@ pub fn merge(a: &Object, b: &Object) -> Object {
     Cell { promised: promised_a.max(promised_b), ..cell }.into_object()
 }
 
-/// An owner's part in the first round: the object to store and to answer with. `purged` is the highest stamp of the cells that
-/// were purged in the partition. Their promises still bind, because another owner may not have removed its copy yet.
-///
-/// # Errors
-/// The stamp that a ballot must exceed.
+/// The owner's part of the first round. Returns the object to store and to send back, or the stamp that a ballot must
+/// exceed. `purged` is the highest stamp of the cells purged in the partition. Their promises still bind, because
+/// another owner may not have removed its copy yet.
 pub fn promise(held: Option<&Object>, ballot: Ballot, purged: Option<Stamp>) -> Result<Object, Stamp> {
     let mut cell = Cell::of(held);
     let binding = purged.filter(|_| !Mutant::PurgeForgetsPromise.is_on());
@@ -135,10 +134,8 @@ pub fn promise(held: Option<&Object>, ballot: Ballot, purged: Option<Stamp>) -> 
     Ok(Cell { promised: ballot, ..cell }.into_object())
 }
 
-/// An owner's part in the second round: whether to store the proposal.
-///
-/// # Errors
-/// The stamp that a ballot must exceed.
+/// The owner's part of the second round. `Ok` means to store the proposal; the error is the stamp that a ballot must
+/// exceed.
 pub fn accept(held: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
     let (promised, _) = ballots(held);
     if ballots(Some(proposal)).1 < promised { Err(promised.stamp) } else { Ok(()) }

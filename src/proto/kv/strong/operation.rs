@@ -32,12 +32,12 @@ pub enum Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     Found(Option<Sibling>),
-    /// The version that it made, now or in an earlier try.
+    /// The version that this try or an earlier one created.
     Written {
         dot: Dot,
         stamp: Stamp,
     },
-    /// With the version that is there.
+    /// With the current version.
     Refused(Refusal, Option<Dot>),
 }
 
@@ -49,7 +49,7 @@ pub struct Request {
     pub(super) tried: Vec<(Ballot, Outcome)>,
 }
 
-/// The clock by which a state remembers, and for how long.
+/// The clock by which a state remembers proposals and idempotency keys, and for how long.
 #[derive(Debug, Clone, Copy)]
 pub struct Keeping {
     pub memory: Memory,
@@ -57,7 +57,7 @@ pub struct Keeping {
     pub name_ms: u64,
 }
 
-/// What a state says of a request's earlier tries.
+/// What a state shows about a request's earlier tries.
 pub(super) enum Past {
     NoEffect,
     TookEffect(Outcome),
@@ -90,7 +90,8 @@ fn is_proposal(seen: &SeenOp) -> bool {
 }
 
 impl State {
-    /// A proposer has one proposal of a key under way at a time, so its last one that took effect tells of all its others.
+    /// A proposer has one proposal per key in flight, so its last effective proposal decides the outcome of all its
+    /// others.
     pub(super) fn past_of(&self, request: &Request) -> Past {
         if Mutant::RetryBlindly.is_on() {
             return Past::NoEffect;
@@ -155,7 +156,7 @@ impl State {
         (Outcome::Written { dot, stamp }, true)
     }
 
-    /// Notes that this proposal has changed the state, and forgets what is old or too much.
+    /// Records that this proposal has changed the state, and forgets entries beyond the limits on age and count.
     pub(super) fn note(&mut self, Ballot { stamp, dot }: Ballot, keeping: Keeping) {
         self.ops.retain(|seen| !is_proposal(seen) || seen.dot.actor != dot.actor);
         let until_ms = keeping.memory.now_ms.saturating_add(keeping.proposal_ms);

@@ -19,9 +19,9 @@ use ringfort_base::id::NodeId;
 
 /// Requests in one proposal. The driver reserves so many dots for each.
 pub const BATCH_MAX: u64 = 64;
-/// For the answers of one round. It doubles while proposals fail, because the disks may be slow.
+/// The timeout of one round. It doubles while proposals fail, because the disks may be slow.
 const FIRST_PATIENCE_MS: u64 = 250;
-/// After too few owners answered.
+/// The pause after too few owners answered.
 const PAUSE_MS: u64 = 20;
 const PAUSE_MS_MAX: u64 = 160;
 
@@ -40,7 +40,7 @@ pub struct Start {
 /// An owner's answer.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// What it holds durably with the promise.
+    /// The owner's durable cell, including the promise.
     Promised(Arc<Object>),
     Accepted,
     /// It has promised this stamp to another proposer.
@@ -60,7 +60,7 @@ pub enum End {
     Unknown,
 }
 
-/// `T` tells the driver who waits for a request.
+/// `T` identifies who waits for a request.
 #[derive(Debug)]
 pub enum Effect<T> {
     /// Call [`Proposer::start`].
@@ -74,7 +74,8 @@ pub enum Effect<T> {
         ballot: Ballot,
         proposal: Arc<Object>,
     },
-    /// Send it to the first live owner, once. If that is this node, or it certainly did not arrive, push it again to stay.
+    /// Send the request to the first live owner, once. If that is this node, or the request certainly did not arrive,
+    /// push it again with `stays`.
     HandOver {
         ticket: T,
         request: Request,
@@ -88,7 +89,7 @@ struct Waiting<T> {
     ticket: T,
     request: Request,
     deadline_ms: u64,
-    /// It is not handed over.
+    /// The request is never handed over.
     stays: bool,
     /// How it ends if the present proposal is accepted.
     proposed: Option<End>,
@@ -114,7 +115,7 @@ pub struct Proposer<T> {
     is_starting: bool,
     /// The highest stamp that it has used or met.
     highest: Stamp,
-    /// Proposals that failed since the last that did not.
+    /// Consecutive failed proposals.
     failures: u32,
     effects: VecDeque<Effect<T>>,
 }
@@ -273,12 +274,12 @@ impl<T> Proposer<T> {
         Some(self.until_ms.map_or(first_deadline, |until| until.min(first_deadline)))
     }
 
-    /// Gives requests whose time is over the deadline that `later` names. Call it before [`Self::handle_timeout`].
+    /// Gives each expired request the deadline that `later` returns. Call it before [`Self::handle_timeout`].
     pub fn postpone(&mut self, now_ms: u64, later: impl Fn(&T) -> u64) {
         self.queue.iter_mut().filter(|it| it.deadline_ms <= now_ms).for_each(|it| it.deadline_ms = later(&it.ticket));
     }
 
-    /// Lets the round that is under way last until then. A new proposal would only add to the load of slow owners.
+    /// Extends the current round. A new proposal would only add to the load of slow owners.
     pub fn prolong_round(&mut self, until_ms: u64) {
         if self.proposal.is_some() {
             self.until_ms = self.until_ms.max(Some(until_ms));

@@ -1,5 +1,5 @@
-//! The read of a strong key in one round. Owners answer with what is durable. If that leaves a doubt, the read goes through
-//! the [`proposer`](super::proposer), which also ends the doubt for later reads.
+//! Reads a strong key in one round. Owners answer with their durable state. If the result is uncertain, the read goes
+//! through the [`proposer`](super::proposer), which also settles the key for later reads.
 
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use crate::kv::quorum::Owners;
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
-/// For a majority.
+/// How long to wait for a majority.
 const PATIENCE_MS: u64 = 300;
-/// For further answers, after those of a majority that disagrees.
+/// How long to wait for more answers after a majority disagrees.
 const GRACE_MS: u64 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl FastRead {
         (left.iter().all(|owner| heard.contains(owner)) || !self.rules.can_read(&left)).then_some(Verdict::Doubt)
     }
 
-    /// From then on the verdict is [`Verdict::Doubt`].
+    /// The deadline, after which the verdict is [`Verdict::Doubt`].
     #[must_use]
     pub fn until_ms(&self) -> u64 {
         self.until_ms

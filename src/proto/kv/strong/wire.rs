@@ -40,7 +40,6 @@ pub enum Answer {
     },
 }
 
-/// How a request ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
     pub end: End,
@@ -50,7 +49,6 @@ pub struct Decided {
 }
 
 impl Question {
-    /// Its bytes on the wire, or a few more.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         let proposal = if let Step::Accept(proposal) = &self.step { proposal.bytes_about() } else { 0 };
