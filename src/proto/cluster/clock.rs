@@ -14,81 +14,78 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX};
 use ringfort_base::time::millis;
 
-/// What counts at most of the time between two looks at the clock, which come each second while the node runs.
+/// The most time that counts between two checks of the clock. A running node checks every second.
 const CLOCK_LOOKS_APART: Duration = Duration::from_secs(60);
-/// So long after its start a machine without a battery for its clock is set by the network: that is no alarm.
+/// A machine without a clock battery gets its time from the network within this time of booting. That raises no alarm.
 const CLOCK_SET_AT_START: Duration = Duration::from_secs(180);
 
 /// Both clocks at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Reading {
-    /// Tells the starts of the machine apart; 0 where that is not known.
+    /// Identifies the machine's boot; 0 if unknown.
     pub boot: u64,
-    /// Milliseconds since that start, by the steady clock.
+    /// Since that boot.
     pub steady_ms: u64,
-    /// Milliseconds since 1970, by the wall clock.
+    /// Since 1970.
     pub wall_ms: u64,
 }
 
-/// By which time something may be removed for its age.
+/// The time that decides whether an expired value may be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Time {
-    /// What the wall clock says.
     wall_ms: u64,
-    /// What it said after the last jump forward.
+    /// The wall time after the last forward jump.
     jumped_at_ms: u64,
-    /// What it would say without the jumps that are not believed yet.
+    /// The wall time without the jumps that are not trusted yet.
     certain_ms: u64,
 }
 
 impl Time {
-    /// Of a clock that is always right.
+    /// The time of a clock that is always right.
     #[must_use]
     pub fn right(wall_ms: u64) -> Self {
         Self { wall_ms, jumped_at_ms: 0, certain_ms: wall_ms }
     }
 
-    /// The present for a value that was written at `at_ms`. The jump does not matter to one that was written after it: its
-    /// time was measured by the clock as it is. A time that is still to come tells nothing: it was given above that of an
-    /// older write.
+    /// The current time for a value that was written at `at_ms`. A jump does not matter to a value that was written
+    /// after it. A write time in the future proves nothing, because the stamp was raised above an older write.
     #[must_use]
     pub fn now_ms(self, at_ms: u64) -> u64 {
         if (self.jumped_at_ms..=self.wall_ms).contains(&at_ms) { self.wall_ms } else { self.certain_ms }
     }
 }
 
-/// What is known of the wall clock. It is kept on disk.
+/// The recent history of the wall clock. It is stored on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clock {
     last: Reading,
-    /// Milliseconds of the present span, which ends after [`CLOCK_BELIEVED_AFTER`].
+    /// The age of the current window, which ends after [`CLOCK_BELIEVED_AFTER`].
     watched_ms: u64,
-    /// By how much the wall clock is ahead of the lowest that it was in the span before, and in this one.
+    /// How far the wall clock is ahead of its lowest offset in the previous window and in this one.
     ahead_ms: [u64; 2],
-    /// See [`Time`].
     jumped_at_ms: u64,
-    /// Jumps that were seen and not undone, together: forward, or back where it is negative.
+    /// The sum of the jumps that were not undone. Negative is backwards.
     jumped_ms: i64,
-    /// For how long they are told yet.
+    /// How much longer these jumps are reported.
     told_ms: u64,
 }
 
 impl Clock {
-    /// Of a node that has stored nothing yet: whatever the clock says, no value is older.
+    /// For a node that has stored nothing yet. It trusts the clock, because no value is older.
     #[must_use]
     pub fn begin(now: Reading) -> Self {
         Self { last: now, watched_ms: 0, ahead_ms: [0; 2], jumped_at_ms: now.wall_ms, jumped_ms: 0, told_ms: 0 }
     }
 
-    /// Of a node that has kept nothing of its clock, and ran when that said `before_ms`.
+    /// For a node that has no stored clock history, and last ran at wall time `before_ms`.
     #[must_use]
     pub fn after(before_ms: u64, now: Reading) -> Self {
-        // A time that is still to come says only that one of both is wrong.
+        // A time in the future shows only that one of the two is wrong.
         let certain_ms = if before_ms <= now.wall_ms { before_ms } else { 0 };
         Self { ahead_ms: [now.wall_ms - certain_ms; 2], ..Self::begin(now) }
     }
 
-    /// Looks at both clocks. By how many milliseconds the wall clock jumped since the last look, where that is worth a word.
+    /// Takes a reading. Returns the wall clock's jump since the last one, if it should be reported.
     pub fn look(&mut self, now: Reading) -> Option<i64> {
         let last = std::mem::replace(&mut self.last, now);
         let is_same_start = now.boot == last.boot && now.boot != 0;
@@ -125,28 +122,28 @@ impl Clock {
         let both_ms = before_ms.saturating_add(jump_ms);
         let is_start = !is_measured || self.last.steady_ms < millis(CLOCK_SET_AT_START);
         self.jumped_ms = if jump_ms > 0 && is_start {
-            // The machine was off, or has no clock that goes on meanwhile and is being set: that only undoes a jump back.
+            // The machine was off, or has no battery clock and is being set. That can only cancel a backward jump.
             both_ms.min(before_ms.max(0))
         } else if is_measured || both_ms < 0 {
             both_ms
         } else {
-            // What is left of a jump forward may be the time for which the machine was off.
+            // The rest of a forward jump may be the time that the machine was off.
             0
         };
         let jumped_ms = self.jumped_ms.unsigned_abs();
-        // After as much time as it skipped, what it hid is over, and what it repeated is past.
+        // A jump stops mattering once as much time has passed as it skipped or repeated.
         let told_ms = jumped_ms.min(2 * millis(CLOCK_BELIEVED_AFTER));
         self.told_ms = if jumped_ms < millis(CLOCK_SKEW_MAX) { 0 } else { told_ms };
     }
 
-    /// The time as of the last look.
+    /// The time at the last reading.
     #[must_use]
     pub fn time(&self) -> Time {
         let Self { last: Reading { wall_ms, .. }, ahead_ms: [before, lately], jumped_at_ms, .. } = *self;
         Time { wall_ms, jumped_at_ms, certain_ms: wall_ms.saturating_sub(before.max(lately)) }
     }
 
-    /// By how many milliseconds the clock jumped of late, forward, or back where that is negative; none where it was put right.
+    /// The net recent jump, negative if backwards. `None` if the clock was corrected.
     #[must_use]
     pub fn jumped_ms(&self) -> Option<i64> {
         (self.told_ms > 0).then_some(self.jumped_ms)
@@ -164,7 +161,7 @@ mod tests {
     const DAY: u64 = 24 * HOUR;
     const NOON: u64 = 20_000 * DAY;
 
-    /// A machine whose wall clock may be wrong. `true_ms` is what nobody but the test knows.
+    /// A machine whose wall clock may be wrong. Only the test knows `true_ms`.
     struct Machine {
         clock: Clock,
         true_ms: u64,
@@ -188,7 +185,6 @@ mod tests {
             self.clock.look(self.read())
         }
 
-        /// The node runs for so long.
         fn run(&mut self, ms: u64) {
             for _ in 0..ms / MINUTE {
                 self.true_ms += MINUTE;
@@ -196,14 +192,14 @@ mod tests {
             }
         }
 
-        /// The machine is off for so long, and its clock is wrong by so much afterwards.
+        /// Turns the machine off for `off_ms`. Afterwards its clock is wrong by `wrong_ms`.
         fn restart(&mut self, off_ms: u64, wrong_ms: i64) {
             self.true_ms += off_ms;
             (self.wrong_ms, self.boot, self.began_ms) = (wrong_ms, self.boot + 1, self.true_ms - 10_000);
             self.look();
         }
 
-        /// How much later than true the certain time is.
+        /// How far the certain time is ahead of the true time.
         fn too_late_ms(&self) -> i64 {
             self.clock.time().certain_ms.checked_signed_diff(self.true_ms).unwrap()
         }
@@ -220,7 +216,7 @@ mod tests {
                 } else {
                     machine.wrong_ms = ahead;
                 }
-                // As long as somebody may need to notice it, restarts included.
+                // As long as an operator may need to notice it, restarts included.
                 machine.run(DAY);
                 machine.restart(MINUTE, ahead);
                 machine.run(2 * DAY - HOUR);
@@ -278,7 +274,7 @@ mod tests {
             machine.run(2 * millis(CLOCK_BELIEVED_AFTER));
             assert_eq!(machine.too_late_ms(), 0, "{off}");
         }
-        // Nor where the last record was made by a clock that was ahead, or where there is none.
+        // The same holds if the last record came from a clock that was ahead, or if there is none.
         for before in [NOON + 60 * DAY, NOON - 60 * DAY, 0] {
             let mut machine = Machine::new();
             machine.clock = Clock::after(before, machine.read());
@@ -332,13 +328,13 @@ mod tests {
         machine.wrong_ms = 0;
         machine.look();
         assert_eq!(machine.clock.jumped_ms(), None);
-        // One that goes on where it ended.
+        // A board whose clock resumes where it stopped.
         machine.restart(8 * HOUR, -8 * HOUR.cast_signed());
         assert_eq!(machine.clock.jumped_ms(), None);
         machine.true_ms += MINUTE;
         machine.wrong_ms = 0;
         assert_eq!((machine.look(), machine.clock.jumped_ms()), (None, None));
-        // One that started wrong and was put right tells that.
+        // A clock that started wrong and was corrected is reported.
         machine.run(HOUR);
         machine.restart(MINUTE, 9 * HOUR.cast_signed());
         machine.wrong_ms = 0;

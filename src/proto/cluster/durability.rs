@@ -22,59 +22,53 @@ use ringfort_base::id::NodeId;
 /// How far a journal is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
-    /// Random. The same in every life of the journal, and another one after a loss.
+    /// A random number that survives restarts and changes after a loss.
     pub journal: u64,
-    /// The last durable group as this life began.
+    /// The last durable group when this run began.
     pub opened: u64,
     /// The last durable group.
     pub group: u64,
 }
 
-/// What a node says of itself: of each of its journals how far it is durable, where it is not in doubt about that one.
+/// A node's report on its journals. One that it is in doubt about is `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurablePositions {
-    /// Which of its lives says so: each start is higher than all before.
+    /// The run that reports. Each start has a higher number.
     pub start: u64,
-    /// The journal of its data.
     pub data: Option<Reach>,
-    /// The journal of the control group.
     pub control: Option<Reach>,
 }
 
-/// What was said of a journal, by which life.
+/// A reported position and the run that reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimedReach {
     pub start: u64,
     pub reach: Reach,
 }
 
-/// What is remembered of a node.
+/// What a peer remembers of a node's journals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Remembered {
-    /// Of the journal of its data.
     pub data: Option<ClaimedReach>,
-    /// Of the journal of the control group.
     pub control: Option<ClaimedReach>,
 }
 
-/// Something is missing: others know of more than there is.
+/// Peers remember more of a journal than it holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Gap {
-    /// The same journal, from one group back to another.
+    /// The same journal was rolled back.
     WentBack {
-        /// What was known of it.
         from: u64,
         to: u64,
     },
-    /// What was known is another journal, up to this group.
+    /// Peers remember another journal.
     Another {
-        /// What was known of it.
+        /// The last group that they remember.
         from: u64,
     },
 }
 
 impl Gap {
-    /// In words.
     #[must_use]
     pub fn in_words(self) -> String {
         match self {
@@ -85,7 +79,7 @@ impl Gap {
 }
 
 impl Reach {
-    /// What is missing in this journal, by what somebody remembers of a life before.
+    /// Compares this journal with what a peer remembers from an earlier run.
     #[must_use]
     pub fn misses(&self, remembered: &Self) -> Option<Gap> {
         let from = remembered.group;
@@ -95,15 +89,15 @@ impl Reach {
         (from > self.opened).then_some(Gap::WentBack { from, to: self.opened })
     }
 
-    /// Whether this, of an earlier life, is more than what a later life began with.
+    /// Whether this position, from an earlier run, is beyond the one at which a later run began.
     fn outreaches(&self, later: &Self) -> bool {
         self.journal == later.journal && self.group > later.opened
     }
 }
 
 impl ClaimedReach {
-    /// A word more about a journal. Returns what speaks against the later life's word, if anything does: the node has lost
-    /// something and does not know.
+    /// Records a report. Returns the earlier report if it contradicts the later run: the node has then lost data
+    /// without noticing.
     fn hear(known: &mut Option<Self>, said: Self) -> Option<Self> {
         let Some(before) = *known else {
             *known = Some(said);
@@ -111,7 +105,7 @@ impl ClaimedReach {
         };
         let (earlier, later) = if said.start < before.start { (said, before) } else { (before, said) };
         if earlier.start < later.start && earlier.reach.outreaches(&later.reach) {
-            // The later one counts again when it is refilled: then it has another number.
+            // The later run counts again after a refill, which gives the journal a new number.
             *known = Some(earlier);
             return Some(earlier);
         }
@@ -127,8 +121,8 @@ impl ClaimedReach {
 pub struct Memory(BTreeMap<NodeId, Remembered>);
 
 impl Memory {
-    /// A node said this of itself. Where that cannot be, because an earlier life of it said more, it returns what should be
-    /// told to the node; that is kept.
+    /// Records a node's report. If an earlier run reported more, keeps that position and returns it, to be sent to the
+    /// node.
     pub fn hear(&mut self, node: NodeId, said: DurablePositions) -> Option<Remembered> {
         let known = self.0.entry(node).or_default();
         let word = |reach| ClaimedReach { start: said.start, reach };
@@ -139,45 +133,41 @@ impl Memory {
         (refuted != Remembered::default()).then_some(refuted)
     }
 
-    /// What is remembered of a node.
     #[must_use]
     pub fn of(&self, node: NodeId) -> Remembered {
         self.0.get(&node).copied().unwrap_or_default()
     }
 
-    /// How many are remembered.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nobody is.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Only these are remembered from now on.
     pub fn keep(&mut self, is_there: impl Fn(NodeId) -> bool) {
         self.0.retain(|node, _| is_there(*node));
     }
 }
 
-/// What a node in doubt has come to about one of its journals.
+/// The result of the check of one journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     Wait,
-    /// Nobody knows of more than there is.
+    /// No peer remembers more than the journal holds.
     Whole,
     Misses(Gap),
 }
 
-/// The question whether one of its journals has all that this node said it had.
+/// Checks whether a journal holds all that this node has reported.
 ///
-/// All who may know are asked. Where one of them is silent for longer than any who lives is, the others are enough if they
-/// are a majority together with this node: whoever counted on this journal told the others soon after (by the node's own
-/// gossip), so that only what was said in the last moment, to somebody who is gone as well, may be missed. For a node that is
-/// dead for ever nobody waits; where no majority is left, nothing is acked either, and an order of an operator goes on.
+/// The node asks every peer that may know. If one stays silent for longer than a live node would, a majority that
+/// includes this node is enough. The node gossips its positions soon after each ack, so the check can miss only a
+/// last-moment report to a peer that is also gone. Nobody waits for a node that is gone for good. Without a majority
+/// nothing is acked anyway, and an operator must intervene.
 #[derive(Debug, Clone)]
 pub struct Doubt {
     reach: Reach,
@@ -187,13 +177,12 @@ pub struct Doubt {
 }
 
 impl Doubt {
-    /// About a journal that is there up to here.
     #[must_use]
     pub fn new(reach: Reach, patient_until_ms: u64) -> Self {
         Self { reach, patient_until_ms, answered: BTreeSet::new(), gap: None }
     }
 
-    /// What a node remembers of this journal.
+    /// Records what a peer remembers of this journal.
     pub fn hear(&mut self, from: NodeId, remembered: Option<&Reach>) {
         self.answered.insert(from);
         if self.gap.is_none() {
@@ -201,13 +190,12 @@ impl Doubt {
         }
     }
 
-    /// Whether a node has answered.
     #[must_use]
     pub fn has_heard(&self, node: NodeId) -> bool {
         self.answered.contains(&node)
     }
 
-    /// By those who may know: all others that count on this journal.
+    /// `others` are all nodes that rely on this journal.
     #[must_use]
     pub fn verdict(&self, others: &BTreeSet<NodeId>, now_ms: u64) -> Verdict {
         if let Some(gap) = self.gap {
@@ -222,25 +210,27 @@ impl Doubt {
     }
 }
 
-/// What a voter may do whose journal of the control group may have gone back: then it may have voted, and acked entries, and
-/// know nothing of it.
+/// Limits a voter whose control journal may have been rolled back. It may have forgotten votes and acked entries.
 ///
-/// As long as it asks it does nothing. Where something is missing, all other voters say their terms first. Whom it had voted
-/// for, and whose entries it had taken, is one of them, and had noted its own term before: so no promise of this node is of a
-/// higher term than the highest of these, and one more is the floor. From then on it takes entries of leaders of the floor and
-/// above, against whom nothing that it promised can stand, and a leader below hears of a higher term, as from any voter that
-/// is ahead; but it gives no vote and does not stand, until its last entry is of such a term. That leader was chosen without
-/// it, by a majority that has all that was ever committed; and an entry of the leader's own term has all of that before it.
-/// Where another voter is gone for ever too, two of three are lost: that is an operator's matter.
+/// The voter does nothing during the check. If data is missing, it first collects the terms of all other voters. Any
+/// node that it voted for or took entries from is among them, and had stored its own term before. So this node has
+/// promised nothing above the highest of these terms, and the floor is one more.
+///
+/// It then takes entries from leaders at or above the floor, which no old promise can contradict. A leader below the
+/// floor learns of a higher term, as from any voter that is ahead. The node neither votes nor stands until its last
+/// entry has a term at or above the floor. That term's leader was elected without it, by a majority that holds
+/// everything committed, and an entry of the leader's own term comes after all of that.
+///
+/// If another voter is gone for good as well, two of three are lost and an operator must intervene.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VoteGuard {
-    /// It does not know yet whether it keeps what it promised.
+    /// The check of the journal is still running.
     Asking,
-    /// It does not; and it does not know the terms of all others yet.
+    /// The journal has lost data, and the terms of some other voters are still unknown.
     Broken,
-    /// It is caught up by a leader of this term or a later one, whom the others choose without it.
+    /// It catches up from a leader at or above the floor, which the others elect without it.
     CatchingUp {
-        /// One more than the highest term that it may have promised anything in.
+        /// One more than the highest term in which it may have promised anything.
         floor: u64,
     },
     /// It is a voter like any other.
@@ -249,7 +239,7 @@ pub enum VoteGuard {
 }
 
 impl VoteGuard {
-    /// Whether it may vote, stand, and say that it hears no leader.
+    /// Whether it may vote, stand, and report that it hears no leader.
     #[must_use]
     pub fn may_vote(self) -> bool {
         self == Self::Kept
@@ -265,7 +255,7 @@ impl VoteGuard {
         }
     }
 
-    /// After it has taken entries, the last one of this term.
+    /// The state after it has taken entries up to one of term `last_term`.
     #[must_use]
     pub fn after(self, last_term: Option<u64>) -> Self {
         match self {
@@ -323,7 +313,7 @@ mod tests {
         let refuted = memory.hear(B, DurablePositions { data: Some(reach(1, 0, 5)), ..control(5, 6, 6) }).unwrap();
         assert_eq!((refuted.data, refuted.control.unwrap().reach.group), (None, 7), "each journal for itself");
         assert_eq!(memory.of(B).data.unwrap().start, 5);
-        // The word of the life before comes late.
+        // The report of the earlier run arrives late.
         assert_eq!(memory.hear(C, durable_positions(5, reach(1, 640, 650))), None);
         assert_eq!(memory.hear(C, durable_positions(4, reach(1, 0, 640))), None, "that much was there");
         let late = memory.hear(C, durable_positions(4, reach(1, 0, 700))).unwrap();

@@ -22,46 +22,46 @@ pub mod heals;
 #[cfg(test)]
 mod tests;
 
-/// How long what differs is left alone before it is looked at again: a write is on its way for a second before its owner
-/// counts as silent.
+/// The pause before a difference is checked again. A write can be in flight for a second before its owner counts as
+/// silent.
 pub const LOOK_AGAIN_MS: u64 = 2_000;
 /// How long the other owner may take for one answer.
 pub const ANSWER_MS: u64 = 2_000;
-/// How long a partition that is written to all the time waits for its next comparison: its roots are of two moments and
-/// differ without anything being wrong.
+/// The interval between comparisons of a partition under constant writes. Its roots come from different moments, so
+/// they differ even if nothing is wrong.
 pub const BUSY_ROOT_MS: u64 = 10_000;
-/// Differing places that are repaired before the next are looked for: their names are in memory meanwhile.
+/// Differing keys that are repaired before the search continues. They are held in memory meanwhile.
 pub const SUSPECTS_MAX: usize = 2_000;
 
-/// Whether, of two owners of a partition, this one asks.
+/// Whether this owner starts the comparisons of a partition with `other`.
 #[must_use]
 pub fn asks(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
-    // Each of two nodes asks for every second partition that they have in common.
+    // Each node of a pair starts for every second partition.
     let lower = me.0.wrapping_add(other.0).wrapping_add(u64::from(partition.0)) % 2 == 0;
     me != other && (me < other) == lower
 }
 
-/// What a node holds of a partition, of the buckets that another one owns there as well.
+/// A node's Merkle root of a partition, over the buckets that the other node also owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
     pub sum: u64,
-    /// Nothing was written since it was made.
+    /// Nothing was written since it was computed.
     pub settled: bool,
 }
 
-/// What is known of a partition and another owner of it.
+/// The state of one partition with respect to one other owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CopyState {
-    /// When both were found the same last.
+    /// When the roots last matched.
     pub same_ms: Option<u64>,
-    /// Since when they are known to differ, by roots of which both were settled.
+    /// Since when two settled roots have differed.
     pub differs_since_ms: Option<u64>,
     /// When the last comparison ended.
     compared_ms: Option<u64>,
     comparing: bool,
 }
 
-/// What is known of every partition and every other owner of it.
+/// The [`CopyState`] of every partition and other owner.
 #[derive(Debug, Default)]
 pub struct Ledger {
     pairs: BTreeMap<(PartitionId, NodeId), CopyState>,
@@ -69,7 +69,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Notes two roots. Returns whether to begin a comparison, which then counts as begun.
+    /// Records two roots. Returns whether to start a comparison, which then counts as started.
     pub fn roots(
         &mut self,
         me: NodeId,
@@ -97,78 +97,72 @@ impl Ledger {
         begins
     }
 
-    /// A comparison has ended, whether or not it came to its end.
+    /// `ended` is `None` if the comparison was aborted.
     pub fn ended(&mut self, other: NodeId, partition: PartitionId, ended: Option<Ended>, now_ms: u64) {
         let Some(copy) = self.pairs.get_mut(&(partition, other)) else { return };
         copy.comparing = false;
         if let Some(ended) = ended {
             copy.compared_ms = Some(now_ms);
             if ended.differing == 0 {
-                // What the roots told was under way.
+                // The roots differed only because of writes in flight.
                 copy.differs_since_ms = None;
             }
         }
     }
 
-    /// Pairs that have nothing to do with each other any more are forgotten.
+    /// Forgets the idle pairs that `still` rejects.
     pub fn keep(&mut self, mut still: impl FnMut(PartitionId, NodeId) -> bool) {
         self.pairs.retain(|(partition, other), copy| copy.comparing || still(*partition, *other));
     }
 
-    /// All that is known.
     pub fn copies(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
         self.pairs.iter().map(|((partition, other), copy)| (*partition, *other, copy))
     }
 
-    /// How long the difference lasted that was found to be healed last; none where there was none.
+    /// How long the most recently repaired difference lasted.
     #[must_use]
     pub fn healed_ms(&self) -> Option<u64> {
         self.healed_ms
     }
 }
 
-/// What stands at a place on two owners, as fingerprints.
+/// The fingerprints of one key on two owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pair {
     pub mine: Option<u64>,
     pub theirs: Option<u64>,
 }
 
-/// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
-    /// Ask for the tree, and make the own one of the same buckets: [`Compare::leaves`].
+    /// Ask for the other owner's tree and build the local one over the same buckets: [`Compare::leaves`].
     AskLeaves {
-        /// Comes back with the answer.
+        /// The request's number, which the response repeats.
         question: u64,
     },
-    /// Ask for a page of fingerprints in these leaves, and look up the own ones up to its end: [`Compare::digests`].
+    /// Ask for a page of fingerprints in these leaves, and read the local ones up to its end: [`Compare::digests`].
     AskDigests {
-        /// As with [`Effect::AskLeaves`].
         question: u64,
         leaves: Leaves,
-        /// Behind this place; `None` = from the beginning.
+        /// `None` starts at the beginning.
         after: Option<P>,
     },
-    /// Look what stands at these places now, here and there: [`Compare::looked_again`].
+    /// Read the current fingerprints of these keys on both owners: [`Compare::looked_again`].
     LookAgain {
-        /// As with [`Effect::AskLeaves`].
         question: u64,
         /// In order.
         keys: Vec<P>,
     },
-    /// Bring these objects and merge them: [`Compare::brought`], when they are durable.
+    /// Fetch and merge these objects. Call [`Compare::brought`] when they are durable.
     Bring {
-        /// As with [`Effect::AskLeaves`].
         question: u64,
         /// In order.
         keys: Vec<P>,
     },
-    /// Have the other owner merge what stands here now, where that is not what it holds: [`Compare::sent`].
+    /// Send the current local objects that differ from the other owner's: [`Compare::sent`].
     Send {
-        /// As with [`Effect::AskLeaves`].
         question: u64,
-        /// With what the other one holds.
+        /// Each key with the other owner's fingerprint.
         keys: Vec<(P, Option<u64>)>,
     },
 }
@@ -184,14 +178,14 @@ enum Step {
     End,
 }
 
-/// What a comparison that came to its end has found and done.
+/// The totals of a completed comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Ended {
     /// Keys that differed both times.
     pub differing: usize,
-    /// Objects that changed something here.
+    /// Fetched objects that changed the local copy.
     pub brought: usize,
-    /// Objects that were merged there.
+    /// Objects that the other owner merged.
     pub sent: usize,
 }
 
@@ -211,7 +205,6 @@ pub struct Compare<P> {
 }
 
 impl<P: Clone + Ord> Compare<P> {
-    /// Begins.
     #[must_use]
     pub fn begin(now_ms: u64) -> Self {
         let step = Step::Leaves;
@@ -242,7 +235,7 @@ impl<P: Clone + Ord> Compare<P> {
         question == self.question && step == self.step
     }
 
-    /// Leaves that differ between both trees.
+    /// Takes the leaves in which the two trees differ.
     pub fn leaves(&mut self, question: u64, differing: Leaves, now_ms: u64) {
         if !self.is_awaited(question, Step::Leaves) {
             return;
@@ -259,8 +252,8 @@ impl<P: Clone + Ord> Compare<P> {
         });
     }
 
-    /// What stands in those leaves behind the place that was asked for and up to `last`, here and there; up to the end of
-    /// the partition where nothing follows: `last` is none then.
+    /// Takes both owners' fingerprints from the requested key up to `last`. `last` is `None` at the end of the
+    /// partition.
     pub fn digests(
         &mut self,
         question: u64,
@@ -289,12 +282,12 @@ impl<P: Clone + Ord> Compare<P> {
         (self.step, self.until_ms) = (Step::Rest, now_ms + LOOK_AGAIN_MS);
     }
 
-    /// What stands at the places that differed, now.
+    /// Takes the current fingerprints of the keys that differed.
     pub fn looked_again(&mut self, question: u64, now: &BTreeMap<P, Pair>, now_ms: u64) {
         if !self.is_awaited(question, Step::LookAgain) {
             return;
         }
-        // Where one side has changed meanwhile, what changed it may be on its way to the other.
+        // If one side has changed, that write may still be on its way to the other.
         self.suspects.retain(|key, pair| now.get(key) == Some(pair));
         self.done.differing += self.suspects.len();
         let there = |(key, pair): (&P, &Pair)| pair.theirs.is_some().then(|| key.clone());
@@ -306,7 +299,7 @@ impl<P: Clone + Ord> Compare<P> {
         }
     }
 
-    /// What the other owner held is merged here and durable; so many of its objects changed something.
+    /// The fetched objects are merged and durable. `changed` of them changed the local copy.
     pub fn brought(&mut self, question: u64, changed: usize, now_ms: u64) {
         if self.is_awaited(question, Step::Bring) {
             self.done.brought += changed;
@@ -324,7 +317,7 @@ impl<P: Clone + Ord> Compare<P> {
         }
     }
 
-    /// The other owner has merged what was not the same there; so many objects it took.
+    /// The other owner has merged `count` objects.
     pub fn sent(&mut self, question: u64, count: usize, now_ms: u64) {
         if self.is_awaited(question, Step::Send) {
             self.done.sent += count;
@@ -337,7 +330,7 @@ impl<P: Clone + Ord> Compare<P> {
         if self.at_end { self.step = Step::End } else { self.ask_digests(now_ms) }
     }
 
-    /// The other owner does not answer, or not this; or something could not be stored. A later comparison begins anew.
+    /// The other owner is silent or refuses, or a write to disk failed. A later comparison starts over.
     pub fn refused(&mut self, question: u64) {
         if question == self.question && self.step != Step::Rest {
             self.break_off();
@@ -349,18 +342,15 @@ impl<P: Clone + Ord> Compare<P> {
         self.suspects.clear();
     }
 
-    /// What to do now.
     pub fn poll_effect(&mut self) -> Option<Effect<P>> {
         self.todo.take()
     }
 
-    /// When to call [`Compare::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         self.until_ms
     }
 
-    /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if now_ms < self.until_ms {
             return;
@@ -375,18 +365,17 @@ impl<P: Clone + Ord> Compare<P> {
         }
     }
 
-    /// Keys that differ as far as was seen, in their order.
+    /// The keys found to differ so far, in order.
     pub fn suspects(&self) -> impl Iterator<Item = (&P, &Pair)> {
         self.suspects.iter()
     }
 
-    /// Whether nothing is left to do.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.step == Step::End
     }
 
-    /// What it came to, where it came to its end.
+    /// `None` unless the comparison ran to its end.
     #[must_use]
     pub fn outcome(&self) -> Option<Ended> {
         (self.has_ended() && !self.broken).then_some(self.done)

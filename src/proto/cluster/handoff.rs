@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
 
-/// How long a source is left alone after it refused or said nothing.
+/// The pause after every source has refused or stayed silent.
 pub const RETRY_MS: u64 = 500;
 /// How long a source may take for one page.
 pub const PAGE_MS: u64 = 2_000;
@@ -21,47 +21,41 @@ pub const PAGE_MS: u64 = 2_000;
 /// What a node has of a partition before it pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Here {
-    /// Nothing worth asking about.
+    /// Too little to make digests worthwhile.
     Nothing,
-    /// What an earlier pull brought, or what it held as an owner of before.
+    /// Data from an earlier pull or an earlier ownership.
     Some,
-    /// All: it is a source itself, has its own data merged, and needs only what differs elsewhere.
+    /// The node is a source itself. It counts as merged, and needs only what differs on the others.
     All,
 }
 
-/// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
-    /// Ask for the objects behind this place, one page of them.
+    /// Ask for the next page of objects.
     AskObjects {
         from: NodeId,
-        /// Comes back with the answer: what answers an earlier question is not for this one.
+        /// The request's number. The response repeats it, so that late responses can be ignored.
         question: u64,
-        /// The last place that came; `None` = from the beginning.
+        /// The last key received; `None` starts at the beginning.
         after: Option<P>,
     },
-    /// Ask for the digests behind this place, one page of them.
+    /// Ask for the next page of digests.
     AskDigests {
         from: NodeId,
-        /// As with [`Effect::AskObjects`].
         question: u64,
-        /// The last place that came; `None` = from the beginning.
         after: Option<P>,
     },
     /// Ask for these objects, whose digests differ.
     AskThese {
         from: NodeId,
-        /// As with [`Effect::AskObjects`].
         question: u64,
         /// In order.
         keys: Vec<P>,
     },
-    /// Everything of this source is merged and durable: ask `ring` whether that is enough, and call [`Pull::go_on`] or
-    /// stop.
+    /// All of this source is merged and durable. Ask `ring` whether that is enough, then call [`Pull::go_on`] or stop.
     Merged { from: NodeId },
 }
 
-/// What a page was about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Step {
     Objects,
@@ -75,36 +69,36 @@ struct Copying<P> {
     from: NodeId,
     step: Step,
     after: Option<P>,
-    /// Nothing comes behind `after`.
+    /// No keys follow `after`.
     at_end: bool,
-    /// A question is on its way, until then.
+    /// The deadline of the request in flight.
     until_ms: Option<u64>,
-    /// Objects that came and are not durable here yet.
+    /// Received objects that are not durable yet.
     storing: usize,
 }
 
-/// One partition on its way to this node, in one epoch.
+/// Copies one partition to this node, in one epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull<P> {
     sources: Vec<NodeId>,
     merged: BTreeSet<NodeId>,
-    /// Much of the partition is here: digests say what is not.
+    /// Much of the partition is already here, so the pull asks for digests.
     some: bool,
-    /// Up to where all that a source gave is durable here: there it goes on, where it failed in the middle. It had adopted
-    /// the epoch before it gave the first page, so what it took since is with the other owners as well.
+    /// For each source, the key up to which its data is durable here. A failed copy resumes there. The source adopted
+    /// the epoch before its first page, so the other owners also have its later writes.
     cursors: BTreeMap<NodeId, P>,
     /// The next of `sources` to try.
     turn: usize,
     copying: Option<Copying<P>>,
     rest_until_ms: u64,
-    /// Questions so far: the last one is the only one whose answer counts.
+    /// The number of the last request. Only its response counts.
     question: u64,
     #[serde(skip)]
     todo: Option<Effect<P>>,
 }
 
 impl<P: Clone> Pull<P> {
-    /// From these sources, the best first.
+    /// `sources` is in order of preference.
     #[must_use]
     pub fn new(me: NodeId, sources: Vec<NodeId>, here: Here) -> Self {
         let merged = if here == Here::All { BTreeSet::from([me]) } else { BTreeSet::new() };
@@ -114,19 +108,18 @@ impl<P: Clone> Pull<P> {
         Self { sources, merged, some, cursors, turn: 0, copying: None, rest_until_ms: 0, question: 0, todo: None }
     }
 
-    /// What the next pull of the partition begins with, where this one ends early.
+    /// The starting point of the next pull, if this one ends early.
     #[must_use]
     pub fn here(&self) -> Here {
         if self.some { Here::Some } else { Here::Nothing }
     }
 
-    /// The sources merged so far.
     #[must_use]
     pub fn merged(&self) -> &BTreeSet<NodeId> {
         &self.merged
     }
 
-    /// Begins with the next source, after a rest where all were tried.
+    /// Starts on the next source, after a pause if all were tried.
     pub fn go_on(&mut self, now_ms: u64) {
         if self.copying.is_some() || now_ms < self.rest_until_ms {
             return;
@@ -162,8 +155,8 @@ impl<P: Clone> Pull<P> {
         });
     }
 
-    /// Objects came, so many, up to `last`; `more` follow. For [`Effect::AskThese`] both are as with its digests.
-    /// The driver merges them, and says [`Pull::stored`] with the same question for each when it is durable.
+    /// Takes a page of `count` objects that ends at `last`. After [`Effect::AskThese`], `last` and `more` are ignored.
+    /// The driver merges each object and calls [`Pull::stored`] with the same number once it is durable.
     pub fn objects(&mut self, question: u64, count: usize, last: Option<P>, more: bool, now_ms: u64) {
         let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else { return };
         match copying.step {
@@ -180,9 +173,9 @@ impl<P: Clone> Pull<P> {
         self.step_on(now_ms);
     }
 
-    /// Digests came, up to `last`; `more` follow; those at `differing` are not what is here. Here is what is durable and the
-    /// newest of its place: a place that is being emptied is durable for a moment still, and what is not durable could be
-    /// lost behind a note that the partition is synced, for that stands in a file of its own.
+    /// Takes a page of digests that ends at `last`. A key is in `differing` unless the matching local object is both
+    /// durable and the newest under that key. An object that is being removed stays durable for a moment. One that is
+    /// not durable could be lost after the partition is marked synced, because that mark is in a separate file.
     pub fn digests(&mut self, question: u64, differing: Vec<P>, last: Option<P>, more: bool, now_ms: u64) {
         let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else { return };
         if copying.step != Step::Digests {
@@ -203,7 +196,7 @@ impl<P: Clone> Pull<P> {
         }
     }
 
-    /// One object that came is durable here.
+    /// One received object has become durable.
     pub fn stored(&mut self, question: u64, now_ms: u64) {
         if question != self.question {
             return;
@@ -214,7 +207,7 @@ impl<P: Clone> Pull<P> {
         self.step_on(now_ms);
     }
 
-    /// Nothing is asked for and all that came is stored: on with the next page, or this source is done.
+    /// Once nothing is in flight or being stored, asks for the next page or finishes the source.
     fn step_on(&mut self, now_ms: u64) {
         let Some(copying) = &mut self.copying else { return };
         if copying.until_ms.is_some() || copying.storing > 0 {
@@ -232,7 +225,7 @@ impl<P: Clone> Pull<P> {
         self.todo = Some(Effect::Merged { from });
     }
 
-    /// The source has not adopted the epoch, is not synced itself, or cannot be reached: another one's turn.
+    /// The source has not adopted the epoch, is not synced or is unreachable. Moves on to the next one.
     pub fn refused(&mut self, question: u64, now_ms: u64) {
         if self.copying.is_some() && question == self.question {
             self.give_up(now_ms);
@@ -240,11 +233,11 @@ impl<P: Clone> Pull<P> {
     }
 
     fn give_up(&mut self, now_ms: u64) {
-        // What is still being stored of it counts for nobody.
+        // Objects of this source that are still being stored must not count for the next one.
         self.question += 1;
         self.copying = None;
-        // After a whole round a rest: the sources may need a moment to adopt, or are gone. Those that are merged are passed
-        // over, and end no round.
+        // Pause after a full round: the sources may need time to adopt the epoch, or may be down. Merged sources are
+        // skipped and do not end a round.
         let tried = self.turn % self.sources.len().max(1);
         let mut left = self.sources.iter().skip(tried).filter(|_| tried > 0);
         if left.all(|source| self.merged.contains(source)) {
@@ -254,29 +247,26 @@ impl<P: Clone> Pull<P> {
         self.go_on(now_ms);
     }
 
-    /// Whether nothing is asked for and nothing on its way: all sources were tried.
+    /// Whether all sources were tried and nothing is in flight.
     #[must_use]
     pub fn rests(&self) -> bool {
         self.copying.is_none() && self.todo.is_none()
     }
 
-    /// What to do now.
     pub fn poll_effect(&mut self) -> Option<Effect<P>> {
         self.todo.take()
     }
 
-    /// When to call [`Pull::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         match &self.copying {
-            // Waiting for the own disk only.
+            // Only the local disk is awaited.
             Some(Copying { until_ms: None, .. }) => u64::MAX,
             Some(Copying { until_ms: Some(until), .. }) => *until,
             None => self.rest_until_ms,
         }
     }
 
-    /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         match &self.copying {
             Some(copying) if copying.until_ms.is_some_and(|until| now_ms >= until) => self.give_up(now_ms),

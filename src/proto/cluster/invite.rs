@@ -16,43 +16,38 @@ use ringfort_base::limits::{JOIN_TOKEN_CHARS_MAX, NODE_ADDRESSES_MAX};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec};
 
-/// What every token begins with: known at sight, and found by those who search texts for secrets.
+/// Makes a token recognizable to people and to secret scanners.
 pub const PREFIX: &str = "ringfort-join-";
 const VERSION: u8 = 1;
 const HEAD_BYTES: usize = 3;
 const CRC_BYTES: usize = 4;
 
-/// A token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Where nodes of the cluster are reached: `host:port`.
+    /// `host:port` of some nodes of the cluster.
     pub seeds: Vec<String>,
-    /// SHA-256 of the cluster's CA certificate (DER): who answers has to show it.
+    /// SHA-256 of the cluster's CA certificate (DER), which the answering node must present.
     pub authority: [u8; 32],
     pub secret: Redacted<[u8; 32]>,
-    /// Wall milliseconds of the cluster.
+    /// By the cluster's wall clock.
     pub expires_ms: u64,
 }
 
-/// Why a text is no token. Nothing was sent to anybody.
+/// Why a text is not a token. Nothing has been sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
     #[error("this is no join token: it does not begin with `ringfort-join-`; copy the whole line of `ringfort invite`")]
     Foreign,
     #[error("this join token is cut off; copy the whole line of `ringfort invite`")]
     Cut,
-    /// It is longer than any.
     #[error("this join token is too long; copy the line of `ringfort invite` and nothing else")]
     Long,
-    /// A letter is another one.
     #[error("this join token is damaged: at least one letter was changed; copy it again")]
     Changed,
     #[error("this join token is of form {found}, which this release does not know; join with the cluster's release")]
     Version { found: u8 },
-    /// It names nobody to believe: anybody could answer.
     #[error("this join token names no authority, so nobody's answer could be believed; make another")]
     NoAuthority,
-    /// It says nowhere to knock.
     #[error(
         "this join token has no good address of a node; make another, with `--advertise` if the node is behind NAT"
     )]
@@ -67,7 +62,6 @@ struct Body {
     seeds: Vec<String>,
 }
 
-/// What the cluster keeps of a secret.
 #[must_use]
 pub fn secret_hash(secret: &Redacted<[u8; 32]>) -> [u8; 32] {
     checksum::sha256(&[b"ringfort join secret", secret.reveal()])
@@ -84,17 +78,17 @@ impl JoinToken {
         let seeds = seeds.clone();
         let body = Body { authority, secret, expires_ms, seeds };
         let body = postcard::to_stdvec(&body).unwrap_or_else(|error| {
-            // Only a type that postcard cannot represent fails here: a bug of ours, found by its first test.
+            // Only a type that postcard cannot represent fails here, and any test would find that bug.
             unreachable!("a token must be representable: {error}")
         });
-        // What is longer than this is refused by whoever reads it, as it is beyond every limit.
+        // A longer body exceeds every limit, so the parser rejects it anyway.
         let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let bytes = [&[VERSION][..], &len, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();
         format!("{PREFIX}{}", codec::base64url(&[bytes, crc.to_vec()].concat()))
     }
 
-    /// Reads a line that somebody copied; white space in it is taken for the work of a mail program.
+    /// Ignores white space, which a mail program may have inserted.
     pub fn parse(text: &str) -> Result<Self, BadToken> {
         let text: String = text.chars().filter(|c| !c.is_ascii_whitespace()).take(JOIN_TOKEN_CHARS_MAX + 1).collect();
         let letters = text.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;
@@ -111,7 +105,7 @@ impl JoinToken {
             return Err(BadToken::Version { found: version });
         }
         let len = HEAD_BYTES + usize::from(u16::from_le_bytes([low, high])) + CRC_BYTES;
-        // Six bits to a letter.
+        // Each letter holds six bits.
         if letters.len() < (len * 4).div_ceil(3) {
             return Err(BadToken::Cut);
         }
@@ -133,13 +127,12 @@ impl JoinToken {
         Ok(Self { seeds, authority, secret: Redacted::new(secret), expires_ms })
     }
 
-    /// What the cluster keeps of its secret.
     #[must_use]
     pub fn secret_hash(&self) -> [u8; 32] {
         secret_hash(&self.secret)
     }
 
-    /// Whether it has expired by this clock: a hint, as only the cluster's counts.
+    /// Only a hint, because the cluster's clock decides.
     #[must_use]
     pub fn seems_expired(&self, wall_ms: u64) -> bool {
         wall_ms >= self.expires_ms
@@ -161,7 +154,7 @@ mod tests {
         }
     }
 
-    /// The same bytes with another version, or another body, and the checksum that they would have.
+    /// Changes a token's bytes and recomputes the checksum.
     fn forged(change: impl Fn(&mut Vec<u8>)) -> String {
         let text = token().reveal();
         let mut bytes = codec::from_base64url(text.strip_prefix("ringfort-join-").unwrap()).unwrap();

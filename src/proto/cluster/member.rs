@@ -33,69 +33,66 @@ pub mod view;
 #[cfg(test)]
 mod tests;
 
-/// How often a node asks one other whether it lives; each other is asked in turn.
+/// How often a node probes one peer. It probes the peers in turn.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
-/// How long it waits for the answer before it asks others to ask: far above a round trip between sites.
+/// The wait before indirect probes: far above a round trip between sites.
 const PROBE_ANSWER: Duration = Duration::from_millis(250);
-/// How long a suspect may take to object, for an observer in good health; each point of bad health adds as much.
+/// How long a suspect has to refute the suspicion. Each point of the observer's health score adds the same again.
 const SUSPICION: Duration = Duration::from_secs(3);
-/// The worst that a node may think of its own health.
+/// The worst local health score.
 const HEALTH_SCORE_MAX: u8 = 7;
-/// A turn of the loop that comes later than this is a sign of bad health: two missed answers.
+/// A turn of the loop that is later than this worsens the health score: two missed answers.
 const LAG_UNHEALTHY: Duration = Duration::from_millis(200);
-/// A turn that comes later than this was a pause: what was due meanwhile is put off by as much.
+/// A turn that is later than this counts as a pause, and all timers are postponed by its length.
 const LAG_PAUSE: Duration = Duration::from_millis(500);
-/// Healthy time that takes one point of bad health away.
+/// The healthy time that removes one point from the score.
 const HEALTH_RECOVERS: Duration = Duration::from_secs(5);
-/// The first and the longest wait between two knocks at a node that is not heard: it is knocked at for ever.
+/// The first and the longest wait between announcements to a silent node. They never stop.
 const KNOCK_FIRST: Duration = Duration::from_secs(1);
-/// See [`KNOCK_FIRST`].
 const KNOCK_LONGEST: Duration = Duration::from_secs(8);
-/// How often a node that goes says so, as long as it is there: the first time may get lost.
+/// How often a leaving node repeats its goodbye, because the first may get lost.
 const GOODBYE_EVERY: Duration = Duration::from_millis(100);
-/// How often a membership looks at itself where nothing else happens.
+/// The longest time between two turns.
 const MEMBER_BEAT: Duration = Duration::from_secs(1);
 
-/// Others that are asked to ask a node that did not answer.
+/// Peers that are asked for an indirect probe.
 const INDIRECT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// How often one piece of news is passed on: enough for the largest cluster several times over.
+/// How often one update is passed on: several times what the largest cluster needs.
 const PASSED_ON: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
-/// How often news is passed on beside the probes, while there is any.
+/// How often pending updates are gossiped between probes.
 const GOSSIP_EVERY: Duration = Duration::from_millis(200);
-/// How often somebody is asked for all that it knows.
+/// How often a peer is asked for its whole member list.
 const ASK_EVERY: Duration = Duration::from_secs(30);
 
-/// What somebody outside has to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Send this by the lane for gossip; it may get lost.
+    /// Send this on the gossip lane. It may get lost.
     Send { to: NodeId, bytes: Vec<u8> },
 }
 
-/// Who this node is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Setup {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Higher than at every start before: a count on its disk.
+    /// A counter on disk that rises with every start.
     pub start: u64,
     pub seed: u64,
 }
 
-/// What is kept of a member beside the protocol.
+/// The state of a member that `foca` does not track.
 struct Peer {
     record: Option<(Record, u64)>,
-    /// When a message of its own came last.
+    /// When its last direct message arrived.
     heard_ms: Option<u64>,
     link: Link,
-    /// When to knock next, and the wait behind that.
+    /// When to announce to it next, and the wait after that.
     knock_ms: u64,
     wait_ms: u64,
     seen: PeerState,
 }
 
-/// The protocol's way out: what it wants to send, and to be reminded of.
+/// Collects the packets and timers that `foca` emits.
 #[derive(Default)]
 struct Out {
     packets: Vec<(NodeId, Vec<u8>)>,
@@ -118,7 +115,6 @@ impl Runtime<Id> for Out {
 
 type Swim = Foca<Id, PostcardCodec, SeededRng, NoCustomBroadcast>;
 
-/// One node's membership.
 pub struct Membership {
     setup: Setup,
     swim: Swim,
@@ -129,17 +125,17 @@ pub struct Membership {
     record: Record,
     effects: VecDeque<Effect>,
     score: u8,
-    /// When a point of it goes.
+    /// When the score next improves by a point.
     recovers_ms: u64,
-    /// Turns of probing that are left out before the next.
+    /// Probe periods to skip before the next probe.
     skips: u8,
     beat_ms: u64,
-    /// Where it leaves: when it says so next.
+    /// While the node is leaving, when it repeats its goodbye.
     goodbye_ms: Option<u64>,
 }
 
 impl Membership {
-    /// Of a node that starts now, on a clock that does not jump.
+    /// All times come from a steady clock.
     #[must_use]
     pub fn new(setup: Setup, now_ms: u64) -> Self {
         let Setup { node, start, seed, .. } = setup;
@@ -161,20 +157,20 @@ impl Membership {
         }
     }
 
-    /// This node is a member. It is knocked at until it is heard, and again whenever it is not any more.
+    /// Adds a member. It gets announcements whenever it is silent.
     pub fn know(&mut self, node: NodeId, now_ms: u64) {
         if node == self.setup.node || self.peers.contains_key(&node) {
             return;
         }
         let wait_ms = millis(KNOCK_FIRST);
-        // The first knock comes soon, and not with everybody else's.
+        // The first announcement comes soon, with jitter.
         let knock_ms = now_ms.saturating_add(self.chance.jitter(wait_ms / 2));
         let seen = PeerState::unheard(now_ms);
         self.peers.insert(node, Peer { record: None, heard_ms: None, link: Link::Unknown, knock_ms, wait_ms, seen });
         self.look(now_ms);
     }
 
-    /// This node is no member any more.
+    /// Removes a member.
     pub fn forget(&mut self, node: NodeId, now_ms: u64) {
         if self.peers.remove(&node).is_none() {
             return;
@@ -186,10 +182,7 @@ impl Membership {
         self.end_turn(now_ms);
     }
 
-    /// Something came by the lane for gossip, from a node that proved to be this one.
-    ///
-    /// # Errors
-    /// [`Ignored`], for the counters.
+    /// Takes a gossip message from an authenticated node. The error is only counted.
     pub fn handle_message(&mut self, from: NodeId, bytes: &[u8], now_ms: u64) -> Result<(), Ignored> {
         if from == self.setup.node {
             return Err(Ignored::Twin);
@@ -206,7 +199,7 @@ impl Membership {
             }
         }
         let mut taken = Ok(());
-        // Who has said goodbye is not called back to life.
+        // A node that has said goodbye must not rejoin the protocol.
         if !packet.is_empty() && self.record.goodbye.is_none() {
             taken = self.swim.handle_data(packet, &mut self.out).map_err(|_error| Ignored::Refused);
         }
@@ -214,13 +207,13 @@ impl Membership {
         taken
     }
 
-    /// Time has come for something. Also where it comes late: then this node was not run, and says so to itself first.
+    /// A late call means that this node was not scheduled, so it updates its health score first.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let due_ms = self.poll_timeout().unwrap_or(now_ms);
         let late_ms = now_ms.saturating_sub(due_ms);
         self.health(late_ms, now_ms);
         if late_ms >= millis(LAG_PAUSE) {
-            // Answers that came meanwhile are still in the sockets: nobody is judged before they are read.
+            // Answers that arrived meanwhile are still in the sockets. No peer is suspected before they are read.
             self.timers.put_off(late_ms);
         }
         while let Some(timer) = self.timers.pop(now_ms) {
@@ -244,24 +237,22 @@ impl Membership {
         }
         if matches!(timer, Timer::ProbeRandomMember(_)) {
             if self.skips > 0 {
-                // The end of a probe is also its verdict: in bad health both wait.
+                // The next probe also judges the previous one, so bad health delays both.
                 self.skips -= 1;
                 self.timers.add(now_ms.saturating_add(millis(PROBE_EVERY)), timer);
                 return;
             }
             self.skips = self.score;
         }
-        // What it cannot do now it tries again by itself.
+        // `foca` retries by itself.
         let _counted_nowhere: Result<_, _> = self.swim.handle_timer(timer, &mut self.out);
         self.take_timers(now_ms);
     }
 
-    /// What is to be done, until there is nothing.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
 
-    /// When [`Membership::handle_timeout`] is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         let knock = self.peers.values().filter(|peer| !peer.seen.is_active()).map(|peer| peer.knock_ms).min();
@@ -269,13 +260,14 @@ impl Membership {
         [self.timers.next_ms(), knock, self.goodbye_ms, Some(self.beat_ms)].into_iter().flatten().min()
     }
 
-    /// What a node said of itself last.
+    /// A node's last report on itself.
     #[must_use]
     pub fn news_of(&self, node: NodeId) -> Option<&News> {
         self.peers.get(&node)?.record.as_ref().map(|(record, _)| &record.news)
     }
 
-    /// What this node says of itself from now on. What others act on is told at once, the rest with what is sent anyway.
+    /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes with later
+    /// messages.
     pub fn tell(&mut self, news: News, now_ms: u64) {
         if self.record.news == news {
             return;
@@ -289,7 +281,7 @@ impl Membership {
         self.end_turn(now_ms);
     }
 
-    /// This node goes in order. What it has to say is in the effects; messages do nothing any more.
+    /// Starts an orderly exit. The goodbyes appear as effects, and the protocol ignores all further packets.
     pub fn leave(&mut self, goodbye: Goodbye, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
@@ -301,8 +293,8 @@ impl Membership {
         self.end_turn(now_ms);
     }
 
-    /// To everybody, again and again as long as somebody drives this: the protocol's own way to leave passes on that a
-    /// node is down, and somebody who hears that before the goodbye takes it for dead.
+    /// Repeats the goodbye to every peer. `foca`'s own way to leave gossips that the node is down, and a peer that
+    /// heard this before the goodbye would take the node for failed.
     fn say_goodbye(&mut self, now_ms: u64) {
         if self.goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_EVERY)));
@@ -310,7 +302,7 @@ impl Membership {
         }
     }
 
-    /// Somebody said goodbye: it is not asked any more, and nobody else is told.
+    /// Stops probing a node that said goodbye, without gossiping that it is down.
     fn take_leave(&mut self, node: NodeId, start: u64) {
         let life = |member: &&Member<Id>| member.id().node == node && member.id().start == start;
         let id = self.swim.iter_members().find(life).map(|member| *member.id());
@@ -320,7 +312,7 @@ impl Membership {
         }
     }
 
-    /// A turn of the loop came so late: in bad health a node gives others more time and asks less.
+    /// Takes the lag of one turn of the loop. In bad health a node gives peers more time and probes less often.
     pub fn health(&mut self, lag_ms: u64, now_ms: u64) {
         if lag_ms < millis(LAG_UNHEALTHY) {
             return;
@@ -329,12 +321,12 @@ impl Membership {
         let points = if lag_ms >= millis(LAG_PAUSE) { 2 } else { 1 };
         self.set_score(self.score.saturating_add(points).min(HEALTH_SCORE_MAX), now_ms);
         if was_good {
-            // Later ones do not put the next probe off again, or there would be none.
+            // Only the first lag postpones the next probe, or it might never run.
             self.skips = self.score;
         }
     }
 
-    /// This node's opinion of its own health: 0 is good.
+    /// The local health score; 0 is healthy.
     #[must_use]
     pub fn score(&self) -> u8 {
         self.score
@@ -344,11 +336,11 @@ impl Membership {
         self.score = score;
         self.recovers_ms = now_ms.saturating_add(millis(HEALTH_RECOVERS));
         self.skips = self.skips.min(score);
-        // Nothing in it that it could refuse: periods stay.
+        // This cannot fail, because the periods stay the same.
         let _never: Result<(), _> = self.swim.set_config(config(score));
     }
 
-    /// Whether a connection to it stands; where one is new, it is knocked at soon.
+    /// Records the state of the connection to a peer. A new connection triggers an announcement.
     pub fn link(&mut self, node: NodeId, link: Link, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         if link == Link::Good && peer.link != Link::Good {
@@ -363,13 +355,12 @@ impl Membership {
         self.peers.iter().map(|(node, peer)| (*node, &peer.seen))
     }
 
-    /// One of them.
     #[must_use]
     pub fn seen(&self, node: NodeId) -> Option<&PeerState> {
         self.peers.get(&node).map(|peer| &peer.seen)
     }
 
-    /// Knocks at those who are not heard, each in its own time, for ever.
+    /// Announces this node to the silent peers that are due.
     fn knock(&mut self, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
@@ -387,9 +378,9 @@ impl Membership {
         }
     }
 
-    /// A suspicion ends in its own time, by an objection or by a verdict; but the protocol forgets that time whenever it begins
-    /// anew under another identity, and who objects must have heard of it. Who is still suspected later than that, and
-    /// was heard all the while, is there. One that is not heard is asked in its turn, and suspected anew.
+    /// Clears suspicions that never ended. `foca` drops a suspicion's timer when it renews its own identity, and a
+    /// suspect can refute only what it has heard of. An overdue suspect that was heard after the deadline is alive. A
+    /// silent one is probed in its turn and suspected again.
     fn clear_of_suspicion(&mut self, now_ms: u64) {
         let patience_ms = millis(SUSPICION * (1 + u32::from(self.score)));
         let cleared = |peer: &Peer| {
@@ -408,21 +399,21 @@ impl Membership {
         }
     }
 
-    /// The protocol knows nothing of it any more.
+    /// Removes an identity from `foca` completely.
     fn take_out(&mut self, id: Id, tells_others: bool) {
         let gone = std::iter::once(Member::down(id));
         let _counted_nowhere: Result<_, _> = self.swim.apply_many(gone, tells_others, &mut self.out);
         let _counted_nowhere: Result<_, _> = self.swim.handle_timer(Timer::RemoveDown(id), &mut self.out);
     }
 
-    /// Tells every member what this node says of itself.
+    /// Sends this node's report to every member.
     fn tell_all(&mut self) {
         let everyone: Vec<NodeId> = self.peers.keys().copied().collect();
         everyone.into_iter().for_each(|to| self.send(to, &[]));
     }
 
     fn send(&mut self, to: NodeId, packet: &[u8]) {
-        // The protocol may still have somebody in mind who is no member any more.
+        // `foca` may still know a node that is no longer a member.
         if !self.peers.contains_key(&to) {
             return;
         }
@@ -467,7 +458,7 @@ impl Membership {
     }
 }
 
-/// For an observer of this health. Periods are never changed: the protocol refuses that while it runs.
+/// The settings for this health score. The periods are fixed, because `foca` rejects changing them while it runs.
 fn config(score: u8) -> Config {
     let each = |every, members| Some(PeriodicParams { frequency: every, num_members: members });
     Config {
@@ -476,12 +467,12 @@ fn config(score: u8) -> Config {
         num_indirect_probes: INDIRECT,
         max_transmissions: PASSED_ON,
         suspect_to_down_after: SUSPICION * (1 + u32::from(score)),
-        // Remembered for ever, one for each node: an old life must not come back from somebody's memory.
+        // One entry for each node is kept forever, so that a peer's gossip cannot revive an old run.
         remove_down_after: None,
         max_packet_size: PACKET_BYTES,
         notify_down_members: true,
         periodic_announce: each(ASK_EVERY, NonZeroUsize::MIN),
-        // Knocking is ours: it goes on also where the protocol knows nobody.
+        // `Membership::knock` does this instead, because it also works when `foca` knows no members.
         periodic_announce_to_down_members: None,
         periodic_gossip: each(GOSSIP_EVERY, INDIRECT),
     }

@@ -12,25 +12,24 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3;
 
-/// Leaves of a tree: of a partition with a million keys one leaf has four thousand, whose digests are a few messages.
+/// In a partition with a million keys a leaf has four thousand, whose digests fill a few messages.
 pub const LEAVES: usize = 256;
 
 /// A tree with two levels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tree(Box<[u64; LEAVES]>);
 
-/// Some of the leaves.
+/// A set of leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Leaves([u64; LEAVES / 64]);
 
-/// The leaf of a place.
 #[must_use]
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // Another seed than the ring's hash, which is the same for all places of a partition in its top byte.
+    // The seed makes this independent of the ring's hash, whose top byte is the same for all keys of a partition.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 
-/// What one place adds to its leaf and to the root.
+/// What one key adds to its leaf and to the root.
 #[must_use]
 pub fn entry(key: &[u8], fingerprint: u64) -> u64 {
     xxh3::xxh3_64_with_seed(key, fingerprint)
@@ -43,32 +42,28 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Takes what another node said; `None` where that is no tree.
+    /// `None` if the number of leaves is wrong.
     #[must_use]
     pub fn of(leaves: &[u64]) -> Option<Self> {
         Some(Self(Box::new(leaves.try_into().ok()?)))
     }
 
-    /// Something is at a place.
     pub fn add(&mut self, key: &[u8], fingerprint: u64) {
         if let Some(leaf) = self.0.get_mut(usize::from(leaf_of(key))) {
             *leaf = leaf.wrapping_add(entry(key, fingerprint));
         }
     }
 
-    /// The sum of all.
     #[must_use]
     pub fn root(&self) -> u64 {
         self.0.iter().fold(0, |sum, leaf| sum.wrapping_add(*leaf))
     }
 
-    /// All leaves in order.
     #[must_use]
     pub fn leaves(&self) -> &[u64] {
         &self.0[..]
     }
 
-    /// Leaves that are not the same in both.
     #[must_use]
     pub fn differing(&self, other: &Self) -> Leaves {
         let mut leaves = Leaves::default();
@@ -82,21 +77,19 @@ impl Tree {
 }
 
 impl Leaves {
-    /// One more.
     pub fn add(&mut self, leaf: u8) {
         if let Some(word) = self.0.get_mut(usize::from(leaf / 64)) {
             *word |= 1 << (leaf % 64);
         }
     }
 
-    /// Whether a place is in one of them.
+    /// Whether the key falls into one of these leaves.
     #[must_use]
     pub fn has(&self, key: &[u8]) -> bool {
         let leaf = leaf_of(key);
         self.0.get(usize::from(leaf / 64)).is_some_and(|word| word & 1 << (leaf % 64) != 0)
     }
 
-    /// None at all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
@@ -135,7 +128,7 @@ mod tests {
     }
 
     proptest! {
-            /// What a run of writes and removals leaves has the tree of what is there, however it came to be there.
+            /// The tree depends only on the current keys, not on the order of writes and removals.
             #[test]
             fn a_tree_is_a_function_of_what_is_there(
                 steps in proptest::collection::vec((0..40_u8, proptest::option::of(any::<u64>())), 0..200),

@@ -25,11 +25,12 @@ use crate::kv::object::{Content, Memory, Object, Sibling};
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
-/// How long everybody may take to say something.
+/// The timeout of each step.
 pub const ANSWER_MS: u64 = 2_000;
-/// How often owners are told to remove: whoever does not hear it keeps its tombstones, and gives them to the others again.
+/// How often owners are asked to remove. One that misses all requests keeps its tombstones and passes them back to the
+/// others.
 pub const TELLS_MAX: u32 = 5;
-/// How long a value must be expired to be a tombstone: clocks that differ by less agree about it.
+/// How long a value must be expired to count as a tombstone, so that clocks that differ by less agree.
 pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
 
 /// The floor of one partition on one node.
@@ -83,7 +84,7 @@ impl Floor {
     }
 }
 
-/// In how many milliseconds a value is as good as deleted; never one that lives until it is replaced.
+/// The time until a sibling counts as deleted; `None` for a value that never expires.
 fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
     match &sibling.content {
         Content::Tombstone => Some(0),
@@ -94,15 +95,14 @@ fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
     }
 }
 
-/// Whether an object is a tombstone that this node can do without: nothing lives in it, and no operation that was promised
-/// to be remembered is.
+/// Whether an object may be purged: it has no live value and no operation that must still be remembered.
 #[must_use]
 pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
     let is_dead = |sibling: &Sibling| dead_in_ms(sibling, time) == Some(0);
     !memory.just_begun && object.siblings.iter().all(is_dead) && !object.ops.iter().any(|op| memory.holds(op))
 }
 
-/// In how many milliseconds an object may go, if nobody writes to it; none where something in it lives for ever.
+/// The time until an object may be purged if nobody writes to it; `None` if one of its values never expires.
 #[must_use]
 pub fn goes_in_ms(object: &Object, memory: Memory, time: Time) -> Option<u64> {
     let mut in_ms = 0;
@@ -113,16 +113,15 @@ pub fn goes_in_ms(object: &Object, memory: Memory, time: Time) -> Option<u64> {
     Some(fresh.map(|op| op.until_ms.saturating_sub(memory.now_ms)).fold(in_ms, u64::max))
 }
 
-/// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
-    /// Ask this member which of these tombstones it agrees about: [`Purge::agreed`].
+    /// Ask this member which of these tombstones may be purged: [`Purge::agreed`].
     Ask { to: NodeId, floor: u64, tombstones: Vec<(P, u64)> },
-    /// Raise the own floor durably, where it is lower: [`Purge::raised`], else [`Purge::refused`].
+    /// Raise the local floor durably. Call [`Purge::raised`] if it was lower, else [`Purge::refused`].
     Raise { floor: u64 },
-    /// Remove these here, where they are unchanged.
+    /// Remove these locally if they are unchanged.
     Remove { tombstones: Vec<(P, u64)> },
-    /// Have another owner remove these, where they are unchanged: [`Purge::removed`].
+    /// Have another owner remove these if they are unchanged: [`Purge::removed`].
     Tell {
         to: NodeId,
         /// The floor that it has agreed to.
@@ -139,17 +138,17 @@ enum Step {
     End,
 }
 
-/// One purge of some tombstones of one partition, as the owner that begins it drives it.
+/// One purge of some tombstones of a partition, on the owner that coordinates it.
 #[derive(Debug)]
 pub struct Purge<P> {
     step: Step,
     floor: u64,
     tombstones: Vec<(P, u64)>,
-    /// Of these, which all agree about that have answered.
+    /// For each tombstone, whether all responses so far agree.
     agreed: Vec<bool>,
-    /// Others that may hold something of the partition: everybody who is no tombstone itself.
+    /// All other nodes that may hold data of the partition: every member that has not been removed.
     others: BTreeSet<NodeId>,
-    /// Of these, who has said nothing yet.
+    /// Those of `others` that have not responded in this step.
     waits: BTreeSet<NodeId>,
     until_ms: u64,
     tells: u32,
@@ -157,7 +156,7 @@ pub struct Purge<P> {
 }
 
 impl<P: Clone> Purge<P> {
-    /// Of these tombstones, which this node holds durably, under a floor that is higher than its own.
+    /// This node must hold the tombstones durably, and `floor` must be above its own.
     #[must_use]
     pub fn begin(others: BTreeSet<NodeId>, floor: u64, tombstones: Vec<(P, u64)>, now_ms: u64) -> Self {
         let todo = others.iter().map(|to| Effect::Ask { to: *to, floor, tombstones: tombstones.clone() }).collect();
@@ -170,7 +169,7 @@ impl<P: Clone> Purge<P> {
         purge
     }
 
-    /// The own floor is durably as high, and was lower.
+    /// The local floor was lower and has been raised durably.
     pub fn raised(&mut self, now_ms: u64) {
         if self.step == Step::Raising {
             self.step = Step::Telling;
@@ -180,7 +179,7 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// A member's floor is durably as high; and so it stands there with each of the tombstones: whether it may go.
+    /// A member has raised its floor durably, and reports for each tombstone whether it may be purged.
     pub fn agreed(&mut self, from: NodeId, agreed: &[bool], now_ms: u64) {
         if self.step != Step::Asking || !self.waits.contains(&from) {
             return;
@@ -193,7 +192,7 @@ impl<P: Clone> Purge<P> {
         self.decide(now_ms);
     }
 
-    /// Somebody does not agree at all, or cannot: nothing is removed.
+    /// A member refuses or cannot answer, so nothing is removed.
     pub fn refused(&mut self) {
         if self.step != Step::Telling && !Mutant::CollectATombstoneEarly.is_on() {
             self.end();
@@ -223,7 +222,7 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// Another owner holds them no more.
+    /// Another owner has removed the tombstones.
     pub fn removed(&mut self, from: NodeId) {
         if self.step == Step::Telling {
             self.waits.remove(&from);
@@ -238,18 +237,15 @@ impl<P: Clone> Purge<P> {
         self.todo.clear();
     }
 
-    /// What to do now.
     pub fn poll_effect(&mut self) -> Option<Effect<P>> {
         self.todo.pop_front()
     }
 
-    /// When to call [`Purge::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         self.until_ms
     }
 
-    /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         match self.step {
             _ if now_ms < self.until_ms => {}
@@ -258,7 +254,6 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// Whether nothing is left to do.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.step == Step::End && self.todo.is_empty()

@@ -11,15 +11,15 @@ pub struct Candidate {
     pub node: NodeId,
     pub url: String,
     pub zone: String,
-    /// How busy it says that it is, in per cent.
+    /// Its reported load, in per cent.
     pub load: u8,
 }
 
-/// Orders nodes for the device at this address that is near to this zone.
+/// `device` is the device's address, and `zone` is the zone nearest to it.
 pub fn order(candidates: &mut [Candidate], zone: &str, device: &[u8]) {
     candidates.sort_by_cached_key(|candidate| {
         let Candidate { node, zone: stands, load, .. } = candidate;
-        // A node that others left a moment ago must not draw all of them: loads that differ little are the same.
+        // Similar loads count as equal, so that a briefly idle node does not attract all devices.
         let draw = checksum::sha256_u64(&[device, &node.0.to_le_bytes()]);
         (stands != zone, load / LOAD_STEP, draw, *node)
     });
@@ -60,7 +60,7 @@ mod tests {
             let device = format!("10.0.{}.{}", device / 100, device % 100);
             let chosen = ordered(nodes.clone(), "a", &device);
             assert_eq!(chosen, ordered(backwards.clone(), "a", &device));
-            // Who goes does not change the order of those who stay.
+            // Removing a node does not change the order of the others.
             let without: Vec<u64> = chosen.iter().copied().filter(|node| *node != 2).collect();
             assert_eq!(ordered(vec![nodes[0].clone(), nodes[2].clone()], "a", &device), without);
             *firsts.entry(chosen[0]).or_insert(0) += 1;

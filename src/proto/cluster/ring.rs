@@ -29,7 +29,7 @@ pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
     PartitionId(top)
 }
 
-/// The first 64 bits of what a key's partition is taken from, for people who look where a key lies.
+/// The first 64 bits of the hash that gives a key's partition, for display.
 #[must_use]
 pub fn hash_of(bucket: BucketId, key: &[u8]) -> u64 {
     let hash = u128::from_be_bytes(checksum::sha256_16(&[&bucket.0.to_be_bytes(), key]));
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn the_partition_of_a_key_never_changes() {
-        // Golden: data on disk is filed under it.
+        // Golden: data on disk is stored by partition.
         assert_eq!(partition_of(BucketId(1), b"EDDF"), PartitionId(123));
         assert_eq!(partition_of(BucketId(2), b""), PartitionId(67));
     }

@@ -14,22 +14,22 @@ use ringfort_base::limits::{
 };
 use ringfort_base::time::millis;
 
-/// What differs.
+/// The differences that await repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backlog {
     /// Pairs of a partition and another owner.
     pub pairs: usize,
-    /// Bytes of the partitions, each as often as it has such a pair.
+    /// Bytes of the partitions, counted once for each pair.
     pub pair_bytes: u64,
-    /// Bytes of the partitions, each once.
+    /// Bytes of the partitions, counted once.
     pub bytes: u64,
-    /// Since when the youngest of them is known.
+    /// When the newest difference was found.
     pub since_ms: u64,
 }
 
 impl Backlog {
-    /// Milliseconds from now until all of it is found to be the same, where nothing else goes wrong; `next_round_ms` is how
-    /// long it is until roots are asked for next.
+    /// The time until all roots are seen to match, if nothing else fails. `next_round_ms` is the time until roots are
+    /// next exchanged.
     #[must_use]
     pub fn heals_in_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
         let takes = self.takes_ms();
@@ -38,19 +38,19 @@ impl Backlog {
             Some(left) => left,
             None => next_round_ms.saturating_add(takes),
         };
-        // Only a round of roots finds that it is done.
+        // Only a round of roots detects that the repair is done.
         let behind = left.saturating_sub(next_round_ms);
         let every = millis(ROOTS_EVERY);
         next_round_ms.saturating_add(behind.div_ceil(every).saturating_mul(every))
     }
 
-    /// From the moment at which it is found until it is looked through again.
+    /// The time from finding a difference to the end of the scan after its repair.
     fn takes_ms(&self) -> u64 {
         let turns = self.pairs.div_ceil(COMPARISONS_AT_ONCE).saturating_sub(1) as u64;
         let at_work = self.pairs.clamp(1, COMPARISONS_AT_WORK) as u64;
         let at_pace = |bytes: u64, a_second: u64| bytes.saturating_mul(1000) / a_second;
         [
-            // Those for which there is no place begin in a later round.
+            // Comparisons without a free slot start in a later round.
             turns.saturating_mul(millis(ROOTS_EVERY)),
             LOOK_AGAIN_MS,
             at_pace(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * at_work),

@@ -17,7 +17,7 @@ pub(super) struct Timers {
 
 impl Timers {
     pub(super) fn add(&mut self, due_ms: u64, timer: Timer<Id>) {
-        // Of those due together the protocol wants the second stage of a probe before the next probe.
+        // Among timers that are due together, `foca` needs a probe's second stage before the next probe.
         let rank = match timer {
             Timer::SendIndirectProbe { .. } => 0,
             Timer::ProbeRandomMember(_) => 1,
@@ -40,7 +40,7 @@ impl Timers {
         (first.key().0 <= now_ms).then(|| first.remove())
     }
 
-    /// Puts everything off: for this node, time stood still.
+    /// Postpones all timers after this node was paused.
     pub(super) fn put_off(&mut self, by_ms: u64) {
         let due = std::mem::take(&mut self.due);
         self.due =
@@ -48,7 +48,7 @@ impl Timers {
     }
 }
 
-/// Chance, the same for the same seed: SplitMix64 (Steele 2014). It decides who is asked first, nothing secret.
+/// SplitMix64 (Steele 2014). It only orders probes and adds jitter, so it need not be secure.
 pub(super) struct SeededRng(pub(super) u64);
 
 impl SeededRng {
@@ -60,7 +60,7 @@ impl SeededRng {
         z ^ (z >> 31)
     }
 
-    /// Something between the half of it and all of it.
+    /// A random value between `ms / 2` and `ms`.
     pub(super) fn jitter(&mut self, ms: u64) -> u64 {
         ms / 2 + self.next() % (ms / 2 + 1)
     }

@@ -5,18 +5,18 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
 
-/// A node in one of its lives. The cluster is in every message, so it need not be in here.
+/// The cluster's id is in every message, so it is not part of the identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Id {
     pub(super) node: NodeId,
-    /// Rises with every start of its process; kept on its disk, never taken from a clock.
+    /// Rises with every start of the process. It comes from disk, never from a clock.
     pub(super) start: u64,
-    /// Rises whenever it learns that it was taken for dead.
+    /// Rises whenever the node learns that it was declared dead.
     pub(super) bump: u32,
 }
 
 impl Id {
-    /// A node of which nothing was heard: any life of it takes what is said to this one.
+    /// Addresses a node that has not been heard yet. Any of its runs accepts messages for this identity.
     pub(super) fn unheard(node: NodeId) -> Self {
         Self { node, start: 0, bump: 0 }
     }

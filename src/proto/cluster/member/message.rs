@@ -1,7 +1,7 @@
 //! Encodes gossip messages.
 //!
 //! ```text
-//! version (1) ‖ cluster (16, LE) ‖ what the sender says of itself (postcard) ‖ a packet of the protocol, or nothing
+//! version (1) ‖ cluster (16, LE) ‖ the sender's report on itself (postcard) ‖ a SWIM packet, or nothing
 //! ```
 //!
 //! A node reports only on itself and directly to each peer, so no relay can forge a report.
@@ -15,10 +15,9 @@ use crate::diagnostics::alarm::code::CodeSet;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 
-/// Bytes of one message between memberships: a packet and what the sender says of itself.
+/// A SWIM packet plus the sender's report.
 pub(crate) const MEMBER_MESSAGE_BYTES_MAX: usize = 1536;
 
-/// The form of messages.
 const VERSION: u8 = 5;
 
 /// Whether a node serves devices.
@@ -26,15 +25,15 @@ const VERSION: u8 = 5;
 #[serde(rename_all = "lowercase")]
 pub enum Serving {
     Yes,
-    /// What it has begun; nothing new.
+    /// It finishes running requests and takes no new ones.
     Draining,
-    /// It has to get back what it lost first.
+    /// It must first refill the data that it lost.
     Recovering,
     #[default]
     No,
 }
 
-/// What a node says of itself while it lives.
+/// A node's gossiped status.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct News {
     pub serving: Serving,
@@ -49,36 +48,36 @@ pub struct News {
     pub requests_per_s: u32,
     pub disk: DiskNews,
     pub handoff: HandoffNews,
-    /// How far its journals are durable; none where it is in doubt about them.
+    /// `None` while the node is in doubt about its journals.
     pub durable_positions: Option<DurablePositions>,
-    /// What it holds, in short; none before it has looked.
+    /// `None` before the first scan.
     pub digests: Option<Digests>,
-    /// Its wall clock when this last changed, in milliseconds; 0 before it has looked.
+    /// Its wall clock when this last changed, in milliseconds; 0 before the first reading.
     pub wall_ms: u64,
-    /// What is wrong with it by its own word.
+    /// The alarms that the node raises about itself.
     pub alarms: CodeSet,
 }
 
-/// What a node holds, in short, so that every other one can tell whether all hold the same.
+/// Digests of a node's state, by which the others check that all nodes agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Digests {
-    /// The last control command that is in the first two.
+    /// The last control command that `control` and `layout` include.
     pub applied: u64,
-    /// Of the control state as of then: two nodes that come to different ones have had different histories.
+    /// Of the control state. Different digests at the same index mean different histories.
     pub control: u64,
-    /// Of who owns what, which is a part of it.
+    /// Of the layout, which is part of the control state.
     pub layout: u64,
-    /// Of who was admitted, and whether this node sees them as there.
+    /// Of the members, and whether this node sees each as up.
     pub members: u64,
-    /// Of all that it holds as an owner; none before everything was looked through.
+    /// Of all data that the node owns; `None` before the first full scan.
     pub data: Option<u64>,
-    /// Pairs of a partition and another owner that are not the same.
+    /// Pairs of a partition and another owner that differ.
     pub differing: u32,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Partitions that it owns and has not looked through since the last write to them.
+    /// Owned partitions that it has not scanned since their last write.
     pub unsettled: u32,
-    /// Seconds until nothing of it differs, as it reckons; none where nothing differs, or one of those is not there.
+    /// Estimated seconds until nothing differs. `None` if nothing differs, or one of those owners is down.
     pub heals_s: Option<u64>,
 }
 
@@ -87,29 +86,29 @@ pub struct Digests {
 pub struct DiskNews {
     pub free: u64,
     pub total: u64,
-    /// What it stores, tombstones included; what its index takes before it has looked.
+    /// Stored bytes, including tombstones. Before the first scan, the size of the index.
     pub stored: u64,
 }
 
-/// How far a node is with what it is to own. How many partitions are left is seen from the layout.
+/// The progress of handoff to this node. The layout shows how many partitions are left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HandoffNews {
-    /// Bytes of objects that came since it started.
+    /// Bytes of objects received since the start.
     pub bytes: u64,
-    /// Bytes that came in a second, over the last few.
+    /// Averaged over the last few seconds.
     pub bytes_per_s: u64,
-    /// Seconds until the rest is there, by the pace so far.
+    /// Estimated seconds to completion, at the rate so far.
     pub eta_s: Option<u64>,
 }
 
-/// What a node says when it goes in order.
+/// Why a node leaves in an orderly way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Goodbye {
     Restart,
     Stop,
 }
 
-/// A node's word of itself.
+/// A node's report on itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) start: u64,
@@ -119,38 +118,32 @@ pub(super) struct Record {
     pub(super) news: News,
 }
 
-/// Why a message was left alone. Nothing changed.
+/// Why a message was ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Ignored {
-    /// Longer or shorter than any.
     #[error("its length is not that of a message")]
     Size,
-    /// From a release with another form.
     #[error("its form is not known to this release")]
     Version,
     #[error("it belongs to another cluster")]
     Foreign,
-    /// This node admits nobody of this id.
     #[error("its sender is not known as a member")]
     Stranger,
-    /// Somebody has this node's own id: a copy of its directory runs.
+    /// A copy of this node's directory is running.
     #[error("its sender has this node's own id")]
     Twin,
-    /// The packet says that it is from another node than it came from.
     #[error("it speaks for another node than its sender")]
     Impostor,
-    /// It does not parse.
     #[error("it does not parse")]
     Malformed,
-    /// The protocol has no use for it.
     #[error("the protocol refuses it")]
     Refused,
 }
 
-/// In front of a stamped message; a message itself begins with [`VERSION`].
+/// The first byte of a stamped message. An unstamped one begins with [`VERSION`].
 const STAMPED: u8 = 0xf1;
 
-/// A message, with when it is said before it: a hybrid stamp.
+/// Prefixes a message with the hybrid stamp of its sending.
 #[must_use]
 pub fn stamp(stamp: u64, message: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(message.len() + 9);
@@ -160,26 +153,25 @@ pub fn stamp(stamp: u64, message: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Reverses [`stamp`]; what has none is of an earlier release, and said at no time.
+/// Reverses [`stamp`]. A message from an earlier release has no stamp and gets 0.
 #[must_use]
 pub fn stamped(bytes: &[u8]) -> (u64, &[u8]) {
     let rest = bytes.strip_prefix(&[STAMPED]).and_then(<[u8]>::split_first_chunk::<8>);
     rest.map_or((0, bytes), |(stamp, message)| (u64::from_le_bytes(*stamp), message))
 }
 
-/// The bytes of a message.
 pub(super) fn encode(cluster: ClusterId, record: &Record, packet: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION];
     bytes.extend_from_slice(&cluster.0.to_le_bytes());
     let mut bytes = postcard::to_extend(record, bytes).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here: a bug of ours, found by its first test.
+        // Only a type that postcard cannot represent fails here, and any test would find that bug.
         unreachable!("a record must be representable: {error}")
     });
     bytes.extend_from_slice(packet);
     bytes
 }
 
-/// Reverses [`encode`] for what came from this node: its record and its packet.
+/// Returns the sender's record and the SWIM packet.
 pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(Record, &[u8]), Ignored> {
     if bytes.len() > MEMBER_MESSAGE_BYTES_MAX {
         return Err(Ignored::Size);

@@ -10,90 +10,84 @@ use crate::cluster::member::message::{Goodbye, News, Record};
 use ringfort_base::limits::{GONE_AFTER, HEARD_LATELY, UNHEARD_DOUBT};
 use ringfort_base::time::millis;
 
-/// Who has been heard since it was called down is still heard for so long: it knocks more and more seldom at those that it
-/// does not hear.
+/// How long a node that is marked down but has sent a message since counts as heard. It announces itself less and less
+/// often to peers that it does not hear.
 const HEARD_STILL: Duration = Duration::from_secs(30);
-/// How long a node that said that it restarts is not called down: a start replays its journal first.
+/// How long a node that announced a restart is not marked down. A start replays the journal first.
 const RESTART_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Whether it lives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
     Up,
-    /// It did not answer, and may object.
+    /// It missed a probe and may still refute the suspicion.
     Suspect,
     /// It failed, or was never heard.
     Down,
-    /// It said that it goes, and is expected back or still on its way out.
+    /// It said goodbye, and is still shutting down or is expected back.
     Leaving,
-    /// It went in order.
+    /// It stopped in an orderly way.
     Gone,
 }
 
-/// Why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     Answers,
-    /// One probe of somebody had no answer.
+    /// One probe, by any node, got no answer.
     OneProbe,
-    /// Nor had those after it.
+    /// The suspicion was not refuted.
     NoAnswer,
-    /// Nothing was heard since this node knows it.
+    /// This node has never heard from it.
     NeverHeard,
-    /// It said that it restarts.
     Restarts,
-    /// It said so, and did not come back.
+    /// It announced a restart and did not come back.
     RestartedNot,
-    /// It said that it stops.
     Stops,
-    /// It said so, and did.
+    /// It announced a stop, and stopped.
     Stopped,
 }
 
-/// Whether a connection stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Link {
     #[default]
     Unknown,
     Good,
-    /// None stands, or what is sent is not taken.
+    /// There is no connection, or the peer does not take what is sent.
     Broken,
 }
 
-/// What is seen of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerState {
     pub status: Status,
     /// Since when, on the observer's steady clock.
     pub since_ms: u64,
     pub reason: Reason,
-    /// First light: is it reached?
+    /// Whether it is reachable.
     pub link: Link,
-    /// Second light: does it serve? And what else it said of itself last; none where it never did.
+    /// Its last report, which includes whether it serves.
     pub news: Option<News>,
-    /// When that came, on the observer's steady clock: what is said once more is not noted.
+    /// When that report arrived, on the observer's steady clock. A repeated report does not update it.
     pub said_ms: Option<u64>,
-    /// The protocol counts on it.
+    /// `foca` counts it as a member that is not down.
     active: bool,
 }
 
-/// Why a node cannot be taken for gone for good.
+/// Why a node cannot be considered gone for good.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MayReturn {
     IsUp,
-    /// It said that it restarts or stops, a moment ago.
+    /// It has just announced a restart or a stop.
     Restarts,
-    /// It was there so many milliseconds ago.
+    /// It was up recently.
     WasThere {
         ago_ms: u64,
     },
-    /// The observer has not heard it at all, and looks for so many milliseconds only.
+    /// The observer has never heard it, but has not watched for long.
     TooEarly {
         watched_ms: u64,
     },
 }
 
-/// All that the view of one node is derived from.
+/// The inputs from which the view of one node is derived.
 pub(super) struct PeerStatuses<'a> {
     pub(super) heard: Option<(Id, State)>,
     pub(super) record: Option<(&'a Record, u64)>,
@@ -102,7 +96,7 @@ pub(super) struct PeerStatuses<'a> {
 }
 
 impl Reason {
-    /// As half a sentence behind the node's name.
+    /// A phrase to follow the node's name.
     #[must_use]
     pub fn in_words(self) -> &'static str {
         match self {
@@ -126,13 +120,13 @@ impl PeerState {
         Self { status, since_ms: now_ms, reason, link, news: None, said_ms: None, active: false }
     }
 
-    /// Whether it was not heard yet and may be on its way.
+    /// Whether it has not been heard yet and may still be starting.
     #[must_use]
     pub fn is_awaited(&self, now_ms: u64) -> bool {
         self.reason == Reason::NeverHeard && now_ms.saturating_sub(self.since_ms) < millis(UNHEARD_DOUBT)
     }
 
-    /// Whether something of its own comes: of a machine that is gone nothing did since it was suspected.
+    /// Whether its own messages still arrive. A machine that is gone has sent none since it was suspected.
     #[must_use]
     pub fn is_heard(&self, now_ms: u64) -> bool {
         let Some(said_ms) = self.said_ms else { return false };
@@ -140,10 +134,10 @@ impl PeerState {
         ago_ms < millis(HEARD_LATELY) || (said_ms >= self.since_ms && ago_ms < millis(HEARD_STILL))
     }
 
-    /// Why it may still come back; none: it has been away for so long that it is taken for gone.
+    /// `None` if it has been away long enough to count as gone.
     #[must_use]
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturn> {
-        // Others may have seen it for longer than this node heard it itself.
+        // Other nodes may have seen it after this node last heard it.
         let last_ms = self.since_ms.max(self.said_ms.unwrap_or(0));
         let ago_ms = now_ms.saturating_sub(last_ms);
         match self.status {
@@ -155,21 +149,21 @@ impl PeerState {
         }
     }
 
-    /// Its wall clock now, counted on from its last report.
+    /// Its current wall clock, extrapolated from its last report.
     #[must_use]
     pub fn wall_ms(&self, now_ms: u64) -> Option<u64> {
         let news = self.news.as_ref().filter(|news| news.wall_ms > 0)?;
         Some(news.wall_ms.saturating_add(now_ms.saturating_sub(self.said_ms?)))
     }
 
-    /// Whether it need not be knocked at.
+    /// An active peer needs no announcements.
     pub(super) fn is_active(&self) -> bool {
         self.active
     }
 }
 
 impl PeerStatuses<'_> {
-    /// What is seen now, after what was seen before.
+    /// The state that follows `before`.
     pub(super) fn after(&self, before: &PeerState) -> PeerState {
         let (status, reason) = self.judge();
         let since_ms = if before.status == status { before.since_ms } else { self.now_ms };
@@ -184,7 +178,7 @@ impl PeerStatuses<'_> {
     }
 
     fn judge(&self) -> (Status, Reason) {
-        // What it said in an earlier life is not true of this one.
+        // A goodbye from an earlier run does not apply to this one.
         let valid = |record: &Record| self.heard.is_none_or(|(id, _)| id.start <= record.start);
         let goodbye =
             self.record.filter(|(record, _)| valid(record)).and_then(|(record, said)| Some((record.goodbye?, said)));
@@ -258,9 +252,9 @@ mod tests {
             (away(Status::Down, Some(4000)), just_went, Some(MayReturn::WasThere { ago_ms: 60_000 })),
             (away(Status::Gone, Some(4000)), just_went, Some(MayReturn::WasThere { ago_ms: 60_000 })),
             (away(Status::Down, Some(4000)), 5000 + hour, None),
-            // It spoke after it was called down.
+            // It sent a message after it was marked down.
             (away(Status::Down, Some(6000)), 5000 + hour, Some(MayReturn::WasThere { ago_ms: hour - 1000 })),
-            // Whoever started a minute ago knows nothing of the hour before.
+            // An observer that started a minute ago knows nothing of the hour before.
             (away(Status::Down, None), just_went, Some(MayReturn::TooEarly { watched_ms: 60_000 })),
             (away(Status::Down, None), 5000 + hour, None),
         ] {

@@ -23,17 +23,17 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-/// List positions that are claimed as one, because most buckets keep three replicas: moving a node among them moves no data.
+/// List positions that are claimed together. Most buckets keep three replicas, so reordering these moves no data.
 const FIRST: usize = 3;
 
-/// What a membership costs that was not there before.
+/// The cost of giving a node a partition that it did not have.
 const MOVED: u64 = 1;
-/// What a place beyond a node's share costs: more than all moves together, of which there are less than 2^10. Zones cost
-/// nothing, because what they may have is never exceeded.
+/// The cost of a position beyond a node's share. It exceeds all moves together, of which there are fewer than 2^10.
+/// Zones need no cost, because their limits are hard.
 const UNFAIR: u64 = 1 << 20;
 
-/// Lists for all partitions, as long as there are nodes with a weight, up to nine. `before` are the lists that are to be
-/// kept where possible, in order of the partitions; those that are missing are taken as empty.
+/// Computes the lists of all partitions. Each is as long as there are nodes with a weight, up to nine. `before` holds
+/// the previous lists in partition order; missing ones count as empty.
 #[must_use]
 pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<Vec<NodeId>> {
     let nodes: Vec<(NodeId, &Candidate)> = nodes
@@ -46,7 +46,7 @@ pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<V
     let members = nodes.iter().map(|(_, node)| Member { zone: zone(node), weight: node.weight.into() }).collect();
     let place = |node: &NodeId| nodes.binary_search_by_key(node, |(id, _)| *id).ok();
     let before = (0..PARTITIONS).map(|assignment| {
-        // A node that left keeps its place in the order, so that those behind it keep theirs.
+        // A node that left keeps its position, so that the nodes after it keep theirs.
         before.get(assignment).map_or_else(Vec::new, |list| list.iter().map(place).collect())
     });
     let claimed = Claim { shares: Shares::new(members), before: before.collect() }.lists();
@@ -79,14 +79,14 @@ impl Claim {
         lists
     }
 
-    /// The first places as sets.
+    /// Chooses the first `len` owners of each partition, without an order.
     fn first(&self, len: usize) -> Lists {
         let empty = vec![Vec::new(); PARTITIONS];
         let cost = |assignment, node| Some(if self.was_within(assignment, len, node) { 0 } else { MOVED });
         self.place(&empty, len, &self.shares.of(len), cost)
     }
 
-    /// Orders each set so that each of its places is shared out by weight, and the first two are in distinct zones.
+    /// Orders each set so that every position is shared out by weight, and the first two are in distinct zones.
     fn in_order(&self, sets: &Lists) -> Lists {
         let nodes = self.shares.members.len();
         let mut held = vec![0; nodes];
@@ -111,7 +111,7 @@ impl Claim {
         self.before.get(assignment).is_some_and(|list| list.iter().take(len).any(|place| *place == Some(node)))
     }
 
-    /// Fills all lists up to `len` places at the least cost; says what is added to each.
+    /// Fills all lists up to `len` positions at the least cost. Returns the additions to each.
     fn place(
         &self,
         lists: &Lists,
@@ -138,7 +138,7 @@ impl Claim {
             let vertex = flow.vertex();
             let wanted = flow.edge(source, vertex, len - list.len(), 0);
             let zones = self.shares.room(len, list);
-            // Each partition looks at the zones and nodes from another one on, or all would take the same ones together.
+            // Each partition starts at another zone and node, or all would choose the same combination.
             for (zone, room) in rotated(&zones, assignment) {
                 let inner = flow.vertex();
                 let enters = flow.edge(vertex, inner, *room, 0);
@@ -169,7 +169,7 @@ fn append(lists: &mut Lists, added: Vec<Vec<usize>>) {
     }
 }
 
-/// All items with their indexes, beginning with another one for each `by`.
+/// All items with their indexes, starting at index `by` and wrapping around.
 fn rotated<T>(items: &[T], by: usize) -> impl Iterator<Item = (usize, &T)> {
     let skip = by.checked_rem(items.len()).unwrap_or_default();
     items.iter().enumerate().skip(skip).chain(items.iter().enumerate().take(skip))

@@ -8,27 +8,26 @@ use crate::cluster::ring::numbers::{BucketNumbers, distinct};
 use crate::cluster::ring::survives::{Part, counted};
 use ringfort_base::id::{NodeId, PartitionId};
 
-/// How a partition stands; the later the worse.
+/// Ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// Every owner is there, with all of its data.
+    /// Every owner is up and has all its data.
     Whole,
-    /// Every request is answered, and fewer than N owners do it.
+    /// Every request succeeds, but with fewer than N owners.
     Below,
-    /// Some requests are not answered.
+    /// Some requests fail.
     Lost,
 }
 
-/// How a partition stands for the buckets that promise to read what was acked, and for the weak ones.
+/// A partition's health for strict buckets and for weak ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionHealth {
     pub partition: PartitionId,
-    /// Of buckets with R+W > N; where there is no bucket at all, of the default one.
+    /// For buckets with R+W > N, or for the default definition if there is no bucket.
     pub strict: Option<Health>,
     pub weak: Option<Health>,
 }
 
-/// How all of them stand, in order.
 #[must_use]
 pub fn health_of(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionHealth> {
     let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers).into_iter().partition(|numbers| numbers.now.is_weak());

@@ -23,22 +23,22 @@ mod tests;
 /// A node that may own partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
-    /// What fails together: owners of a partition are kept in distinct zones.
+    /// The failure domain. The owners of a partition are kept in distinct zones.
     pub zone: String,
     /// Its share relative to the others; 0 owns nothing.
     pub weight: u32,
 }
 
-/// Who owns what. Control state: the same on every node that knows the same version.
+/// Part of the control state, so every node has the same layout at the same version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// Rises with every change of a rule.
     pub version: u64,
-    /// The version in which it was last decided who is to own what. Phases pass without changing it.
+    /// The version of the last decision on ownership. Phase changes leave it alone.
     pub planned: u64,
     /// The candidates of the last plan.
     pub nodes: BTreeMap<NodeId, Candidate>,
-    /// Zones of nodes that are no candidates any more and still in a list.
+    /// The zones of nodes that are no longer candidates but are still in a list.
     pub leaving: BTreeMap<NodeId, String>,
     /// The highest version that each node has journaled and synced: it refuses older epochs.
     pub adopted: BTreeMap<NodeId, u64>,
@@ -51,28 +51,27 @@ pub struct Assignment {
     /// The version in which its rules last changed; every request for it carries this.
     pub epoch: u64,
     pub now: List,
-    /// In a transition, those that come.
+    /// Set during a transition.
     pub next: Option<Next>,
 }
 
-/// Owners in order of preference; a bucket counts within its first `n`.
+/// Owners in order of preference. A bucket uses the first `n`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
-    /// The version in which it came: its name in reports.
+    /// The version that introduced the list. Reports identify the list by it.
     pub since: u64,
-    /// Each once, at most nine.
+    /// Distinct, at most nine.
     pub owners: Vec<NodeId>,
-    /// Those that hold everything that was acked before this list came, sorted. Only they count in reads.
+    /// The owners that hold everything acked before this list was introduced, sorted. Only they count in reads.
     pub synced: Vec<NodeId>,
-    /// What is left after the lost were struck from it (`--accept-loss`): everything needs all of them.
+    /// Lost nodes were struck from the list (`--accept-loss`). Every quorum then needs all remaining owners.
     pub struck: bool,
 }
 
-/// The list that comes next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Next {
     pub list: List,
-    /// The version since which reads ask it: the phase `ReadNext`. None: `Both`.
+    /// The version from which reads use this list (phase `ReadNext`). `None` in phase `Both`.
     pub reads: Option<u64>,
 }
 
@@ -88,18 +87,18 @@ pub struct Quorum<'a> {
 pub(super) struct Rule<'a> {
     /// The first `n`.
     pub(super) owners: &'a [NodeId],
-    /// Synced ones for a read.
+    /// Synced owners that a read needs.
     pub(super) read: usize,
-    /// For a write.
+    /// Owners that a write needs.
     pub(super) write: usize,
-    /// So many synced ones have, together, whatever was acked.
+    /// This many synced owners together hold every acked write.
     pub(super) merge: usize,
-    /// The fewest with which anybody may still read by this list.
+    /// The smallest quorum with which any node may still read from this list.
     pub(super) least_read: usize,
 }
 
 impl Rule<'_> {
-    /// Whether the same owners count, in any order, and as many of them.
+    /// Whether both have the same owners, in any order, and the same quorum sizes.
     pub(super) fn is_like(self, other: Rule<'_>) -> bool {
         let counts = |rule: Rule<'_>| (rule.owners.len(), rule.read, rule.write, rule.merge, rule.least_read);
         counts(self) == counts(other) && self.owners.iter().all(|node| other.owners.contains(node))
@@ -107,15 +106,14 @@ impl Rule<'_> {
 }
 
 impl List {
-    /// A list that came in version `since` and of which nobody is synced yet.
     pub(super) fn new(since: u64, owners: Vec<NodeId>) -> Self {
         Self { since, owners, synced: Vec::new(), struck: false }
     }
 
     pub(super) fn rule(&self, numbers: BucketNumbers) -> Rule<'_> {
         if self.struck {
-            // Whoever has not heard of the striking may still count as before it: with all in every quorum, each meets
-            // theirs.
+            // A node that has not learned of the strike may use the old quorums. A quorum of all owners intersects
+            // them.
             let all = self.owners.len();
             return Rule { owners: &self.owners, read: all, write: all, merge: all, least_read: 1 };
         }
@@ -127,7 +125,7 @@ impl List {
         Rule { owners, read, write, merge: (n + 1).saturating_sub(write), least_read: read }
     }
 
-    /// Whether this node holds everything that was acked before the list came.
+    /// Whether this node holds everything acked before the list was introduced.
     #[must_use]
     pub fn is_synced(&self, node: NodeId) -> bool {
         self.synced.binary_search(&node).is_ok()
@@ -169,18 +167,18 @@ impl List {
 }
 
 impl Assignment {
-    /// What a write needs, all of it: one quorum, or in a transition two. An owner in both counts in both.
+    /// The quorums that a write needs: one, or two in a transition. An owner in both lists counts in both.
     pub fn writes(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
         self.lists().map(move |list| list.writers(numbers))
     }
 
-    /// Where a value has to be so that no later read misses it, also one that was never acked: a read answers nothing
-    /// else. As many owners as make an ack, of every list; where R is smaller than W only R.
+    /// The quorums that settle a value, so that no later read misses it even if it was never acked. A read returns only
+    /// settled values. Each list needs the smaller of R and W.
     pub fn settles(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
         self.lists().map(move |list| list.settlers(numbers))
     }
 
-    /// What a read needs. Fewer owners than it needs may be there: then it cannot be answered for now.
+    /// The quorum of a read. It may have fewer owners than it needs, and the read then fails.
     #[must_use]
     pub fn reads(&self, numbers: BucketNumbers) -> Quorum<'_> {
         if Mutant::ReadOnlyTheNewLayout.is_on()
@@ -192,41 +190,41 @@ impl Assignment {
         self.read_from().readers(numbers)
     }
 
-    /// So many of the owners that reads ask hold, together, every acknowledged write.
+    /// How many of the owners that reads ask hold every acked write between them.
     #[must_use]
     pub fn holders_of_all(&self, numbers: BucketNumbers) -> usize {
         self.read_from().rule(numbers).merge
     }
 
-    /// Everyone that a write is sent to, in order of preference, each once.
+    /// The distinct nodes that a write is sent to, in order of preference.
     pub fn write_owners(&self, numbers: BucketNumbers) -> impl Iterator<Item = NodeId> {
         let now = self.now.rule(numbers).owners;
         let next = self.next.as_ref().map_or(&[][..], |next| next.list.rule(numbers).owners);
         now.iter().copied().chain(next.iter().copied().filter(move |node| !now.contains(node)))
     }
 
-    /// Whether this node stores the bucket's part of the partition, in either list; only then it mints, and only in the
-    /// present epoch.
+    /// Whether the node stores the bucket's part of the partition, in either list. Only such a node mints, and only in
+    /// the current epoch.
     #[must_use]
     pub fn is_owner(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         self.lists().any(|list| list.rule(numbers).owners.contains(&node))
     }
 
-    /// Whether a question of this epoch is refused: it speaks of rules that are over.
+    /// Whether a request with this epoch is stale and must be refused.
     #[must_use]
     pub fn is_over(&self, epoch: u64) -> bool {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
-    /// Whether what was asked in this epoch and is durable only now must not be counted by the epoch's rules: while it
-    /// became durable this node may have given the partition's new owners all that it had, and then this is not among it.
+    /// Whether a write from this epoch that has only just become durable must not be acked. Meanwhile this node may
+    /// have handed the partition to its new owners, without that write.
     #[must_use]
     pub fn is_too_late(&self, epoch: u64) -> bool {
         self.is_over(epoch) && !Mutant::CountWhatCameTooLate.is_on()
     }
 
-    /// Whether a node that has durably adopted this version may be a source of the partition: it is synced itself, and
-    /// refuses whatever is of an epoch before.
+    /// Whether a node that has durably adopted this version may be a handoff source: it is synced, and refuses all
+    /// earlier epochs.
     #[must_use]
     pub fn may_give(&self, node: NodeId, adopted: u64) -> bool {
         adopted >= self.epoch && self.now.is_synced(node)
@@ -241,7 +239,7 @@ impl Assignment {
         }
     }
 
-    /// The list that is to be, once all has been said.
+    /// The list that applies once any transition has ended.
     #[must_use]
     pub fn target(&self) -> &List {
         self.next.as_ref().map_or(&self.now, |next| &next.list)
@@ -253,7 +251,7 @@ impl Assignment {
     }
 }
 
-/// Nobody owns anything: before the cluster has begun.
+/// The empty layout from before the cluster is founded.
 impl Default for Layout {
     fn default() -> Self {
         Self {
@@ -289,7 +287,7 @@ impl Layout {
         self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
     }
 
-    /// All others that own a partition together with a node: they count its acks, and it theirs.
+    /// All other nodes that share a partition with this one, and so rely on its acks.
     #[must_use]
     pub fn shares_with(&self, node: NodeId) -> BTreeSet<NodeId> {
         let its =
@@ -298,28 +296,25 @@ impl Layout {
         owners.filter(|owner| *owner != node).collect()
     }
 
-    /// Whether every partition of which a node is an owner has another one, who may have what this one lost.
+    /// Whether every partition of this node has another owner, which may have what this one lost.
     #[must_use]
     pub fn has_others(&self, node: NodeId) -> bool {
         let alone = |assignment: &Assignment| assignment.now.owners == [node];
         !self.assignments().any(|(_, assignment)| alone(assignment))
     }
 
-    /// Whether it is known that a node has lost what it had ([`lost`](Self::lost)) and it has not come back; or it never
-    /// owned anything.
+    /// Whether the node is marked [`lost`](Self::lost) and has not recovered, or never owned anything.
     #[must_use]
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted.contains_key(&node)
             && !self.assignments().flat_map(|(_, assignment)| assignment.lists()).any(|list| list.is_synced(node))
     }
 
-    /// Who owns a partition.
     #[must_use]
     pub fn assignment(&self, partition: PartitionId) -> &Assignment {
         self.assignments.at(partition)
     }
 
-    /// All of them, in order.
     pub fn assignments(&self) -> impl Iterator<Item = (PartitionId, &Assignment)> {
         self.assignments.iter()
     }
@@ -330,10 +325,11 @@ impl Layout {
         self.assignments().all(|(_, assignment)| assignment.next.is_none())
     }
 
-    /// Whether a node may remove what it holds of a bucket in a partition: it is none of the bucket's owners, no
-    /// transition is under way that could ask it, and all that are hold what it held.
+    /// Whether a node may remove its data of a bucket in a partition: it is not an owner, no transition could need it
+    /// as a source, and all owners are synced.
     ///
-    /// Per bucket, because a list is longer than most buckets' `n`: in a small cluster every node is in every list.
+    /// This is per bucket, because a list is longer than most buckets' `n`. In a small cluster every node is in every
+    /// list.
     #[must_use]
     pub fn may_forget(&self, node: NodeId, partition: PartitionId, numbers: BucketNumbers) -> bool {
         let assignment = self.assignment(partition);

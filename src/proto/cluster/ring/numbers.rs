@@ -9,11 +9,9 @@ use crate::kv::bucket::Definition;
 /// How many replicas there are, and how many of them must answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Numbers {
-    /// Replicas wanted: the first `n` of a list.
+    /// Replicas: the first `n` nodes of a list.
     pub n: u8,
-    /// Of them, how many a read needs.
     pub r: u8,
-    /// Of them, how many a write needs.
     pub w: u8,
 }
 
@@ -30,8 +28,8 @@ impl From<&Definition> for Numbers {
 }
 
 impl Numbers {
-    /// What they are on a list of this many owners: a shorter list makes all of them owners and their majority `r` and
-    /// `w`.
+    /// The numbers on a list of this length. On a list shorter than `n`, all nodes are owners, and `r` and `w` are
+    /// their majority.
     #[must_use]
     pub fn effective(self, owners: usize) -> Self {
         match u8::try_from(owners) {
@@ -50,20 +48,19 @@ impl Numbers {
     }
 }
 
-/// The numbers of one bucket, of which two are in force while they change.
+/// A bucket's numbers. Two sets apply while they change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct BucketNumbers {
-    /// Those that were asked for last.
+    /// The latest numbers.
     pub now: Numbers,
-    /// Those before them, until the change is finished.
+    /// The previous numbers, until the change is finished.
     pub old: Option<Old>,
 }
 
-/// Numbers that still hold on lists from before a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Old {
     pub numbers: Numbers,
-    /// They hold on lists that came before this version of the layout.
+    /// They apply to lists from before this version of the layout.
     pub before: u64,
 }
 
@@ -74,7 +71,7 @@ impl From<Numbers> for BucketNumbers {
 }
 
 impl BucketNumbers {
-    /// Those that hold on a list that came in version `since`.
+    /// The numbers for a list that was introduced in version `since`.
     #[must_use]
     pub fn on(self, since: u64) -> Numbers {
         match self.old {
@@ -84,7 +81,7 @@ impl BucketNumbers {
     }
 }
 
-/// Each combination once: a thousand buckets have few. The default stands for none at all.
+/// The distinct combinations, of which even a thousand buckets have few. Without buckets, the default.
 pub(super) fn distinct(numbers: &[BucketNumbers]) -> Vec<BucketNumbers> {
     let distinct: BTreeSet<_> = numbers.iter().copied().collect();
     if distinct.is_empty() { vec![BucketNumbers::default()] } else { distinct.into_iter().collect() }

@@ -5,12 +5,10 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
 
-/// One `T` per partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<T>")]
 pub(super) struct PerPartition<T>(Vec<T>);
 
-/// There are not 256 of them.
 #[derive(Debug, thiserror::Error)]
 #[error("a layout has {given} partitions; it must have {PARTITIONS}")]
 pub(super) struct WrongCount {

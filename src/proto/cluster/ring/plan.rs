@@ -14,47 +14,43 @@ use ringfort_base::id::{NodeId, PartitionId};
 #[cfg(test)]
 mod tests;
 
-/// What a commit brings about. Carried whole by its command: what was shown is what happens.
+/// The commit command carries the whole plan, so that exactly what was previewed happens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// [`Layout::planned`] of the layout that it was made against.
     pub base: u64,
-    /// The candidates from now on.
+    /// The new candidates.
     pub nodes: BTreeMap<NodeId, Candidate>,
     /// For each partition its owners in order of preference.
     pub lists: Vec<Vec<NodeId>>,
 }
 
-/// What a plan would bring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preview {
-    /// Every node that owns something before or after, within the first three of each list.
+    /// Every node that is among the first three of a list, before or after.
     pub nodes: BTreeMap<NodeId, Held>,
-    /// What has to be copied at least: who gets which partition that it does not hold.
+    /// The copies that are needed at least: each partition with a node that gains it.
     pub moves: Vec<(PartitionId, NodeId)>,
-    /// What may be lost as it is.
+    /// The failures that the current layout survives.
     pub before: Survives,
-    /// While what moves is moving: old and new owners are written to, the old ones are read.
+    /// The same during the move, when writes go to old and new owners and reads to the old ones.
     pub during: Survives,
-    /// And when the plan is done.
+    /// The same once the plan is done.
     pub after: Survives,
 }
 
-/// Partitions of one node.
+/// Partition counts of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Held {
     pub before: usize,
-    /// When the plan is done.
     pub after: usize,
-    /// Those that are new to it.
     pub gains: usize,
-    /// Those that it gives away.
     pub loses: usize,
 }
 
 impl Plan {
-    /// The plan for these candidates. What is under way already counts as done, so that it is not begun anew. Where no
-    /// candidate has a weight its lists are empty, and no layout takes it.
+    /// Transitions in progress count as done, so that they are not restarted. If no candidate has a weight, the lists
+    /// are empty and every layout rejects the plan.
     #[must_use]
     pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
         let before: Vec<_> =
@@ -63,7 +59,7 @@ impl Plan {
         Self { base: layout.planned, nodes, lists }
     }
 
-    /// What it would bring, counted against the owners that reads ask now.
+    /// Compares the plan with the owners that reads currently ask.
     #[must_use]
     pub fn preview(&self, layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Preview {
         let done = self.done(layout);
@@ -76,7 +72,7 @@ impl Plan {
         }
     }
 
-    /// The layout as soon as it has begun; as it is where it cannot begin yet.
+    /// The layout right after the commit, or unchanged if the plan cannot start yet.
     fn begun(&self, layout: &Layout, numbers: &[BucketNumbers]) -> Layout {
         let mut begun = layout.clone();
         match begun.commit(self.clone(), numbers) {
@@ -85,7 +81,7 @@ impl Plan {
         }
     }
 
-    /// The layout when all is done.
+    /// The layout once the plan is done.
     fn done(&self, layout: &Layout) -> Layout {
         let since = layout.version + 1;
         let mut assignments =
@@ -103,7 +99,7 @@ impl Plan {
 }
 
 impl Layout {
-    /// It when all that is under way is done.
+    /// The layout once all transitions have ended.
     #[must_use]
     pub fn when_done(&self) -> Self {
         let lists = self.assignments().map(|(_, assignment)| assignment.target().owners.clone()).collect();
@@ -111,7 +107,7 @@ impl Layout {
     }
 }
 
-/// Partitions before and after, in order.
+/// Each partition with its list before and after.
 fn pairs<'a>(before: &'a Layout, after: &'a Layout) -> impl Iterator<Item = (PartitionId, &'a List, &'a List)> {
     before
         .assignments()

@@ -7,28 +7,27 @@ use crate::cluster::ring::numbers::{BucketNumbers, distinct};
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
-/// What makes a node synced in one list of a partition.
+/// What a node must merge to become synced in one list of a partition.
 ///
-/// Only what was merged from an owner while it was among these counts, and only for the same two lists: an owner merged
-/// for a list that was to come may have become synced in it only later.
+/// A merge counts only if its source was listed here at the time, and only for the same two lists. An owner that was
+/// merged for a future list may have become synced in it only later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
-    /// The list, for the report.
+    /// The list to become synced in.
     pub since: u64,
-    /// The list of those to merge.
+    /// The list of the sources.
     pub from_list: u64,
-    /// They must have adopted the partition's present epoch before they are asked.
+    /// The partition's current epoch, which a source must have adopted.
     pub epoch: u64,
-    /// Each bucket's: so many of these. Those that are the same are there once.
+    /// The distinct needs of all buckets.
     pub needs: Vec<Need>,
 }
 
-/// So many of these owners.
+/// Requires merging `count` of these owners.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Need {
     /// Synced owners of the old list, in order of preference.
     pub of: Vec<NodeId>,
-    /// How many of them must be merged.
     pub count: usize,
 }
 
@@ -39,7 +38,7 @@ impl Sources {
         self.needs.iter().all(|need| need.of.iter().filter(|node| merged.contains(node)).count() >= need.count)
     }
 
-    /// Everyone worth asking, each once, in order of preference.
+    /// The distinct sources, in order of preference.
     #[must_use]
     pub fn from(&self) -> Vec<NodeId> {
         let mut from = Vec::new();
@@ -53,12 +52,12 @@ impl Sources {
 }
 
 impl Assignment {
-    /// What this node has to merge, per list in which it is not synced: none, one or two, the present list first. The
-    /// node counts among those merged once it has adopted the epoch itself.
+    /// What this node must merge for each list in which it is not synced, the current list first. The node itself
+    /// counts as merged once it has adopted the epoch.
     ///
-    /// In the present list it is enough to merge one synced owner: every synced one has what was acked before the list
-    /// came, and what was acked since is on W of this list. In the next one it takes n-W+1 owners of the present list:
-    /// what was acked by it is on W of them, each of which took it before it adopted the transition.
+    /// For the current list one synced owner is enough: it has everything acked before the list, and later acked writes
+    /// are on W of its owners. The next list needs N-W+1 owners of the current one: each acked write is on W of them,
+    /// and each of those took it before it adopted the transition.
     #[must_use]
     pub fn sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Vec<Sources> {
         let numbers = distinct(numbers);
@@ -66,10 +65,10 @@ impl Assignment {
         self.lists().filter(missing).map(|list| self.sources_for(list, node, &numbers)).collect()
     }
 
-    /// What a node has to merge that lost what it had acked, before it answers again and is like any other: n-W+1 owners
-    /// *beside it*, once the layout knows ([`lost`](crate::cluster::ring::layout::Layout::lost)). One is not enough
-    /// for it, as for somebody new: a write since the list came may have been on it and on W-1 others. Where there are no
-    /// more others it merges all of them: what a bucket lets one owner ack alone, that one alone can lose.
+    /// What a node that lost acked data must merge before it serves again: N-W+1 *other* owners, after the layout has
+    /// marked it [`lost`](crate::cluster::ring::layout::Layout::lost). Unlike for a new owner, one is not enough,
+    /// because a write may have been only on this node and W-1 others. With fewer others it merges all of them: a write
+    /// that one owner acked alone can be lost with that owner.
     #[must_use]
     pub fn refill(&self, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
         let numbers = distinct(numbers);
@@ -86,22 +85,22 @@ impl Assignment {
         self.sources_with(list, needs.collect())
     }
 
-    /// Whether all that was acked of a bucket is on those that [`refill`](Self::refill) names for a node: then nothing is
-    /// lost by what it holds of it going first.
+    /// Whether the sources of [`refill`](Self::refill) hold every acked write of a bucket, so that the node can drop
+    /// its own copy first without loss.
     #[must_use]
     pub fn is_elsewhere(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         let rule = self.now.rule(numbers);
         rule.owners.iter().filter(|&&owner| owner != node && self.now.is_synced(owner)).count() >= rule.merge
     }
 
-    /// Whether a source gives a node what it holds of a bucket: the node is to own it in either list, and the source is one
-    /// of those that count for it. What a node does not get so, it needs a transition to own, and then merges it anew.
+    /// Whether a source sends a bucket's data to a node: the node owns the bucket in either list, and the source owns
+    /// it in the current one. To own any other bucket the node needs another transition, and merges again then.
     #[must_use]
     pub fn gives(&self, source: NodeId, to: NodeId, numbers: BucketNumbers) -> bool {
         self.now.rule(numbers).owners.contains(&source) && self.is_owner(to, numbers)
     }
 
-    /// Whether two nodes hold the same of a bucket, once all is well: both count for it in the present list.
+    /// Whether both nodes own a bucket in the current list, and so should hold the same data.
     #[must_use]
     pub fn shares(&self, one: NodeId, other: NodeId, numbers: BucketNumbers) -> bool {
         let owners = self.now.rule(numbers).owners;

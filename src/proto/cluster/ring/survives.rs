@@ -10,60 +10,55 @@ use ringfort_base::id::{NodeId, PartitionId};
 #[cfg(test)]
 mod tests;
 
-/// What may be lost. Buckets with R+W <= N are counted apart: they promise less.
+/// The failures that the cluster survives. Buckets with R+W <= N are counted separately, because they guarantee less.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survives {
-    /// Of all buckets that promise to read what was acked; where there is no bucket at all, of the default one.
+    /// For buckets with R+W > N, or for the default definition if there is no bucket.
     pub strict: Option<Margins>,
     pub weak: Option<Margins>,
 }
 
-/// For machines and for zones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Margins {
     pub machines: Margin,
-    /// Of any zones, each with all its machines.
+    /// Any zones, each with all its machines.
     pub zones: Margin,
 }
 
-/// How many may be lost, and what forbids one more.
+/// How many may fail, and what limits that number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Margin {
-    /// None: something is not answered as it is.
+    /// `None` if some requests already fail.
     pub left: Option<usize>,
-    /// The first of those that have the least left.
+    /// The first list with the smallest margin.
     pub cause: Cause,
 }
 
-/// Where there is the least left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cause {
     pub partition: PartitionId,
-    /// The bucket: the first with these numbers among those given.
+    /// The index of the first bucket with these numbers.
     pub bucket: usize,
     /// In a transition there are two lists.
     pub list: Part,
-    /// Owners there that are alive, and synced where reads ask them.
+    /// Owners in that list that are up, and synced if reads use the list.
     pub owners: usize,
     pub need: usize,
 }
 
-/// What a list is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     Read,
-    /// Only writes: the old list that is about to go, or the next one that is not read yet.
+    /// Only writes use it: the outgoing list, or the next list before reads move to it.
     Written,
 }
 
 impl Part {
-    /// What a list of a partition is for.
     pub(super) fn of(assignment: &Assignment, list: &List) -> Self {
         if list.since == assignment.read_from().since { Self::Read } else { Self::Written }
     }
 }
 
-/// Counts over all partitions.
 #[must_use]
 pub fn survives(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Survives {
     let mut buckets = BTreeMap::new();
@@ -104,7 +99,7 @@ fn least_of_bucket(layout: &Layout, live: &BTreeSet<NodeId>, numbers: BucketNumb
     layout.assignments().filter_map(of_partition).reduce(Margins::least)
 }
 
-/// The owners that count, and how many of them it takes.
+/// The owners that count, and how many are needed.
 pub(super) fn counted(
     list: &List,
     part: Part,
@@ -120,7 +115,7 @@ pub(super) fn counted(
     }
 }
 
-/// The largest zones go first. A node of which no zone is known is one of its own.
+/// Assumes that the largest zones fail first. A node with an unknown zone counts as its own zone.
 fn zones_left(layout: &Layout, owners: &[NodeId], need: usize) -> Option<usize> {
     let mut sizes = BTreeMap::<_, usize>::new();
     for node in owners {

@@ -16,7 +16,7 @@ mod model;
 #[cfg(test)]
 mod tests;
 
-/// Why owners or numbers do not change; the layout is as before.
+/// Why a change of owners or numbers was refused. The layout is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
     /// Another plan came first.
@@ -24,26 +24,23 @@ pub enum Refused {
         "the layout has changed since this plan was made; nothing was changed; look at the new plan and commit that"
     )]
     Stale,
-    /// Some partition reads its next owners already: that change has to end first.
+    /// A partition already reads from its next owners, and that transition must end first.
     #[error(
         "partition {0} is about to finish an earlier change of its owners; nothing was changed; try again when \
          `ringfort ring` says that nothing moves"
     )]
     Busy(PartitionId),
-    /// The numbers of this bucket are changing.
     #[error("an earlier change of this bucket's n, r or w is not finished; nothing was changed; try again when it is")]
     Changing,
-    /// It is not a layout: a list is missing, too long or empty, or names a node twice or one that may own nothing.
+    /// A list is missing, empty or too long, repeats a node, or names one without weight.
     #[error("this plan is not whole; nothing was changed; make it again")]
     Malformed,
 }
 
 impl Layout {
-    /// Begins a plan. Only partitions whose rule changes for some bucket get a transition; a target that is not read yet is
-    /// replaced, and a partition that is to stay as it was is at rest again.
-    ///
-    /// # Errors
-    /// [`Refused`], with the layout as before.
+    /// Starts a plan. A partition gets a transition only if its rule changes for some bucket. A next list that is not
+    /// read yet is replaced, and a partition that keeps its owners returns to rest. An error leaves the layout
+    /// unchanged.
     pub fn commit(&mut self, plan: Plan, numbers: &[BucketNumbers]) -> Result<(), Refused> {
         self.check(&plan)?;
         let numbers = distinct(numbers);
@@ -75,11 +72,8 @@ impl Layout {
         if whole { Ok(()) } else { Err(Refused::Malformed) }
     }
 
-    /// Begins a change of one bucket's numbers; what it returns holds for the bucket from now on. Where the rule changes
-    /// on no list it is done at once.
-    ///
-    /// # Errors
-    /// [`Refused`], with the layout as before.
+    /// Starts a change of one bucket's numbers, and returns the numbers to store. If no list's rule changes, the change
+    /// is complete at once. An error leaves the layout unchanged.
     pub fn change_numbers(&mut self, bucket: BucketNumbers, to: Numbers) -> Result<BucketNumbers, Refused> {
         if bucket.old.is_some() {
             return Err(Refused::Changing);
@@ -103,11 +97,11 @@ impl Layout {
         Ok(changing)
     }
 
-    /// Takes what a node says of itself: the version that it has adopted, and the lists (by partition and
-    /// [`since`](List::since)) in which it is synced now. Moves phases on where that suffices; says whether one did.
+    /// Takes a node's report: the version that it has adopted, and the lists (by partition and [`since`](List::since))
+    /// in which it is synced. Returns whether a phase advanced.
     ///
-    /// Of a partition whose epoch it does not know yet it is not believed: it may have lost since what it speaks of. It says
-    /// so again once it does.
+    /// A report on a partition whose epoch the node has not adopted is ignored, because the node may have lost the data
+    /// since. The node repeats it after adopting the epoch.
     pub fn report(
         &mut self,
         node: NodeId,
@@ -133,8 +127,8 @@ impl Layout {
         self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
     }
 
-    /// Moves phases on where nothing is missing any more; says whether one did. For whoever takes a bucket away: it may
-    /// have been the one that was waited for.
+    /// Advances every phase whose conditions are met, and returns whether any did. Call it after removing a bucket,
+    /// which may have blocked a phase.
     pub fn advance(&mut self, numbers: &[BucketNumbers]) -> bool {
         let numbers = distinct(numbers);
         let version = self.version + 1;
@@ -150,7 +144,7 @@ impl Layout {
         moved
     }
 
-    /// Forgets who is gone: no candidate, and in no list any more.
+    /// Forgets nodes that are neither candidates nor in a list.
     fn tidy(&mut self) {
         let listed: BTreeSet<NodeId> = self
             .assignments()
@@ -161,9 +155,9 @@ impl Layout {
         self.adopted.retain(|node, _| self.nodes.contains_key(node) || self.leaving.contains_key(node));
     }
 
-    /// A node has lost what it had acked, or cannot tell: it counts for nothing until it has merged what
-    /// [`refill`](Partition::refill) says and reports it. The epochs of its partitions rise, so that nobody counts an ack from
-    /// before towards a write that those it merges get only later.
+    /// Marks a node that has or may have lost acked data. It does not count until it has merged what
+    /// [`refill`](Assignment::refill) requires and reported that. The epochs of its partitions rise, so that its
+    /// earlier ack cannot count towards a write that its sources get only later.
     pub fn lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted.remove(&node);
@@ -183,8 +177,8 @@ impl Layout {
         }
     }
 
-    /// Leaves a history behind of which the end is not known: every version in it is below this one, and every epoch, so
-    /// that nobody who goes by that history is heard by anybody who goes by this one, nor the other way round.
+    /// Abandons a history whose end is unknown, by jumping above all its versions and epochs. Nodes of the two
+    /// histories then reject each other's requests.
     pub fn outrun(&mut self, by: u64) {
         self.version = self.version.saturating_add(by);
         self.planned = self.version;
@@ -193,12 +187,12 @@ impl Layout {
         }
     }
 
-    /// Goes on without nodes that are gone for ever (`--accept-loss`). They count for nothing any more; in partitions that
-    /// cannot go on so, they are struck from the present list, and the next one takes over what all the others hold. Where
-    /// none of the present list is left, those of the next take their place. Returns these partitions: acked writes may be
-    /// missing in them.
+    /// Continues without nodes that are gone for good (`--accept-loss`), which stop counting. In a partition that would
+    /// be stuck, they are struck from the current list, and the next list merges all remaining owners. If none of the
+    /// current list remains, the owners of the next list replace it. Returns these partitions, which may have lost
+    /// acked writes.
     ///
-    /// A partition where all of both lists are gone stays as it is: it needs another plan first.
+    /// A partition whose owners in both lists are all gone needs another plan first.
     pub fn force(&mut self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionId> {
         let version = self.version + 1;
         let rules = distinct(numbers);
@@ -219,7 +213,7 @@ impl Layout {
     }
 }
 
-/// The partition reads its next list already.
+/// The partition already reads from its next list.
 struct Reading;
 
 impl Assignment {
@@ -287,7 +281,7 @@ impl Assignment {
         }
     }
 
-    /// Whether it cannot go on without those who are gone; they are not synced.
+    /// Whether the partition cannot proceed without the nodes in `gone`, which must be unsynced already.
     fn is_stuck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         match &self.next {
             None => !numbers.iter().all(|&numbers| self.now.has_synced(numbers)),
@@ -296,20 +290,20 @@ impl Assignment {
         }
     }
 
-    /// Goes on without those who are gone; says whether it can.
+    /// Continues without the nodes in `gone`. Returns whether that changed anything.
     fn strike(&mut self, gone: &BTreeSet<NodeId>, version: u64, numbers: &[BucketNumbers]) -> bool {
         let mut next = match &self.next {
             Some(next) => next.clone(),
             None => Next { list: List::new(version, self.now.owners.clone()), reads: None },
         };
         if next.is_read_in_vain(gone, numbers) {
-            // What was acked is on W of the present list too, so there is a way back, and then another plan.
+            // Acked writes are on W owners of the current list too, so reads can return to it until another plan comes.
             next.reads = None;
         }
         if !self.now.can_be_merged(gone, numbers) {
             let mut left = self.now.struck(gone, numbers);
             if left.owners.is_empty() {
-                // What was acked since the transition began is on some of the next: each has to merge all of them.
+                // Writes acked since the transition began are on some next owners, so each must merge all of them.
                 left = List { since: version, ..next.list.struck(gone, numbers) };
                 next.reads = None;
             }
@@ -325,8 +319,8 @@ impl Assignment {
 }
 
 impl Assignment {
-    /// All of both lists are gone: reads ask nobody, so that another plan can replace the next list. Says whether they
-    /// did ask somebody.
+    /// When all owners of both lists are gone, stops reads from the next list so that another plan can replace it.
+    /// Returns whether reads used it.
     fn make_room(&mut self, version: u64) -> bool {
         let asked = self.next.as_mut().and_then(|next| next.reads.take()).is_some();
         if asked {
@@ -337,7 +331,7 @@ impl Assignment {
 }
 
 impl Next {
-    /// Whether reads ask it and too few are left of it that could answer, ever.
+    /// Whether reads use this list although too few of its owners remain to ever answer.
     fn is_read_in_vain(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         let left = |owners: &[NodeId]| owners.iter().filter(|node| !gone.contains(node)).count();
         let rules = numbers.iter().map(|&numbers| self.list.rule(numbers));
@@ -346,9 +340,8 @@ impl Next {
 }
 
 impl List {
-    /// Whether it can have these owners without a transition: the same ones count, and as many of them, for every
-    /// bucket; with the numbers that hold on it, and with those that hold from now on, so that no change of numbers is
-    /// left half done.
+    /// Whether the list can take these owners without a transition: every bucket keeps the same owners and quorum
+    /// sizes. That must hold under both the old and the new numbers, so that no change of numbers is left half done.
     fn can_become(&self, owners: &[NodeId], version: u64, numbers: &[BucketNumbers]) -> bool {
         let is_same = |since| {
             let wanted = Self::new(since, owners.to_vec());
@@ -357,8 +350,8 @@ impl List {
         !self.struck && is_same(self.since) && is_same(version)
     }
 
-    /// Takes another order and another tail, which no bucket counts yet: those in it hold all there is of a bucket that
-    /// may come to count them, for it is made after this.
+    /// Changes the order and the tail, which no bucket uses yet. The tail counts as synced, because any bucket that
+    /// uses it will be created later.
     fn reorder(&mut self, owners: Vec<NodeId>, numbers: &[BucketNumbers]) {
         self.owners = owners;
         let counted = self.counted(numbers);
@@ -369,7 +362,7 @@ impl List {
         self.synced = synced;
     }
 
-    /// How many of its first owners count for some bucket.
+    /// How many of its first owners some bucket uses.
     fn counted(&self, numbers: &[BucketNumbers]) -> usize {
         numbers.iter().map(|&numbers| self.rule(numbers).owners.len()).max().unwrap_or(self.owners.len())
     }
@@ -380,15 +373,14 @@ impl List {
         rule.owners.iter().filter(|&&node| self.is_synced(node)).count() >= rule.read
     }
 
-    /// Whether too few are left that would answer a read by it.
+    /// Whether too few owners remain that would answer a read under this list.
     fn is_unreadable(&self, numbers: BucketNumbers, refuses: impl Fn(NodeId) -> bool) -> bool {
         let rule = self.rule(numbers);
         let answering = rule.owners.iter().filter(|&&node| self.is_synced(node) && !refuses(node)).count();
         answering < rule.least_read
     }
 
-    /// Whether those who are not gone have, together, whatever was acked, and can tell: one synced owner makes the others
-    /// synced.
+    /// Whether the remaining owners together hold every acked write, and one is synced, so that it can sync the others.
     fn can_be_merged(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         numbers.iter().all(|&numbers| {
             let rule = self.rule(numbers);
@@ -401,7 +393,8 @@ impl List {
         self.rule(numbers).owners.iter().any(|node| self.is_synced(*node))
     }
 
-    /// What is left of it. Where nobody is synced all count as if they were: there is nothing better.
+    /// The list without the nodes in `gone`. If no remaining owner is synced, all count as synced, for lack of a better
+    /// source.
     fn struck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Self {
         let counted = self.owners.iter().copied().take(self.counted(numbers));
         let owners: Vec<_> = counted.filter(|node| !gone.contains(node)).collect();

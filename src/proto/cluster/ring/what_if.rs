@@ -8,7 +8,6 @@ use crate::cluster::ring::plan::Plan;
 use crate::cluster::ring::survives::Survives;
 use ringfort_base::id::NodeId;
 
-/// A change to try.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     Join(Candidate),
@@ -16,21 +15,20 @@ pub enum Change {
     Weigh(NodeId, u32),
 }
 
-/// What would come of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
     /// Nodes that own something, before and after.
     pub nodes: [usize; 2],
-    /// Copies of partitions that somebody gets who had none.
+    /// Copies of partitions that go to new owners.
     pub copies: usize,
-    /// What may be lost, as it is.
+    /// The failures that the cluster survives before the change.
     pub before: Survives,
-    /// And when all has moved.
+    /// The same after all data has moved.
     pub after: Survives,
 }
 
-/// Tries it, on the layout as it is when all that is under way is done. None where nobody would own anything, or the node is
-/// not one of the layout's.
+/// Applies the change to the layout as it will be after all transitions. `None` if no owner would remain, or the node
+/// is not in the layout.
 #[must_use]
 pub fn attempt(
     layout: &Layout,

@@ -7,7 +7,6 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// The graph, and what flows through it.
 #[derive(Default)]
 pub(super) struct Flow {
     /// Edges that leave a vertex.
@@ -38,8 +37,8 @@ impl Flow {
         edge
     }
 
-    /// Sends one unit along a path from source to sink that costs nothing, where there is room on all of it. The less
-    /// is left to [`run`](Self::run) the sooner it is done.
+    /// Sends one unit along a path from source to sink, if it costs nothing and has room. This leaves less work for
+    /// [`run`](Self::run).
     pub(super) fn push(&mut self, path: &[usize]) {
         if path.iter().all(|&edge| self.edges[edge].left > 0 && self.edges[edge].cost == 0) {
             path.iter().for_each(|&edge| self.send(edge));
@@ -69,7 +68,7 @@ impl Flow {
         edge.cost + potentials[from] - potentials[edge.to]
     }
 
-    /// Raises the potentials by the distances from the source; says whether the sink can be reached.
+    /// Raises the potentials by the distances from the source. Returns whether the sink is reachable.
     fn measure(&self, source: usize, sink: usize, potentials: &mut [i64]) -> bool {
         let mut distances = vec![i64::MAX; self.leaving.len()];
         distances[source] = 0;
@@ -97,7 +96,7 @@ impl Flow {
         true
     }
 
-    /// Some path along edges that lie on shortest ones.
+    /// Finds a shortest path.
     fn path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
         let mut came_by = vec![None; self.leaving.len()];
         let mut open = vec![source];

@@ -8,14 +8,12 @@ use std::collections::BTreeMap;
 
 use ringfort_base::limits::PARTITIONS;
 
-/// A node that owns something.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Member {
     pub(super) zone: usize,
     pub(super) weight: u64,
 }
 
-/// All of them.
 pub(super) struct Shares {
     pub(super) members: Vec<Member>,
     sizes: Vec<usize>,
@@ -34,27 +32,27 @@ impl Shares {
         self.members.get(node).map(|member| member.zone).unwrap_or_default()
     }
 
-    /// Owners that each zone has at least and at most among the first `len` of a list: as even as zones are large.
+    /// The minimum and maximum owners of each zone among the first `len` of a list: as even as the zones' sizes allow.
     fn bounds(&self, len: usize) -> Vec<(usize, usize)> {
         let holds = |most: usize| self.sizes.iter().map(|size| most.min(*size)).sum::<usize>() >= len;
         let most = (1..len).find(|&most| holds(most)).unwrap_or(len);
         self.sizes.iter().map(|&size| (size.min(most.saturating_sub(1)), size.min(most))).collect()
     }
 
-    /// How many more owners each zone may have in a partition that is to have `len` owners and has these. The most is all that
-    /// has to be watched: place by place zones fill up level by level, and of three places that are taken at once two
-    /// zones that may have two each have at least one.
+    /// How many more owners each zone may add to `owners` in a list of `len`. Checking the maximum is enough. Single
+    /// positions fill the zones level by level, and when three are taken at once, two zones that may have two each get
+    /// at least one.
     pub(super) fn room(&self, len: usize, owners: &[usize]) -> Vec<usize> {
         let has = |zone| owners.iter().filter(|&&owner| self.zone(owner) == zone).count();
         self.bounds(len).into_iter().enumerate().map(|(zone, (_, most))| most.saturating_sub(has(zone))).collect()
     }
 
-    /// Each node's share of the first `len` places.
+    /// Each node's share of the first `len` positions.
     pub(super) fn of(&self, len: usize) -> Vec<usize> {
         self.within(len, &vec![PARTITIONS; self.members.len()])
     }
 
-    /// The same where a node may have at most so many.
+    /// Like [`Self::of`], with a limit for each node.
     pub(super) fn within(&self, len: usize, most: &[usize]) -> Vec<usize> {
         let bounds = self.bounds(len);
         let mut zones = vec![0; bounds.len()];
@@ -64,7 +62,7 @@ impl Shares {
                 let (least, _) = bounds.get(zone).copied().unwrap_or_default();
                 (least * PARTITIONS).saturating_sub(zones.get(zone).copied().unwrap_or_default())
             };
-            // From here on all that is left is owed to zones that have too little.
+            // All remaining seats are owed to zones below their minimum.
             let owed_only = (0..zones.len()).map(owed).sum::<usize>() >= left;
             let may = |node: usize, zone: usize| {
                 let (_, limit) = bounds.get(zone).copied().unwrap_or_default();
@@ -74,7 +72,7 @@ impl Shares {
             };
             let all = self.members.iter().zip(&seats).enumerate();
             let next = all.filter(|(node, (member, _))| may(*node, member.zone)).max_by(|(a, left), (b, right)| {
-                // Of equals the first one, and it stays so whoever else is there.
+                // The first node wins a tie, regardless of the other nodes.
                 deserves(*left, *right).then(b.cmp(a))
             });
             let Some((node, (member, _))) = next else { break };
@@ -86,7 +84,7 @@ impl Shares {
     }
 }
 
-/// Compares weight per seat, as if half a seat had been given beside the next one.
+/// Webster's quotient: the weight divided by the seats plus one half.
 fn deserves((a, has): (&Member, &usize), (b, other): (&Member, &usize)) -> Ordering {
     let seats = |has: usize| u64::try_from(2 * has + 1).unwrap_or(u64::MAX);
     a.weight.saturating_mul(seats(*other)).cmp(&b.weight.saturating_mul(seats(*has)))
@@ -106,7 +104,7 @@ mod tests {
         assert_eq!(shares(&[(0, 9), (0, 1), (0, 1), (0, 1)]).of(3), [256, 171, 171, 170]);
         // Three zones: each has one owner of every partition, whatever it weighs.
         assert_eq!(shares(&[(0, 1), (1, 1), (2, 1), (2, 3)]).of(3), [256, 256, 64, 192]);
-        // Two: one of them has two owners of a partition, at least one each.
+        // Two zones: each has at least one owner of every partition, and one of them has two.
         assert_eq!(shares(&[(0, 1), (1, 9), (1, 9), (1, 9)]).of(3), [256, 171, 171, 170]);
         assert_eq!(shares(&[(0, 1), (0, 1), (1, 1), (1, 1)]).of(3), [192, 192, 192, 192]);
     }

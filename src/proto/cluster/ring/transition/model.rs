@@ -1,6 +1,6 @@
-//! Random histories of one partition against a model of its nodes: whatever plans, changes of numbers, stale coordinators,
-//! late messages, losses and deaths there are, a read finds what was acked before it began. And when the trouble ends,
-//! every transition does.
+//! Runs random histories of one partition against a model of its nodes. Despite plans, changes of numbers, stale
+//! coordinators, late messages, data loss and dead nodes, a read must find every write acked before it began. Once the
+//! faults stop, every transition must end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use ringfort_base::limits::PARTITIONS;
 const P: PartitionId = PartitionId(3);
 const NODES: u64 = 7;
 
-/// Strict ones: a weak bucket promises nothing here.
+/// Only strict numbers, because a weak bucket does not give this guarantee.
 const NUMBERS: [(u8, u8, u8); 8] =
     [(3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 3, 3), (5, 2, 4), (4, 3, 2), (2, 1, 2), (1, 1, 1)];
 
@@ -48,7 +48,7 @@ struct Node {
     /// What it has adopted: an index into the log.
     knows: usize,
     data: Data,
-    /// What it merged, by the list it is for and the list it is from.
+    /// The merged sources, by target list and source list.
     merged: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
     synced: BTreeSet<u64>,
     /// It lost its data and answers nothing until it has them again.
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// A coordinator of some age.
+    /// The log index that a possibly stale coordinator knows.
     fn view(&self, pick: u8) -> usize {
         let age = if pick < 128 { 0 } else { usize::from(pick - 128) / 16 };
         self.log.len().saturating_sub(1 + age)
@@ -131,7 +131,7 @@ impl World {
         Request { knows, bucket: usize::from(bucket) % self.log[knows].buckets.len(), answered: BTreeSet::new() }
     }
 
-    /// Whether a node takes a request that was made with this knowledge; where it knows less, it learns it first.
+    /// Whether a node accepts a request made at log index `knows`. A node that is behind catches up first.
     fn takes(&mut self, node: NodeId, knows: usize) -> bool {
         let epoch = self.log[knows].assignment().epoch;
         let mine = self.log[self.nodes[&node].knows].assignment().epoch;
@@ -160,7 +160,7 @@ impl World {
         self.log[knows].assignment().write_owners(self.log[knows].buckets[bucket]).collect()
     }
 
-    /// To one owner of one of the last writes.
+    /// Delivers one of the last writes to one owner.
     fn deliver_write(&mut self, back: u8, owner: u8) {
         let Some(write) = self.writes.len().checked_sub(1 + usize::from(back) % 4) else { return };
         let owners = self.write_owners(write);
@@ -235,7 +235,7 @@ impl World {
             let other = others[at];
             let data = self.nodes[&others[at]].data.clone();
             let giver = self.log[self.nodes[&other].knows].clone();
-            // Of a bucket that it does not know yet it has only copies of others.
+            // For a bucket that the source does not know yet, it has only other nodes' copies.
             let numbers = |bucket: usize| giver.buckets.get(bucket).copied();
             let gives =
                 |bucket: usize| numbers(bucket).is_some_and(|numbers| giver.assignment().gives(other, node, numbers));
@@ -249,8 +249,8 @@ impl World {
         if !wiped {
             merged.insert(node);
         }
-        // With W = 1 no others are enough, unless the operator knows that nothing was lost: a bucket with such numbers came
-        // later.
+        // With W = 1 no set of other owners is enough, unless the operator knows that nothing was lost because that
+        // bucket was created later.
         let Control { layout, buckets } = &self.log[knows];
         let mut all = buckets.iter().flat_map(|numbers| layout.assignment(P).now.rule(*numbers).owners);
         let accepted = wiped && all.all(|other| *other == node || merged.contains(other));
@@ -278,14 +278,14 @@ impl World {
 
     fn deliver_report(&mut self, at: usize) {
         let (node, adopted, synced) = self.mail.swap_remove(at);
-        // All partitions go through the same.
+        // All partitions have the same history.
         let synced: Vec<_> = PartitionId::all().flat_map(|p| synced.iter().map(move |since| (p, *since))).collect();
         self.command(|control| {
             control.layout.report(node, adopted, &synced, &control.buckets);
         });
     }
 
-    /// All that a node does of itself, with some of its peers.
+    /// A node's background work, with some of its peers.
     fn work(&mut self, node: NodeId, some: u8) {
         self.adopt(node, self.log.len() - 1);
         for from in 0..6_u8 {
@@ -339,7 +339,7 @@ impl World {
         });
     }
 
-    /// What the state machine does beside it: drops numbers that are settled, makes a bucket.
+    /// The state machine's other work: it drops settled numbers and creates buckets.
     fn settle(&mut self, which: u8, with: u8) {
         self.command(|control| {
             for bucket in &mut control.buckets {
@@ -363,12 +363,12 @@ impl World {
         }
     }
 
-    /// One at a time, and where the numbers are made for it.
+    /// Wipes one node at a time, and only if the numbers tolerate that.
     fn wipe(&mut self, id: NodeId, luck: u8) {
         if !luck.is_multiple_of(4) || !self.gone.is_empty() || self.nodes.values().any(|node| node.refills) {
             return;
         }
-        // What a bucket lets one owner ack alone, that one alone can lose, and nothing brings it back.
+        // A write that one owner acked alone would be lost for good.
         let Control { layout, buckets } = self.newest();
         let assignment = layout.assignment(P);
         if buckets.iter().any(|numbers| assignment.is_owner(id, *numbers) && !assignment.is_elsewhere(id, *numbers)) {
@@ -379,7 +379,7 @@ impl World {
         self.nodes.insert(id, Node { knows, refills: true, ..Node::default() });
     }
 
-    /// A node is gone for ever, and the operator goes on without it: what nobody else among the owners held is lost.
+    /// A node is gone for good and the operator accepts the loss of what no other owner held.
     fn kill(&mut self, id: NodeId, luck: u8) {
         if !luck.is_multiple_of(4) || self.gone.len() > 2 || self.nodes.values().any(|node| node.refills) {
             return;
@@ -397,7 +397,7 @@ impl World {
         if !forced.contains(&P) {
             return;
         }
-        // What is under way is acked without them or not at all.
+        // Writes in flight are acked without the gone nodes or not at all.
         for write in &mut self.writes {
             write.answered.retain(|node| !gone.contains(node));
         }
@@ -407,7 +407,7 @@ impl World {
         let mut held = BTreeSet::new();
         for bucket in 0..self.newest().buckets.len() {
             for node in &self.newest().assignment().now.owners {
-                // An owner of before that is an owner again may not know it yet, and forget.
+                // A former owner that is an owner again may not know that yet, and may drop its data.
                 let Node { knows, data, .. } = &self.nodes[node];
                 let Control { layout, buckets } = &self.log[*knows];
                 if !buckets.get(bucket).is_some_and(|numbers| layout.may_forget(*node, P, *numbers)) {
@@ -421,7 +421,7 @@ impl World {
         }
     }
 
-    /// All that is alive does all it can, and the dead are replaced.
+    /// Lets all live nodes finish their work, and replaces the dead ones.
     fn heal(&mut self) {
         let living: Vec<_> = self.nodes.keys().copied().filter(|node| !self.gone.contains(node)).collect();
         for _ in 0..12 {
