@@ -22,45 +22,41 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::{Runtime, worker};
 
-/// How old the figures of all machines may be that a page shows: a little less than the beat of live pages.
+/// Maximum age of the figures on a page: a little less than the refresh interval of live pages.
 const ACTIVITY_FRESH: Duration = Duration::from_secs(4);
-/// How long a page waits for them when nobody has looked before.
+/// How long a page waits for fresh figures before it shows the previous ones.
 const ACTIVITY_PATIENCE: Duration = Duration::from_millis(300);
 
-/// What is told by marks on a chart: it may be why a line bends.
+/// Timeline entries that charts mark, because they may explain a change in a line.
 const MARKED: [Kind; 6] =
     [Kind::NodeStarted, Kind::MemberDown, Kind::MemberUp, Kind::LayoutCommitted, Kind::Ordered, Kind::ConfigReloaded];
 
-/// What all machines did lately.
+/// Recent activity of all machines.
 #[derive(Debug, Clone, Default)]
 pub struct Activity {
-    /// Those that answered.
+    /// Only the machines that answered.
     pub machines: BTreeMap<NodeId, MachineActivity>,
-    /// What changed, oldest first.
+    /// Oldest first.
     pub changes: Vec<Change>,
     pub sizes: BTreeMap<BucketId, BucketSize>,
     /// Partitions whose content nobody has counted yet.
     pub uncounted: usize,
 }
 
-/// One machine.
 #[derive(Debug, Clone, Default)]
 pub struct MachineActivity {
     /// Oldest first.
     pub samples: Vec<Sample>,
-    /// The last minute in one.
+    /// The last minute as one sample.
     pub minute: Option<Sample>,
 }
 
-/// Something that changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub at_ms: u64,
-    /// For people.
     pub text: String,
 }
 
-/// Collects what all nodes did lately.
 pub struct Activities {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -83,7 +79,7 @@ impl Activities {
         }
     }
 
-    /// What all machines did lately, as of a few seconds ago. Whoever asks first waits for it a moment.
+    /// The activity as of a few seconds ago. The caller that triggers a refresh waits briefly for it.
     pub async fn recent(self: &Arc<Self>, range: Range) -> Arc<Activity> {
         let known = self.cache.lock().get(&range).cloned();
         let fresh = if range == Range::Fine { ACTIVITY_FRESH } else { ACTIVITY_FRESH * 5 };
@@ -91,7 +87,7 @@ impl Activities {
             return Arc::clone(known);
         }
         let before = known.map(|(_, known)| known).unwrap_or_default();
-        // Others who ask meanwhile get what was before.
+        // Concurrent callers get the previous result.
         self.cache.lock().insert(range, (time::mono(), Arc::clone(&before)));
         let asking = worker::spawn("looking at all machines", self.clone().look_at_all(range));
         match tokio::time::timeout(ACTIVITY_PATIENCE, asking).await {
@@ -100,7 +96,7 @@ impl Activities {
         }
     }
 
-    /// As [`Self::activity`], but of now, and it waits for every machine that answers.
+    /// Like [`Self::recent`], but always collects, and waits for every machine that answers.
     pub(super) async fn look_at_all(self: Arc<Self>, range: Range) -> Arc<Activity> {
         let begun = time::mono();
         let me = self.cluster.who.node;
@@ -141,7 +137,7 @@ impl Activities {
         marked.map(|entry| Change { at_ms: entry.at_ms(), text: entry.text }).collect()
     }
 
-    /// For another node, or for this one.
+    /// This node's response to an activity request.
     pub fn activity_to_tell(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
         let range = Range::ALL.into_iter().find(|range| range.span().as_secs() >= span_s).unwrap_or(Range::Month);
         let history = self.sampler.history(range);

@@ -58,38 +58,36 @@ mod rejections;
 mod roots;
 mod twins;
 
-/// For so long clocks have to differ: one that is being set is wrong for a moment.
+/// How long clocks must differ before the alarm is raised. A clock that is being set is briefly wrong.
 const CLOCK_SKEW_DOUBT: Duration = Duration::from_secs(15);
-/// A sync that takes longer is told of while it lasts: the disk hangs.
+/// A sync that takes longer raises an alarm while it is still running.
 const SYNC_HANGS: Duration = Duration::from_secs(3);
-/// What moves and has brought nothing for so long is stuck: a hundred times what a partition without data takes.
+/// A transfer without progress for this long is stuck. It is a hundred times what an empty partition takes.
 const TRANSFER_STUCK: Duration = Duration::from_secs(60);
-/// Alarms that one node tells another: each kind once for each of many machines.
+/// Alarms in one response to another node: enough for every code on each of many machines.
 const ALARMS_TOLD_MAX: usize = 256;
-/// The disk's end is an alarm when it is nearer: a working day to act in.
+/// A disk that will be full within this time raises an alarm. It leaves a working day to act.
 const FORECAST_ALARM: Duration = Duration::from_secs(24 * 3600);
 
-/// Damage that was told of.
 #[derive(Debug, Default)]
 struct ReportedDamage {
     times: u64,
     fresh: bool,
 }
 
-/// An alarm, and who tells it.
+/// An alarm and the nodes that report it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ReportedAlarm {
-    /// As one of them tells it.
+    /// As the first of those nodes reports it.
     pub alarm: serde_json::Value,
     pub told_by: Vec<NodeId>,
 }
 
-/// The alarms of all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AllAlarms {
-    /// In the order of who was asked first, which is that of how much they matter there.
+    /// In the order in which the nodes were asked. Each node lists its most important alarms first.
     pub alarms: Vec<ReportedAlarm>,
-    /// Who did not answer, and why.
+    /// The nodes that did not answer, with the reason.
     pub unanswered: BTreeMap<NodeId, &'static str>,
 }
 
@@ -114,14 +112,13 @@ pub struct Alarms {
     board: Mutex<Board>,
     still: Mutex<Stall>,
     damage: Mutex<ReportedDamage>,
-    /// Lines of the log that were dropped when it was last looked.
+    /// Dropped log lines at the last check.
     dropped: Mutex<u64>,
     held_back: Mutex<HeldBack>,
     refused_threads: Mutex<RefusedThreads>,
     faults: Mutex<Faults>,
     /// Why there is no local control socket.
     no_socket: OnceLock<String>,
-    /// What others said of themselves.
     heard: Mutex<gossiped::FirstReported>,
 }
 
@@ -168,8 +165,8 @@ impl Alarms {
         }
     }
 
-    /// What an operator should know now: roots before what follows from them, worst first. What others say of themselves is
-    /// among it.
+    /// The current alarms, including those that peers gossip about themselves. Causes precede their consequences, and
+    /// the worst come first.
     #[must_use]
     pub fn list(&self) -> Vec<Alarm> {
         let mut alarms = self.alarms_seen();
@@ -179,7 +176,7 @@ impl Alarms {
         fold(alarms)
     }
 
-    /// What this node sees itself.
+    /// The alarms that this node detects itself.
     pub(crate) fn alarms_seen(&self) -> Vec<Alarm> {
         let found = self.findings();
         let now = Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() };
@@ -191,7 +188,7 @@ impl Alarms {
         raised
     }
 
-    /// The alarms of all nodes; one that several tell is given once.
+    /// The alarms of all nodes, without duplicates.
     pub async fn of_all(&self) -> AllAlarms {
         let mut all = AllAlarms { alarms: Vec::new(), unanswered: BTreeMap::new() };
         for said in self.cluster.diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_to_tell() }).await {
@@ -216,7 +213,7 @@ impl Alarms {
         all
     }
 
-    /// For another node.
+    /// This node's response to an alarms request.
     pub fn alarms_to_tell(&self) -> DiagnosisResponse {
         let alarms = self.alarms_seen();
         let written = alarms.iter().take(ALARMS_TOLD_MAX).filter_map(|alarm| serde_json::to_vec(alarm).ok());
@@ -235,7 +232,7 @@ impl Alarms {
         found.extend(self.config_refused());
         found.extend(self.findings_of_this_node());
         found.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.own_findings(self.me())));
-        // Read on another node's screen, "here" is nowhere.
+        // Name this node, because the alarm is also shown on other nodes.
         let me = self.me();
         let called = self.called();
         for finding in found.iter_mut().filter(|finding| finding.key.subject == me) {
@@ -250,7 +247,7 @@ impl Alarms {
         Subject::Node(self.cluster.who.node)
     }
 
-    /// This node, for people.
+    /// This node as `Node ID (NAME)`.
     fn called(&self) -> String {
         let me = self.cluster.who.node;
         let name =
@@ -430,7 +427,7 @@ impl Alarms {
         Some(Finding::new(Code::TransferStuck, self.me(), cause, to_do))
     }
 
-    /// What is wrong with others, or with all together.
+    /// Findings about other nodes and about the cluster as a whole.
     pub(crate) fn findings_of_the_cluster(&self) -> Vec<Finding> {
         let state = self.control.state();
         let mut found = self.of_quorums(&state);
@@ -496,7 +493,7 @@ impl Alarms {
 }
 
 impl AllAlarms {
-    /// Who answers did not vanish: one that says so lost its own way to it.
+    /// Drops reports that a node vanished if that node answered. The reporter has only lost its own link to it.
     fn drop_refuted(&mut self) {
         let unanswered = &self.unanswered;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
@@ -540,7 +537,7 @@ fn of_clock(node: NodeId, off_ms: i64) -> Finding {
     );
     let to_do =
         "Correct the clock, and use NTP to keep it correct. Until then, an older write may replace a newer one.";
-    // A clock that is being set is wrong for a moment, and what is said of one is a few seconds old.
+    // A clock that is being set is briefly wrong, and gossip about it is a few seconds old.
     Finding { doubt_ms: millis(CLOCK_SKEW_DOUBT), ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do) }
 }
 
@@ -561,7 +558,7 @@ fn of_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
     Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do)
 }
 
-/// With a capital and a full stop.
+/// Adds a capital and a full stop.
 fn sentence(words: &str) -> String {
     let mut letters = words.chars();
     let first = letters.next().map(|first| first.to_uppercase().to_string()).unwrap_or_default();

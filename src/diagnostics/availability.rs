@@ -1,4 +1,4 @@
-//! Drives `proto::diagnostics::availability`: looks each second whether all data can be read and written through this
+//! Drives `proto::diagnostics::availability`: checks each second whether all data can be read and written through this
 //! machine, keeps the record in `blackbox/availability.json`, and merges the records of all machines.
 
 use std::collections::BTreeSet;
@@ -33,15 +33,14 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 
 const TICK: Duration = Duration::from_secs(1);
-/// After a longer time between two looks the process was frozen or asleep, and saw nothing.
+/// A longer gap between two checks means that the process was frozen or asleep and observed nothing.
 const AWAY_MS: u64 = 5000;
 /// A machine that is killed loses this much of its record.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
-/// How long the overview shows one result: it is drawn every second.
+/// How long the overview, which is drawn every second, reuses one result.
 const CACHED: Duration = Duration::from_secs(10);
-/// Outages that a view lists.
 const OUTAGES_MAX: usize = 200;
-/// A machine with one of these takes no writes.
+/// A machine with one of these alarms accepts no writes.
 const UNWRITABLE: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
 
 pub struct Availability {
@@ -66,7 +65,7 @@ pub struct AvailabilityView {
     pub outage_count: usize,
     /// The latest first.
     pub outages: Vec<OutageView>,
-    /// Time that only these machines saw counts as down.
+    /// Time that only these machines observed counts as down.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -77,7 +76,7 @@ pub struct OutageView {
     pub cause: String,
 }
 
-/// As the text of a mail.
+/// Formats the view for a mail.
 impl fmt::Display for AvailabilityView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "Availability since {}: {} %.", self.since, self.percent)?;
@@ -88,7 +87,7 @@ impl fmt::Display for AvailabilityView {
 }
 
 impl Availability {
-    /// Reads the record. One that cannot be read begins anew.
+    /// Reads the record, or starts a new one if it is unreadable.
     pub fn open(runtime: &Runtime, sinks: Arc<SinkService>) -> Self {
         let file = runtime.disk.dir().join(blackbox::DIR).join("availability.json");
         let record =
@@ -106,7 +105,6 @@ impl Availability {
         }
     }
 
-    /// Looks until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut looked_ms = None;
         let mut saved = time::mono();
@@ -120,7 +118,7 @@ impl Availability {
             let since = if was_watching { Since::Watching } else { Since::Away };
             let is_new = !dates::is_too_early(now_ms) && self.record.lock().look(now_ms, since, cause);
             let stops = self.stopping.has_begun();
-            // In a task of its own: a disk that hangs must not look like a machine that was away.
+            // A separate task saves, so that a hung disk does not look like a frozen machine.
             if (is_new || stops || saved.elapsed() >= SAVE_EVERY) && saving.as_ref().is_none_or(|it| it.is_finished()) {
                 (saved, saving) =
                     (time::mono(), Some(worker::spawn("saving the availability", Arc::clone(&self).save())));
@@ -135,7 +133,7 @@ impl Availability {
         }
     }
 
-    /// Without a sync: the other machines have seen the same time.
+    /// Does not sync, because the other machines record the same period.
     async fn save(self: Arc<Self>) {
         let file = self.file.clone();
         let record = self.record();
@@ -189,7 +187,7 @@ impl Availability {
         self.record.lock().clone()
     }
 
-    /// By the records of all machines.
+    /// Merges the records of all machines.
     pub async fn view(&self) -> AvailabilityView {
         let (records, unanswered) =
             self.cluster.ask_all(Question::Availability, ASK_WITHIN, async { self.record() }).await;
@@ -210,7 +208,7 @@ impl Availability {
         }
     }
 
-    /// The same, up to a few seconds old.
+    /// Like [`Self::view`], but up to [`CACHED`] old.
     pub async fn recent_view(&self) -> AvailabilityView {
         if let Some((_, view)) = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < CACHED) {
             return view;

@@ -1,7 +1,7 @@
-//! The black box keeps a node's logs on other machines (Armstrong: "N streams to N+1"). Each node sends new lines
-//! to the next two nodes of the committed layout, preferring other zones. They store them under
-//! `blackbox/peers/NODE/BOOK`. Sending resumes behind the receiver's last line. New lines go out at once, and
-//! an idle machine still sends its figures.
+//! The black box keeps a node's logs on other machines (Armstrong: "N streams to N+1"). Each node sends new lines to
+//! its watchers: the next two nodes of the committed layout, preferring other zones. They store them under
+//! `blackbox/peers/NODE/LOG`. Sending resumes after the receiver's last line. New lines go out at once, and an idle
+//! machine still sends its figures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -49,28 +49,28 @@ const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
 const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
 /// Bytes of each other log in the box of one watched node.
 const BOX_OTHER_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Nodes that keep the logs of one.
+/// Nodes that keep a copy of each node's logs.
 const WATCHERS: usize = 2;
-/// Bytes of a log that are sent to one who keeps it at a time, once in [`BOX_EVERY`].
+/// Bytes of a log that go to a watcher per [`BOX_EVERY`].
 const BOX_PAGE_BYTES_MAX: usize = 256 * 1024;
-/// Between two times: what was logged before a sudden death reaches others unless it is of this last moment.
+/// The pause between two sends. A sudden crash loses only the lines of this last interval.
 const BOX_EVERY: Duration = Duration::from_millis(500);
-/// Bytes of a log that are sent to one who begins to keep it, or fell far behind: the last minutes, not all weeks.
+/// Bytes of a log that go to a watcher that is new or far behind: the last minutes, not weeks.
 const BOX_TAIL_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// How long one who did not take lines is left alone.
+/// The wait before a retry when a watcher did not accept lines.
 const BOX_AGAIN: Duration = Duration::from_secs(5);
-/// Lines that are taken from another node at a time.
+/// Lines accepted from another node in one request.
 const BOX_LINES_MAX: usize = 4096;
 
-/// Where logs are, under the data directory.
+/// The directory of the logs, under the data directory.
 pub const DIR: &str = "blackbox";
-/// Where other nodes' logs are, under `blackbox`.
+/// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
-/// Logs that are sent; each is a directory under `blackbox`, whose lines begin as those of a log do.
+/// The logs that are sent. Each is a directory under `blackbox`, and all have the line head of the main log.
 pub(super) const LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
-// All that is kept of one node: its logs, their indexes, its crash reports.
+// The logs, indexes and crash reports of one node must fit into its box.
 const _: () = assert!(
     BOX_LOG_BYTES_MAX + 2 * BOX_OTHER_BYTES_MAX + BOX_INDEX_BYTES_MAX + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX
 );
@@ -81,15 +81,15 @@ struct Open {
     last: Option<u64>,
 }
 
-/// How far one who keeps a log has come.
+/// How much of a log a watcher has.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
-    /// Where to read on here; none before it was asked.
+    /// The next position to read in the local log. `None` until the watcher has reported its last line.
     position: Option<u64>,
     not_before: Option<Instant>,
 }
 
-/// What is sent at a time.
+/// One batch of lines to send.
 struct Tail {
     lines: Vec<Blob>,
     next: u64,
@@ -126,7 +126,7 @@ impl BlackBox {
         }
     }
 
-    /// Sends the tails of this node's logs to those who keep them, until the node stops.
+    /// Sends new lines of this node's logs to its watchers until the node stops.
     pub async fn run(self: Arc<Self>) {
         let Some(logs) = self.logs().cloned() else { return };
         let mut written = logs.written();
@@ -154,7 +154,7 @@ impl BlackBox {
                         _again = filled.changed() => {}
                     }
                 }
-                // What comes at once goes at once.
+                // Batches the lines of a burst.
                 tokio::time::sleep(BOX_EVERY).await;
             };
             tokio::select! {
@@ -164,7 +164,7 @@ impl BlackBox {
         }
     }
 
-    /// Sends what is next; whether the other one has all of the log then.
+    /// Sends the next batch. Returns whether the watcher then has the whole log.
     async fn send_tail(&self, to: NodeId, log: &'static str, progress: &mut Progress) -> bool {
         if progress.not_before.is_some_and(|not_before| time::mono() < not_before) {
             return false;
@@ -172,13 +172,13 @@ impl BlackBox {
         let sent = self.try_send_tail(to, log, progress).await;
         progress.not_before = sent.is_none().then(|| time::mono() + BOX_AGAIN);
         if sent.is_none() {
-            // It may be another one by then, or have lost what it had.
+            // By the next attempt the watcher may have been replaced or have lost its copy.
             progress.position = None;
         }
         sent.unwrap_or(false)
     }
 
-    /// `None` where the other one did not answer or refused, or the own log cannot be read.
+    /// `None` if the watcher did not answer or refused, or if the local log is unreadable.
     async fn try_send_tail(&self, to: NodeId, log: &'static str, progress: &mut Progress) -> Option<bool> {
         let reader = logs::reader(self.blackbox_dir().join(log));
         if reader.bytes().ok()? == 0 {
@@ -214,7 +214,7 @@ impl BlackBox {
         Some(ended)
     }
 
-    /// There is something new in a log beside the log.
+    /// Wakes the sender after an append to the timeline or the figures.
     pub(crate) fn fill_box(&self) {
         self.filled.send_modify(|times| *times += 1);
     }
@@ -223,27 +223,27 @@ impl BlackBox {
         self.disk.dir().join(DIR)
     }
 
-    /// Where a log of another node is kept here.
+    /// The directory of the local copy of another node's log.
     pub(crate) fn box_of(&self, node: NodeId, log: &str) -> PathBuf {
         self.blackbox_dir().join(PEERS_DIR).join(node.to_string()).join(log)
     }
 
-    /// How far a log of a node is kept here.
+    /// Reports the last stamp in the local copy of a log of `from`.
     pub async fn box_end(&self, from: NodeId, log: String) -> DiagnosisResponse {
         self.with_box(from, log, |open| DiagnosisResponse::LogEnd(open.last)).await
     }
 
-    /// Keeps lines of another node.
+    /// Appends lines of another node to the local copy.
     pub async fn keep_lines(&self, from: NodeId, log: String, lines: Vec<Blob>) -> DiagnosisResponse {
         if lines.len() > BOX_LINES_MAX || self.disk.check_space().is_err() {
             return DiagnosisResponse::Refused("there is no room for lines of others now".to_owned());
         }
         let append = move |open: &mut Open| {
-            // A page that comes twice has the last line of the box in it.
+            // A page that is sent twice contains the last stored line.
             let is_last = |line: &Blob| logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == open.last);
             let known = lines.iter().position(is_last).map_or(0, |at| at + 1);
             for line in lines.into_iter().skip(known) {
-                // Its own lines only, and none that is here already.
+                // Accept only new lines that the sender wrote itself.
                 let mark =
                     logs::read_mark(&line.0).filter(|mark| open.last.is_none_or(|last| follows(mark.stamp, last)));
                 let is_own = logline::head(&line.0).is_some_and(|head| head.key.node == from);
@@ -261,7 +261,7 @@ impl BlackBox {
         self.with_box(from, log, append).await
     }
 
-    /// Does something with the box of another node; opens it where it is not.
+    /// Runs `work` on the copy of another node's log, and opens it first if needed.
     async fn with_box(
         &self,
         of: NodeId,
@@ -278,7 +278,7 @@ impl BlackBox {
                 let opened =
                     open(&dir, log).map_err(|source| NodeError::Io { doing: "opening a black box", source })?;
                 vacant.insert(opened);
-                // More than there can be: the oldest one goes.
+                // Remove the oldest box if there are too many.
                 if let Some(gone) = make_room(&peers, of) {
                     boxes.retain(|(node, _), _| *node != gone);
                 }
@@ -288,7 +288,7 @@ impl BlackBox {
         done.await.unwrap_or(DiagnosisResponse::Nothing)
     }
 
-    /// Keeps the log of this process in the data directory; the first word counts.
+    /// Starts storing the log of this process in the data directory. Only the first call counts.
     pub fn keep_log(&self, logs: &Logs) {
         if let Err(error) = logs.keep(&self.blackbox_dir().join(logs::LOG_DIR), self.cluster.who.node) {
             tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
@@ -297,25 +297,25 @@ impl BlackBox {
         let _already_kept = self.logs.set(logs.clone());
     }
 
-    /// The log of this process; none in tools and tests that keep none.
+    /// The log of this process. `None` in tools and tests that keep no log.
     #[must_use]
     pub(crate) fn logs(&self) -> Option<&Logs> {
         self.logs.get()
     }
 }
 
-/// See [`tail`].
 const READING: &str = "reading the own books";
 
-/// Whether a line with this stamp is new to a box that ends with `last`. A much lower one is: the sender's clock was set back.
+/// Whether `stamp` is new to a box that ends with `last`. A much lower stamp is new: the sender's clock was set back.
 fn follows(stamp: u64, last: u64) -> bool {
     stamp > last || Stamp(last - stamp).ms() >= LOG_AHEAD_MS_MAX
 }
 
-/// Where to go on for a box that ends with this stamp. Only positions give the order of a log: a wrong clock upsets the stamps.
+/// The position at which to resume for a box that ends with `known`. Only positions order a log, because a wrong clock
+/// disturbs the stamps.
 fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
     let Some(known) = known else { return Ok(0) };
-    // That very line, or the one before it if a power cut took it.
+    // Find that line, or the one before it if a power cut lost it.
     for since in [known, 0] {
         let want = Want { since, until: known, lines_max: 1, ..Want::default() };
         if let Some(line) = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything)?.lines.first() {
@@ -341,7 +341,7 @@ fn open(dir: &Path, log: &str) -> io::Result<Open> {
     Ok(Open { writer, last })
 }
 
-/// Removes the box that was written to longest ago, where there are too many. Whose it was.
+/// If there are too many boxes, removes the least recently written one and returns its node.
 fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
     let written = |dir: &Path| {
         let files = LOGS.iter().filter_map(|log| std::fs::read_dir(dir.join(log)).ok()).flatten().flatten();
@@ -359,12 +359,12 @@ fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
     }
     boxes.sort();
     let (_, oldest) = boxes.into_iter().find(|(_, node)| *node != but)?;
-    // What stays is tried again with the next box.
+    // A failed removal is retried when the next box opens.
     let _stays = std::fs::remove_dir_all(peers.join(oldest.to_string()));
     Some(oldest)
 }
 
-/// Who keeps the logs of a node: the next two that own something, those of other zones first.
+/// The nodes that keep the logs of `me`: the next two that own partitions, preferring other zones.
 pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
     let owns = |node: &NodeId| state.layout.lists(*node);
     let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
@@ -378,7 +378,7 @@ pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
 
 fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
     let mut others = others.to_vec();
-    // Behind this node first, then round to the lowest.
+    // Higher ids first, then wrap around to the lowest.
     others.sort_by_key(|(node, theirs)| (*theirs == zone, *node < me, *node));
     let mut zones = BTreeSet::new();
     let (first, rest): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, zone)| zones.insert(*zone));

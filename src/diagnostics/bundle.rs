@@ -1,6 +1,6 @@
-//! A diagnostics bundle: what is known of the whole cluster in one ZIP file, for people who cannot reach the site. Any machine
-//! makes it, also for those that are gone. Each part has its own time; what fails is said, and the rest goes on. It is made and
-//! kept in memory, so that a full disk does not matter.
+//! A diagnostics bundle: the state of the whole cluster in one ZIP file, for people who cannot reach the site. Any
+//! machine can make it, and it also covers machines that are gone. Each part has its own deadline, and a failed part is
+//! reported without stopping the rest. Bundles are made and kept in memory, so that a full disk does not matter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
@@ -57,23 +57,21 @@ mod report;
 pub mod sealed;
 mod secrets;
 
-/// How long one part of a diagnostics bundle may take: a machine that hangs must not keep the others' news back.
+/// The deadline of one part. A hung machine must not hold back the data of the others.
 const BUNDLE_PART_BUDGET: Duration = Duration::from_secs(20);
-/// How far back a bundle looks.
+/// How much history a bundle covers.
 const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Bytes of log lines in a bundle: a bundle has each line three times, and is made in memory.
 const BUNDLE_LOG_BYTES: usize = 32 * 1024 * 1024;
-/// Bytes of a bundle.
 const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
-/// Bytes of a small one: with base64 around it most mail servers take it.
+/// Bytes of a small bundle. Most mail servers accept this size after base64 encoding.
 const SMALL_BUNDLE_BYTES_MAX: usize = 6 * 1024 * 1024;
 /// Bundles that stay in memory.
 const BUNDLES_KEPT: usize = 2;
 
-/// What is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BundleOptions {
-    /// It has to fit into a mail.
+    /// The bundle must fit into a mail.
     pub small: bool,
     /// Names and addresses become pseudonyms.
     pub hide_names: bool,
@@ -85,11 +83,11 @@ pub struct FileView {
     pub path: String,
     pub bytes: usize,
     pub sha256: String,
-    /// Who was asked for it, or which files it is made of.
+    /// The machines that were asked for it, or the files that it is made from.
     pub source: &'static str,
-    /// How long it took to get it.
+    /// How long it took to collect.
     pub took_ms: u64,
-    /// Why it is not there, or not whole.
+    /// Why it is missing or incomplete.
     pub missing: Option<String>,
 }
 
@@ -102,29 +100,28 @@ pub struct BundleView {
     /// Only the vendor can read it.
     pub encrypted: bool,
     pub files: Vec<FileView>,
-    /// What the pseudonyms in it stand for. Empty for all but its maker and admins.
+    /// What the pseudonyms stand for. Only the maker and admins see this, and it is empty for others.
     pub names: BTreeMap<String, String>,
 }
 
-/// A bundle.
 pub struct Bundle {
     /// Without the table of pseudonyms: see [`Self::view_for`].
     pub view: BundleView,
     names: BTreeMap<String, String>,
     /// None in the rescue console, which hides no names.
     maker: Option<Caller>,
-    /// A ZIP file; where the vendor has a key, encrypted to it.
+    /// The ZIP file, encrypted to the vendor's key if there is one.
     pub bytes: Bytes,
-    /// The same, for who looks into it here.
+    /// The unencrypted ZIP file, for local inspection.
     zip: Bytes,
     /// The first section of its report as text, with the same pseudonyms.
     pub(super) findings: String,
-    /// Bytes of a part when it was mailed last.
+    /// The part size with which it was last mailed.
     pub(super) part_bytes: Mutex<Option<usize>>,
 }
 
 impl Bundle {
-    /// What this caller may know of it.
+    /// The view, with the table of pseudonyms if the caller is the maker or an admin.
     #[must_use]
     pub fn view_for(&self, caller: &Caller) -> BundleView {
         // The maker may come back from another address, or in another session.
@@ -134,14 +131,14 @@ impl Bundle {
         BundleView { names, ..self.view.clone() }
     }
 
-    /// What the file is called.
+    /// The file name.
     #[must_use]
     pub fn name(&self) -> String {
         let ending = if self.view.encrypted { "zip.age" } else { "zip" };
         format!("ringfort-{}.{ending}", self.view.id)
     }
 
-    /// One of its files, for who wants to see it before it goes.
+    /// Extracts one file, so that a user can review it before the bundle is sent.
     #[must_use]
     pub fn file(&self, path: &str) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
@@ -150,7 +147,7 @@ impl Bundle {
     }
 }
 
-/// Something that is asked for.
+/// The result of one collector.
 struct Part {
     name: &'static str,
     source: &'static str,
@@ -226,27 +223,20 @@ impl Bundles {
         }
     }
 
-    /// The bundles that were made here lately, the newest first.
+    /// The recent bundles of this node, newest first.
     #[must_use]
     pub fn list(&self) -> Vec<Arc<Bundle>> {
         self.kept.lock().iter().cloned().collect()
     }
 
-    /// One of them.
-    ///
-    /// # Errors
-    /// Where it is not kept any more.
     pub fn get(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
         let missing = || NodeError::NotFound { what: "bundle", name: id.to_owned() };
         self.list().into_iter().find(|bundle| bundle.view.id == id).ok_or_else(missing)
     }
 
-    /// Makes one, and tells the audit where that can be changed now.
-    ///
-    /// # Errors
-    /// Where a secret would be in it.
+    /// Makes a bundle, and records that in the audit log if possible. Fails if the bundle would contain a secret.
     pub async fn make(self: &Arc<Self>, caller: &Caller, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
-        // One at a time: each takes memory.
+        // One at a time, because each takes memory.
         let _alone = self.making.lock().await;
         let parts = self.bundle_parts(options).await;
         let state = self.control.state();
@@ -291,7 +281,7 @@ impl Bundles {
         future::join_all(parts).await
     }
 
-    /// How each machine is inside; of one that is gone, its last minutes.
+    /// The internal state of each machine, or its last minutes if it is gone.
     async fn machines_inside(&self) -> Result<Value, String> {
         let members = self.membership.list();
         let asked = members.iter().map(|member| async {
@@ -336,7 +326,7 @@ impl Bundles {
         let begun = time::mono();
         let mut silent = BTreeMap::new();
         let mut more = true;
-        // What there is in time is better than nothing.
+        // Stop early enough to return a partial result before the deadline.
         while more && count < max && bytes < BUNDLE_LOG_BYTES && begun.elapsed() < BUNDLE_PART_BUDGET / 2 {
             let query = LogQuery { before, lines_max: 1000, ..LogQuery::default() };
             let page = self.log_search.page(&query).await.map_err(|error| error.to_string())?;
@@ -369,7 +359,7 @@ fn point(sample: &Sample) -> Value {
         "disk_free": sample.disk_free })
 }
 
-/// Packs what the files of one machine tell, where no node runs that could be asked.
+/// Packs documents read from the files of one machine, for use when no node runs.
 pub(super) fn pack_files(
     documents: Vec<(&'static str, Result<Value, String>)>,
     data: &Path,
@@ -381,7 +371,6 @@ pub(super) fn pack_files(
     pack(parts, Names::Shown, &Secrets::of(data, &State::default(), None), options, me, vendor)
 }
 
-/// Everything into one file.
 fn pack(
     parts: Vec<Part>,
     mut names: Names,
@@ -431,7 +420,7 @@ fn pack(
     }
 }
 
-/// Of everything that can be long, older lines say the least. None where few are left.
+/// Drops the older half of the log lines, the least useful of the long parts. `None` if few lines are left.
 fn halve_log(documents: &mut Documents) -> Option<()> {
     let log = documents.get_mut("log")?.as_object_mut()?;
     let lines = log.get_mut("lines")?.as_array_mut().filter(|lines| lines.len() > 100)?;

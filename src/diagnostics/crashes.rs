@@ -41,16 +41,15 @@ pub mod refused_start;
 pub mod view;
 pub mod whole_program;
 
-/// Panics of one kind that are reported a minute; the others are counted in the next report.
+/// Panics of one kind that are reported per minute. The rest are counted in the next report.
 const PANICS_A_MINUTE: usize = 3;
-/// Kinds of panics that are told apart at a time.
+/// Kinds of panics that are tracked at a time.
 const PANIC_KINDS: usize = 64;
-/// How often what could not be delivered is tried again.
+/// The retry interval for undelivered reports.
 const CRASH_DELIVERY_EVERY: Duration = Duration::from_secs(15);
-/// How often the list of peers is compared with what is written down, when nothing tells of a change.
+/// How often the peer list is compared with its file when no change is signalled.
 const PEER_LIST_EVERY: Duration = Duration::from_secs(5);
 
-/// A minute.
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// How often each cause was reported lately.
@@ -61,12 +60,12 @@ struct Repeats(BTreeMap<String, RepeatCount>);
 struct RepeatCount {
     since: Instant,
     reported: usize,
-    /// Of those that were not.
+    /// Panics that were not reported.
     more: u64,
 }
 
 impl Repeats {
-    /// Whether one more of this cause is reported, and how many were not before it.
+    /// `Some` if this panic is to be reported, with the number suppressed before it.
     fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
         if self.0.len() >= PANIC_KINDS && !self.0.contains_key(cause) {
             self.0.retain(|_, often| now.saturating_duration_since(often.since) < WINDOW);
@@ -115,7 +114,7 @@ impl CrashReports {
         Crashes::of(self.disk.dir())
     }
 
-    /// Reports panics, delivers what is not delivered yet, and keeps the list of whom a crash sender calls, until the node stops.
+    /// Reports panics, delivers pending reports, and keeps the crash sender's peer list current, until the node stops.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
         let mut moved = self.control.moved();
         let mut lists = tokio::time::interval(PEER_LIST_EVERY);
@@ -194,7 +193,7 @@ impl CrashReports {
         }
     }
 
-    /// Gives a report to two peers, or to all that there are.
+    /// Sends a report to two peers, or to all if there are fewer.
     async fn deliver(&self, id: &CrashId) {
         let blackbox_peers = self.ends.blackbox_peers();
         let wanted = CRASH_COPIES.min(blackbox_peers.len());
@@ -205,7 +204,7 @@ impl CrashReports {
         });
         let mut kept = 0;
         match report.await {
-            // One of nobody, as earlier releases made where the identity was gone: no other node takes it.
+            // Earlier releases made reports without a node if the identity was gone. No peer accepts those.
             Ok(Some(report)) if report.node != self.cluster.who.node => kept = wanted,
             Ok(Some(report)) => {
                 let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
@@ -218,7 +217,7 @@ impl CrashReports {
                     );
                 }
             }
-            // Gone or damaged: nobody can be given it any more.
+            // A missing or damaged report can never be delivered.
             Ok(None) => kept = wanted,
             Err(error) => {
                 tracing::warn!(%error, id = id.as_str(), "a crash report cannot be read and is not sent on");
@@ -230,7 +229,7 @@ impl CrashReports {
         }
     }
 
-    /// Logs it and tells it as an event, unless that was told better.
+    /// Logs the report and records an event, unless a better report of the same end has done so.
     fn tell_crash(&self, report: &Report) {
         let Report { node, name, kind, reason, .. } = report;
         tracing::warn!(%node, id = report.id.as_str(), kind = kind.name(), reason, "a crash report is kept");
@@ -243,7 +242,7 @@ impl CrashReports {
         self.timeline.record_events(vec![Event::of_node(kind, *node, format!("node {node} ({name}) {how}"))]);
     }
 
-    /// Keeps a report of another node, which must be its own.
+    /// Stores a report from another node. The report must be about the sender.
     pub async fn keep_crash(&self, from: NodeId, bytes: &[u8]) -> DiagnosisResponse {
         if bytes.len() > CRASH_BYTES_MAX {
             return DiagnosisResponse::Nothing;
@@ -259,7 +258,7 @@ impl CrashReports {
                 return DiagnosisResponse::Nothing;
             }
         };
-        // One at a time: each makes room for itself.
+        // One at a time, because each makes room for itself.
         static TURN: Mutex<()> = Mutex::new(());
         let crashes = self.crash_files();
         let kept = worker::block("keeping a crash report", move || {
@@ -281,7 +280,7 @@ impl CrashReports {
         }
     }
 
-    /// Answers a crash sender, who may ask for one thing only.
+    /// Answers a crash sender, which may only ask this node to store a report.
     pub async fn answer_crash_sender(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
             Ok(RequestFrame { request: Request::Diagnosis(request), .. }) => {
@@ -306,19 +305,19 @@ impl CrashReports {
         .encode()
     }
 
-    /// The reports that this node keeps, in short.
+    /// Summaries of the reports stored here.
     pub async fn find_crashes(&self) -> DiagnosisResponse {
         let reports = list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
         DiagnosisResponse::Crashes(reports.iter().map(|short| Blob(short.encode().into())).collect())
     }
 
-    /// The reports that this node keeps and that say something, in short.
+    /// Summaries of the reports stored here that match `search`.
     pub async fn search_crashes(&self, search: &Search) -> DiagnosisResponse {
         let filter = match Filter::new(search) {
             Ok(filter) => filter,
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
-        // Each reads a disk and uses a core for a moment, as looking through a log does.
+        // Uses the permit for log searches, because it also reads the disk and occupies a core briefly.
         let Ok(turn) = self.permits.enter_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
@@ -334,7 +333,7 @@ impl CrashReports {
         })
     }
 
-    /// A whole report, where this node keeps it.
+    /// A whole report, if this node stores it.
     pub async fn find_crash(&self, id: &str) -> DiagnosisResponse {
         let Some(id) = CrashId::parse(id) else { return DiagnosisResponse::Crash(None) };
         let crashes = self.crash_files();
@@ -345,7 +344,6 @@ impl CrashReports {
     }
 }
 
-/// The crash reports in a data directory.
 pub async fn list(data: &Path) -> Result<Listing, NodeError> {
     let crashes = Crashes::of(data);
     let doing = "listing crash reports";

@@ -1,5 +1,5 @@
-//! The doctor of a running node: reads everything stored and checks it, names what is damaged. The doctor of a node
-//! that does not run is [`offline`].
+//! The doctor of a running node reads and checks everything stored, and names what is damaged. [`offline`] does that
+//! for a stopped node.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -25,18 +25,16 @@ pub mod offline;
 /// Damaged keys listed by name; further ones are only counted.
 const NAMED_MAX: usize = 100;
 
-/// How a check went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Ok,
-    /// Works, but someone should look.
+    /// Works, but needs attention.
     Warn,
     /// Does not work.
     Fail,
 }
 
-/// One check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
     pub name: &'static str,
@@ -59,23 +57,20 @@ impl Check {
     }
 }
 
-/// A key whose stored bytes are damaged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DamagedKey {
-    /// The bucket's name, or its number where the name is not known.
+    /// The bucket's name, or its number if the name is unknown.
     pub bucket: String,
     /// The key, with unprintable bytes escaped.
     pub key: String,
-    /// What does not fit.
     pub reason: String,
 }
 
-/// All checks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct Examination {
-    /// In the order they were made.
+    /// In the order in which they ran.
     pub checks: Vec<Check>,
-    /// Keys that answer `corrupt`, by name.
+    /// Keys that answer `corrupt`.
     pub damaged: Vec<DamagedKey>,
 }
 
@@ -94,7 +89,7 @@ impl Examination {
     }
 }
 
-/// Counts and names what is damaged while all objects pass by.
+/// Counts and names damaged objects during a scan.
 struct Tally {
     objects: u64,
     damaged: u64,
@@ -179,10 +174,7 @@ impl Doctor {
         }
     }
 
-    /// Reads everything stored and checks it.
-    ///
-    /// # Errors
-    /// [`NodeError::Io`] where the check itself failed.
+    /// Reads and checks everything stored. Damage is part of the result, not an error.
     pub async fn examine(self: &Arc<Self>) -> Result<Examination, NodeError> {
         let place = self.permits.long_job()?;
         let this = self.clone();

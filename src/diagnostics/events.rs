@@ -13,7 +13,7 @@ use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent};
 
 pub mod watcher;
 
-/// Names an event: `NODE.START.NUMBER`. Another node, and each life of a node, counts its own.
+/// Identifies an event: `NODE.START.NUMBER`. Each run of each node counts separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
     pub node: NodeId,
@@ -22,7 +22,6 @@ pub struct EventId {
 }
 
 impl EventId {
-    /// Reads one.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(str::parse::<u64>);
@@ -39,33 +38,32 @@ impl fmt::Display for EventId {
     }
 }
 
-/// An event for programs.
+/// An event as the API shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct EventView {
     pub id: String,
     pub kind: &'static str,
     /// When this node saw it.
     pub at: String,
-    /// With whom, where it is about a node.
+    /// The node that the event is about, if any.
     pub node: Option<NodeId>,
     pub code: Option<&'static str>,
-    /// For people.
     pub text: String,
 }
 
-/// What follows an event.
+/// The events after a given one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Following {
-    /// Whether there was more than what is given: it is not kept, or was another node's.
+    /// Whether events are missing, because they are no longer kept or the given id is from another node or run.
     pub missed: bool,
-    /// In order.
+    /// Oldest first.
     pub events: Vec<EventView>,
-    /// To ask for those behind.
+    /// The id from which to continue.
     pub last: EventId,
 }
 
 impl Timeline {
-    /// That this node read its configuration anew.
+    /// Records that this node reloaded its configuration.
     pub(crate) fn record_reload(&self, by: &str, changed: &str) {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
@@ -83,13 +81,13 @@ impl Timeline {
         self.append_to_timeline(events);
     }
 
-    /// Hears of further events.
+    /// Signals each new event.
     #[must_use]
     pub fn new_events(&self) -> watch::Receiver<u64> {
         self.last_seq.subscribe()
     }
 
-    /// All that is kept behind this one; without one, all that is kept.
+    /// The kept events after `id`, or all of them without an id.
     #[must_use]
     pub fn events_after(&self, id: Option<EventId>) -> Following {
         let mine = EventId { node: self.cluster.who.node, start: self.start_number(), seq: 0 };
@@ -98,7 +96,7 @@ impl Timeline {
         let rest = kept.after(known.map_or(0, |id| id.seq));
         let last = EventId { seq: kept.last(), ..mine };
         let events = rest.events.into_iter().map(|told| view(EventId { seq: told.seq, ..mine }, told)).collect();
-        // Who asks for the first time cannot have missed anything.
+        // A first request cannot have missed anything.
         Following { missed: id.is_some() && (known.is_none() || rest.missed), events, last }
     }
 

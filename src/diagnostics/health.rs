@@ -21,27 +21,27 @@ use ringfort_store::space;
 
 mod files;
 
-/// Requests between two looks at the disk below which the node rests, probes and scrapes included: memory that a burst
-/// before took goes back then.
+/// With at most this many requests between two disk checks, including probes and scrapes, the node is idle and frees
+/// the memory of an earlier burst.
 const RESTING_REQUESTS_MAX: u64 = 20;
-/// Looks at the disk after which a node that rests gives memory back again: half a minute.
+/// Disk checks after which an idle node frees memory again: half a minute.
 const RESTING_LOOKS: u64 = 60;
 /// The index writer may make no progress for this long before an alarm is raised: far above any compaction stall.
 const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
-/// How often free space is looked at: at full speed about 30 MiB are written in between.
+/// At full speed about 30 MiB are written between two checks.
 const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Notices when a burst of requests is over.
 #[derive(Default)]
 struct Rest {
     seen: u64,
-    /// Looks since the node was last busy.
+    /// Checks since the node was last busy.
     quiet: u64,
 }
 
 impl Rest {
-    /// Whether to give memory back, from how many requests the node has answered so far: when its rest begins, and then now
-    /// and then, as the work for other nodes takes memory too.
+    /// Whether to return memory to the system, given the total of answered requests. True when the node becomes idle
+    /// and then periodically, because work for other nodes takes memory too.
     fn is_due(&mut self, answered: u64) -> bool {
         let busy = answered.saturating_sub(self.seen) > RESTING_REQUESTS_MAX;
         (self.seen, self.quiet) = (answered, if busy { 0 } else { self.quiet + 1 });
@@ -71,7 +71,6 @@ impl DiskMonitor {
         }
     }
 
-    /// Looks at free space and the index now.
     pub fn check_disk(&self) -> std::io::Result<()> {
         self.look_at_roots();
         let space = space::look(self.disk.dir())?;
@@ -129,14 +128,15 @@ impl DiskMonitor {
             let mut health = self.disk.health.write();
             health.index_lacked_room |= failure.full || health.disk_full;
             let lacked_room = health.index_lacked_room;
-            // A new start does not help before there is room.
+            // A restart does not help until there is room.
             let room = health.space.is_some_and(|space| !space.is_short(self.disk.reserve()));
             drop(health);
             if room && !self.stopping.has_begun() {
                 if lacked_room {
-                    // Its tables are whole and the journal has the rest: no rebuild, which would need as much room again.
+                    // The tables are intact and the journal has the rest. Skip the rebuild, which would need as much
+                    // room again.
                     tracing::error!(reason = failure.reason, "the index found no room; the process starts anew");
-                    // Without last words: there is room, so writes would be taken while they are said.
+                    // Skip `last_words`: there is room, so the node would accept writes while it sends them.
                     exit::die(Exit::TryAgain);
                 }
                 end_for_rebuild(&index, &failure.reason);
@@ -149,12 +149,12 @@ impl DiskMonitor {
     }
 }
 
-/// The next start reads what the index's tables still hold into a new one.
+/// Exits, so that the next start rebuilds the index from what its tables still hold.
 fn end_for_rebuild(index: &Path, reason: &str) {
     tracing::error!(reason, "the index failed; the process starts anew and rebuilds it");
     if let Err(error) = salvage::ask_for_rebuild(index, reason) {
         tracing::error!(%error, "the wish for a rebuild could not be noted");
     }
-    // Its report says why; last words would only keep those waiting whom the next start serves.
+    // The crash report gives the reason. `last_words` would only delay the restart that clients wait for.
     exit::die(Exit::TryAgain);
 }

@@ -29,12 +29,12 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::{Runtime, procfs, worker};
 
-/// Bytes in which a node says how it is inside: some hundred tasks and keys of the configuration take 40 KiB.
+/// The limit for a node's report. A few hundred tasks and configuration keys take 40 KiB.
 const INSIDE_BYTES_MAX: usize = 1024 * 1024;
-/// Files that are looked at for it, of each kind: beyond it the figure is too small, and the look still short.
+/// Files of each kind that a report examines. Beyond this the figure is too low, but the scan stays short.
 const INSIDE_FILES_MAX: usize = 20_000;
 
-/// How a node is inside.
+/// The internal state of a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Inside {
     pub node: u64,
@@ -42,16 +42,16 @@ pub struct Inside {
     pub release: String,
     pub at: String,
     pub process: ProcessView,
-    /// Seconds in which tasks and threads were how busy; 0 when it has just begun.
+    /// The seconds that `busy_percent` of the tasks covers. 0 just after the start.
     pub window_s: u64,
-    /// The busiest first.
+    /// Busiest first.
     pub threads: Vec<ThreadView>,
-    /// The busiest first.
+    /// Busiest first.
     pub tasks: Vec<TaskView>,
-    /// Who asked most for values in the last minute; nobody where all together asked little.
+    /// The clients with the most value requests in the last minute. Empty if there were few requests in all.
     #[serde(default)]
     pub askers: Vec<ClientView>,
-    /// What it sees of the others. Older releases tell none.
+    /// Its view of the other nodes. Older releases send none.
     #[serde(default)]
     pub peers: Vec<PeerView>,
     pub disk: DiskView,
@@ -59,26 +59,25 @@ pub struct Inside {
     pub config: Vec<ConfigLine>,
 }
 
-/// A process. What the kernel does not tell is null.
+/// A figure that the kernel does not provide is null.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessView {
     pub pid: u32,
-    /// The one that started it, and starts it again.
+    /// The process that started it and restarts it.
     pub supervisor_pid: Option<u32>,
-    /// Seconds since it began.
     pub uptime_s: u64,
-    /// Bytes in memory.
+    /// Resident bytes.
     pub memory: Option<u64>,
-    /// The most there ever were.
+    /// The peak of `memory`.
     pub memory_peak: Option<u64>,
-    /// How many it may have.
+    /// The limit of `memory`.
     pub memory_limit: Option<u64>,
-    /// What the machine has left.
+    /// Free bytes of memory on the machine.
     pub machine_free: Option<u64>,
-    /// Files that are open, of all kinds.
+    /// Open files of all kinds.
     pub open_files: u64,
     pub open_files_max: u64,
-    /// Of those that are open, sockets.
+    /// How many of the open files are sockets.
     pub sockets: u64,
     /// Percent of one processor that its service or container may use.
     #[serde(default)]
@@ -88,15 +87,15 @@ pub struct ProcessView {
     pub late_percent: Option<u64>,
 }
 
-/// A thread.
+/// Threads of one name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ThreadView {
-    /// Its name; those of the runtime have one in common.
+    /// The threads of the runtime share one name.
     pub name: String,
     pub count: u64,
-    /// What the kernel says they do: `running`, `sleeping`, `waits for a disk`, `stopped`.
+    /// The state in the kernel: `running`, `sleeping`, `waits for a disk` or `stopped`.
     pub state: String,
-    /// Milliseconds of a processor that they have had.
+    /// Total processor time.
     pub cpu_ms: u64,
 }
 
@@ -104,33 +103,33 @@ pub struct ThreadView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskView {
     pub name: String,
-    /// `kept`: begun again when it fails; `vital`: the process ends; `once` and `blocking`: over, as it would be anyway.
+    /// What happens on a failure. `kept`: the task restarts. `vital`: the process ends. `once` and `blocking`: the task
+    /// just ends.
     pub kind: String,
     pub running: u64,
     pub begun: u64,
     pub failed: u64,
-    /// How often one was begun again.
+    /// Restarts.
     pub begun_again: u64,
-    /// Of what is kept or vital, since when it runs.
+    /// When a kept or vital task started.
     pub since: Option<String>,
-    /// When the last one failed,
+    /// When the last one failed.
     pub failed_at: Option<String>,
     pub failure: Option<String>,
     /// Milliseconds that they kept threads busy.
     pub busy_ms: u64,
     /// Percent of one processor in the window.
     pub busy_percent: f64,
-    /// The longest turn in milliseconds: so long nobody else had its thread.
+    /// The longest poll, during which no other task could use its thread.
     pub longest_ms: f64,
 }
 
-/// What is on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskView {
     pub path: String,
-    /// Bytes that are free there.
+    /// Bytes.
     pub free: Option<u64>,
-    /// Bytes that there are.
+    /// Bytes.
     pub total: Option<u64>,
     /// Bytes in each part of the directory.
     pub parts: Vec<(String, u64)>,
@@ -142,11 +141,11 @@ pub struct ConfigLine {
     pub key: String,
     pub value: String,
     pub source: String,
-    /// What was read since and waits for a restart.
+    /// A reloaded value that takes effect at the next restart.
     pub pending: Option<String>,
 }
 
-/// Parts of the data directory whose size is told.
+/// Parts of the data directory whose sizes are reported.
 const PARTS: [&str; 6] = ["journal", "index", "control", "blackbox", "crashes", "bundles"];
 
 #[derive(Clone)]
@@ -182,7 +181,6 @@ impl Introspection {
         }
     }
 
-    /// How a node is inside, this one or another.
     pub async fn inside_of(self: &Arc<Self>, node: NodeId) -> Result<Arc<Inside>, &'static str> {
         let DiagnosisResponse::Inside(Blob(found)) =
             self.cluster.diagnose_one(node, &DiagnosisRequest::Inside, self.answer_inside()).await?
@@ -196,10 +194,10 @@ impl Introspection {
         Ok(Arc::new(inside))
     }
 
-    /// What was seen last of a node, at once; it is looked at again where that is old. For pages that somebody watches.
+    /// Returns the cached report at once, and refreshes it in the background if it is old. For live pages.
     pub fn inside_lately(self: &Arc<Self>, node: NodeId) -> (Option<Arc<Inside>>, Option<&'static str>) {
         let mut seen = self.cache.lock();
-        // Only of those that are here: who is gone is forgotten.
+        // Forget nodes that are no longer members.
         let state = self.control.state();
         seen.retain(|node, _| state.members.contains_key(node));
         if !state.members.contains_key(&node) {
@@ -220,19 +218,19 @@ impl Introspection {
         self.note_inside(node, &looked);
     }
 
-    /// Keeps what was seen, for those who watch.
+    /// Caches a report for live pages.
     pub fn note_inside(&self, node: NodeId, looked: &Result<Arc<Inside>, &'static str>) {
         let mut seen = self.cache.lock();
         let before = seen.remove(&node).and_then(|seen| seen.inside);
         let (inside, why) = match looked {
             Ok(inside) => (Some(Arc::clone(inside)), None),
-            // What it was like before it went is worth more than nothing.
+            // Keep the last report of a node that has stopped answering.
             Err(why) => (before, Some(*why)),
         };
         seen.insert(node, Cached { at: time::mono(), inside, why, is_asked: false });
     }
 
-    /// How this node is inside, as it is told to others.
+    /// This node's report, as a response.
     pub async fn answer_inside(self: &Arc<Self>) -> DiagnosisResponse {
         let this = self.clone();
         let looked = worker::block("looking inside itself", move || Ok(this.look_inside())).await;
@@ -300,7 +298,7 @@ fn process(started: Instant, late_percent: u64) -> ProcessView {
     }
 }
 
-/// Open files, and how many of them are sockets; of the first [`INSIDE_FILES_MAX`].
+/// Counts open files and the sockets among them, up to [`INSIDE_FILES_MAX`].
 fn files() -> (u64, u64) {
     let Ok(files) = fs::read_dir("/proc/self/fd") else { return (0, 0) };
     let mut count = (0, 0);
@@ -313,7 +311,7 @@ fn files() -> (u64, u64) {
     count
 }
 
-/// Bytes of the files in a directory and those below it; of the first [`INSIDE_FILES_MAX`].
+/// Bytes of the files under a directory, for up to [`INSIDE_FILES_MAX`] entries.
 fn size_of(dir: &Path) -> u64 {
     let mut open = vec![dir.to_owned()];
     let mut bytes = 0_u64;
@@ -327,7 +325,7 @@ fn size_of(dir: &Path) -> u64 {
             match entry.metadata() {
                 Ok(metadata) if metadata.is_dir() => open.push(entry.path()),
                 Ok(metadata) => bytes += metadata.len(),
-                // It went in between.
+                // It was removed meanwhile.
                 Err(_) => {}
             }
         }
@@ -382,7 +380,7 @@ fn threads() -> Vec<ThreadView> {
         let known = threads.entry(name).or_insert(fresh);
         known.count += 1;
         known.cpu_ms += cpu_ms;
-        // Of several the one that does most is told.
+        // Report the most active state among threads of one name.
         if known.state.is_empty() || state == "running" || (state == "waits for a disk" && known.state == "sleeping") {
             known.state = state.to_owned();
         }
@@ -392,9 +390,9 @@ fn threads() -> Vec<ThreadView> {
     threads
 }
 
-/// Name, state and milliseconds of a processor, from a thread's `stat`.
+/// Name, state and processor milliseconds, from a thread's `stat`.
 fn thread_of(stat: &str) -> Option<(String, &'static str, u64)> {
-    /// The kernel counts in hundredths, whatever it is built with: `USER_HZ` is part of its interface.
+    /// The kernel counts in hundredths of a second however it is built: `USER_HZ` is part of its interface.
     const TICK_MS: u64 = 10;
     let (front, rest) = stat.rsplit_once(')')?;
     let name = front.split_once('(')?.1.to_owned();

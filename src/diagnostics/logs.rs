@@ -34,30 +34,30 @@ pub mod layer;
 pub mod merged;
 mod stderr;
 
-/// Bytes of the log of one node: a million lines, which is months of a node at rest and a day of one in trouble.
+/// Bytes of one node's log: a million lines, which last months on an idle node and a day on one in trouble.
 const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
-/// Lines that wait for the disk: a second of several storms.
+/// Queued lines: one second of several floods.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
-/// Bytes that wait for the disk.
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long the writer of the log rests when nothing comes: what was dropped is told, and a changed level ends, this late.
+/// How long the writer sleeps when idle. Reports of dropped lines and the expiry of changed levels are at most this
+/// late.
 const LOG_TICK: Duration = Duration::from_millis(500);
-/// How often the log is synced while lines come: a power cut takes no more than this.
+/// How often the log is synced while lines arrive. A power cut loses at most this much.
 const LOG_SYNC_EVERY: Duration = Duration::from_secs(5);
 /// Levels that may be changed at a time.
 const LOG_LEVELS_MAX: usize = 32;
-/// How long a level may be changed: over a night in which something is waited for.
+/// The longest time for a changed level: enough to wait overnight for a problem.
 const LOG_LEVEL_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// In front of every filter, so that one that names them wins. The warnings of `h2` are about what clients send, one for
-/// each frame, and whoever may connect could fill the disk with them. `openraft` tells of every step, and of a node that
-/// does not answer as of an error; what matters of it is told by `control`.
+/// Precedes every filter, so that a filter that names these crates wins. `h2` warns once per bad frame from a client,
+/// so anyone who can connect could fill the disk. `openraft` logs every step, and logs a silent node as an error.
+/// `control` reports what matters of that.
 const QUIET: &str = "h2=error,openraft=off";
 
-/// Of what the log says about itself.
+/// The target of the log's messages about itself.
 const TARGET: &str = "ringfort::log";
 
-/// Where the log of this node's log is, under the data directory.
+/// The directory of this node's log, under `blackbox`.
 pub const LOG_DIR: &str = "log";
 
 /// How standard error is written.
@@ -69,35 +69,33 @@ enum Style {
     Plain,
 }
 
-/// A level that was changed for a time.
+/// A temporary change of a log level.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct Raised {
-    /// Of this part of the program.
     pub target: String,
-    /// To this, and less important ones not.
+    /// The least important level that is logged.
     pub level: Level,
-    /// Until then, milliseconds since 1970.
+    /// Milliseconds since 1970.
     pub until_ms: u64,
 }
 
-/// Why a level is not changed. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LevelError {
     #[error("`{target}` is not a part of the program: write it as ringfort::store, or h2")]
     Target { target: String },
-    /// Too long, or not at all.
+    /// The duration is out of range.
     #[error("a level is changed for 1 s to {} h; nothing was changed", LOG_LEVEL_FOR_MAX.as_secs() / 3600)]
     For,
     #[error("{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or set one of those anew")]
     TooMany,
 }
 
-/// What waits for the disk.
+/// Lines that wait for the disk.
 #[derive(Default)]
 struct Queue {
     records: VecDeque<Record>,
     bytes: usize,
-    /// Since the last look: there was no room.
+    /// Lines dropped for lack of room since the writer last emptied the queue.
     dropped: u64,
     closing: bool,
 }
@@ -107,10 +105,10 @@ struct Inner {
     queue: Mutex<Queue>,
     filled: Condvar,
     flood: Mutex<Flood<Site>>,
-    /// What did not go into the log, ever.
+    /// Total lines that did not reach the log.
     lost: AtomicU64,
     shown: Mutex<StderrWriter>,
-    /// Lines that standard error did not take.
+    /// Lines that standard error did not accept.
     unshown: AtomicU64,
     written: watch::Sender<u64>,
     filter: Mutex<Filtering>,
@@ -124,13 +122,12 @@ struct Filtering {
     handle: Option<reload::Handle<EnvFilter, Registry>>,
 }
 
-/// The log, once there is one.
 struct LogFile {
     dir: PathBuf,
     writer: Mutex<Option<thread::JoinHandle<()>>>,
 }
 
-/// A place in the code that logs.
+/// A call site that logs.
 #[derive(Debug, Clone, Copy)]
 struct Site(&'static Metadata<'static>);
 
@@ -174,39 +171,38 @@ impl LogClock for Logs {
     }
 }
 
-/// What is counted of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct LogCounts {
-    /// Lines that were dropped because one place in the code logged too much.
+    /// Lines dropped because one call site logged too much.
     pub flooded: u64,
-    /// Lines that did not go into the log: there was no room in the queue, or on the disk.
+    /// Lines dropped because the queue or the disk was full.
     pub lost: u64,
     /// Lines that were not shown on standard error, because nobody reads it.
     pub unshown: u64,
 }
 
-/// Reads what the log of a log wants to know of a line.
+/// Extracts from a line what the log's index needs.
 #[must_use]
 pub fn read_mark(line: &[u8]) -> Option<Mark> {
     let head = logline::head(line)?;
     Some(Mark { stamp: head.key.stamp.0, level: head.level.number(), marks: head.marks })
 }
 
-/// Who reads a log of log lines in this directory.
 #[must_use]
 pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
 }
 
-/// The last stamp for a search that names no end: it leaves out what a clock wrote while it was ahead, unless the search begins
-/// there. `box_end` is the last stamp in the black box of another node, whose clock may have been ahead until it ended.
+/// The last stamp for a search without an end. It excludes lines written while a clock was ahead, unless the search
+/// begins there. `box_end` is the last stamp in the black box of another node, whose clock may have been ahead until it
+/// ended.
 pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_ms(time::wall_ms().max(box_end.map_or(0, Stamp::ms)));
     latest_ms.filter(|latest_ms| since_ms <= *latest_ms).map_or(u64::MAX, |latest_ms| Stamp::end_of_ms(latest_ms).0)
 }
 
 impl Logs {
-    /// A log that nothing is said to yet, and that writes nothing.
+    /// The log receives nothing until [`Self::listen`], and writes no file until [`Self::keep`].
     #[must_use]
     pub fn new() -> Self {
         let style = match (io::stderr().is_terminal(), is_journal(&io::stderr())) {
@@ -230,7 +226,7 @@ impl Logs {
         }))
     }
 
-    /// Hears everything that is logged in this process from now on, by this filter.
+    /// Installs this log as the global subscriber, with `filter`.
     pub fn listen(&self, filter: &str) {
         let (env, handle) = reload::Layer::new(parse(QUIET, filter, &[]));
         let subscriber = Registry::default().with(env).with(layer::Layer::new(self.clone()));
@@ -241,14 +237,14 @@ impl Logs {
         filtering.handle = Some(handle);
     }
 
-    /// Changes what is logged; levels that were changed for a time stay so.
+    /// Replaces the filter. Temporary levels stay in force.
     pub fn set_filter(&self, filter: &str) {
         let mut filtering = self.0.filter.lock();
         filter.clone_into(&mut filtering.base);
         filtering.apply();
     }
 
-    /// Changes the level of a part of the program for a time.
+    /// Changes the level of a target for a time.
     pub fn raise(&self, target: &str, level: Level, for_ms: u64) -> Result<Raised, LevelError> {
         check_level(target, for_ms)?;
         let raised = Raised { target: target.to_owned(), level, until_ms: time::wall_ms().saturating_add(for_ms) };
@@ -262,13 +258,12 @@ impl Logs {
         Ok(raised)
     }
 
-    /// Levels that are changed for a time.
     #[must_use]
     pub fn raised(&self) -> Vec<Raised> {
         self.0.filter.lock().raised.clone()
     }
 
-    /// Ends changes whose time is over.
+    /// Ends the temporary levels that have expired.
     fn end_raised(&self) {
         let now_ms = time::wall_ms();
         // An end beyond this was set by a clock that was ahead.
@@ -287,7 +282,7 @@ impl Logs {
         }
     }
 
-    /// A stamp for what this node says now.
+    /// The stamp for a line that is logged now.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         let wall_ms = time::wall_ms();
@@ -296,7 +291,7 @@ impl Logs {
         next(before.unwrap_or_else(|last| last))
     }
 
-    /// Another node has said something with this stamp: what is said here from now on is later.
+    /// Takes in a stamp from another node, so that later local stamps are higher.
     pub fn hear(&self, stamp: Stamp) {
         let wall_ms = time::wall_ms();
         let _same = self.0.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| {
@@ -305,10 +300,8 @@ impl Logs {
         });
     }
 
-    /// Begins to keep a log, in this directory; what was said before goes into it too.
-    ///
-    /// # Errors
-    /// Of the operating system; what is logged goes to standard error only.
+    /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go to standard error
+    /// only.
     pub fn keep(&self, dir: &Path, node: NodeId) -> io::Result<()> {
         let bounds = Bounds { segment_bytes: LOG_SEGMENT_BYTES, total_bytes: LOG_BYTES_MAX };
         let writer = Writer::open(dir, bounds, read_mark)?;
@@ -325,30 +318,29 @@ impl Logs {
         Ok(())
     }
 
-    /// Writes what waits, and ends the writer.
+    /// Writes the queued lines and stops the writer.
     pub fn close(&self) {
         self.0.queue.lock().closing = true;
         self.0.filled.notify_all();
         let writer = self.0.log.get().and_then(|log| log.writer.lock().take());
         if let Some(writer) = writer {
-            // What ended it is in no log.
+            // A panic of the writer cannot be logged.
             let _ended = writer.join();
         }
     }
 
-    /// Who reads the log of this log; none before there is one.
+    /// `None` before [`Self::keep`].
     #[must_use]
     pub fn log(&self) -> Option<Reader> {
         self.0.log.get().map(|log| reader(log.dir.clone()))
     }
 
-    /// Rises with every batch of lines that is in the log.
+    /// Counts the batches written to the log.
     #[must_use]
     pub fn written(&self) -> watch::Receiver<u64> {
         self.0.written.subscribe()
     }
 
-    /// What is counted.
     #[must_use]
     pub fn counts(&self) -> LogCounts {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -357,25 +349,24 @@ impl Logs {
         LogCounts { flooded: self.0.flood.lock().dropped(), lost, unshown }
     }
 
-    /// Whether a line of this place is taken, and how many were dropped before it.
+    /// Whether a line of this call site is accepted, and how many were dropped before it.
     fn admit(&self, metadata: &'static Metadata<'static>) -> Verdict {
         self.0.flood.lock().handle_line(Site(metadata), time::steady_ms().1)
     }
 
-    /// The lines that wait for a log, for a process that keeps one: this one has none.
+    /// Takes the queued lines of a process without a log file, to pass them to one that has a file.
     pub(super) fn take_waiting(&self) -> Vec<Record> {
         let mut queue = self.0.queue.lock();
         queue.bytes = 0;
         std::mem::take(&mut queue.records).into()
     }
 
-    /// Takes a record in: shows it, in these words, and lets it wait for the log.
+    /// Shows `words` on standard error and queues the record.
     fn take(&self, record: Record, words: &str) {
         self.show(record.level, words);
         self.keep_record(record);
     }
 
-    /// Lets a record wait for the log.
     fn keep_record(&self, record: Record) {
         let mut queue = self.0.queue.lock();
         // Under the lock, so that stamps rise in the log.
@@ -394,7 +385,8 @@ impl Logs {
 
     fn show(&self, level: Level, words: &str) {
         let wall_ms = time::wall_ms();
-        // Whatever ends this process: its supervisor has the last lines, whether they came to a disk or not.
+        // The crash buffer gives the supervisor the last lines, however this process ends and whether or not they
+        // reached the disk.
         flight::note_line(show(wall_ms, level, words, Style::Plain).as_bytes());
         let shown = show(wall_ms, level, words, self.0.style);
         if !self.0.shown.lock().show(&shown) {
@@ -426,7 +418,6 @@ impl Logs {
     }
 }
 
-/// Whether a level can be changed so.
 pub fn check_level(target: &str, for_ms: u64) -> Result<(), LevelError> {
     let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
     if target.is_empty() || target.len() > LOG_TARGET_BYTES_MAX || !target.chars().all(named) {
@@ -447,19 +438,20 @@ impl Default for Logs {
 impl Filtering {
     fn apply(&self) {
         if let Some(handle) = &self.handle {
-            // Only where logging has ended.
+            // Fails only after logging has ended.
             let _ended = handle.reload(parse(QUIET, &self.base, &self.raised));
         }
     }
 }
 
-/// What tells a child that this pipe leads to systemd's journal, where standard error does.
+/// The environment variable that tells a child that `pipe` leads to systemd's journal, if standard error does.
 pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok().filter(|_| is_journal(&std::io::stderr()))?;
     Some(("JOURNAL_STREAM", format!("{}:{}", stat.st_dev, stat.st_ino)))
 }
 
-/// Whether this is systemd's journal. It says in the environment which file that is, also to those whose output goes elsewhere.
+/// Whether `file` is systemd's journal. The variable alone does not show that: processes whose output goes elsewhere
+/// inherit it.
 fn is_journal(file: &impl AsFd) -> bool {
     let is = |stat: rustix::fs::Stat| std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino));
     rustix::fs::fstat(file).is_ok_and(is)
@@ -494,13 +486,13 @@ fn show(wall_ms: u64, level: Level, words: &str, style: Style) -> String {
     }
 }
 
-/// The one who appends to the log.
+/// The writer thread.
 struct Appender {
     logs: Logs,
     writer: Writer,
     node: NodeId,
     next: u64,
-    /// Bytes of what the supervisor said that are in the log.
+    /// Bytes of the supervisor's log that were copied into this one.
     heard: u64,
     synced: std::time::Instant,
     dirty: bool,
@@ -525,7 +517,7 @@ impl Appender {
         }
     }
 
-    /// The next lines; none where there were none for a while.
+    /// The next lines, the number dropped, and whether the log is closing. Waits at most [`LOG_TICK`].
     fn wait(&mut self) -> (Vec<Record>, u64, bool) {
         let mut queue = self.logs.0.queue.lock();
         let empty = |queue: &mut Queue| queue.records.is_empty() && queue.dropped == 0 && !queue.closing;
@@ -553,7 +545,7 @@ impl Appender {
         self.logs.0.written.send_modify(|batches| *batches += 1);
     }
 
-    /// Once in a while: what was dropped is told, changed levels end, the log is synced.
+    /// Periodic work: reports dropped lines, ends expired levels and syncs the log.
     fn look_around(&mut self) {
         let quiet = self.logs.0.flood.lock().handle_timeout(time::steady_ms().1);
         for (place, dropped) in quiet {
@@ -562,14 +554,14 @@ impl Appender {
         self.logs.end_raised();
         self.hear_supervisor();
         if self.dirty && self.synced.elapsed() >= LOG_SYNC_EVERY {
-            // A log that cannot be synced is still a log.
+            // The log stays useful even if it cannot be synced.
             let _unsynced = self.writer.sync();
             (self.synced, self.dirty) = (time::mono(), false);
         }
     }
 
-    /// What the supervisor says is shown by itself, and kept here. It gets a stamp of now, as a log is in order; the time at
-    /// which it was said is with it.
+    /// Stores the supervisor's lines, which it has already shown itself. Each gets a fresh stamp to keep the log
+    /// ordered, and its original time as `said_at`.
     fn hear_supervisor(&mut self) {
         let said = supervisor_log::hear(self.heard);
         self.heard += said.len() as u64;

@@ -1,5 +1,5 @@
-//! Mail through the site's own relay: what is wrong, and bundles for the vendor where nothing else may leave the site. Mails wait
-//! on disk until the relay takes them. One machine writes for all: the first of those that are there.
+//! Sends mail through the site's own relay: alarms, and bundles for the vendor if nothing else may leave the site.
+//! Mails wait on disk until the relay accepts them. The first machine that is up writes for all.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,22 +37,22 @@ pub mod outbox;
 mod queue;
 pub(crate) mod relay;
 
-/// Bytes of a file in one mail: with base64 around it, below the 10 MB that most relays take.
+/// Bytes of a file in one mail. After base64 encoding this is below the 10 MB that most relays accept.
 const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
-/// The same at least, whatever a relay says: the largest bundle has fewer than 1,000 parts.
+/// The smallest part, whatever limit a relay announces. The largest bundle then has fewer than 1,000 parts.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
-/// Alarms younger than that are mailed by who begins to write for all: the machine before it may not have come to it.
+/// A machine that takes over the writing mails the alarms younger than this. Its predecessor may have missed them.
 const MAIL_HANDOVER: Duration = Duration::from_secs(120);
 
 const TICK: Duration = Duration::from_secs(10);
-/// Between two looks for new crash reports: each reads all of them.
+/// The interval between scans for new crash reports. Each scan reads all reports.
 const CRASHES_EVERY: Duration = Duration::from_secs(60);
-/// For each answer when the relay is asked for its size limit: a person waits.
+/// The timeout for each reply when the relay is asked for its size limit. A person is waiting.
 const SIZE_PATIENCE: Duration = Duration::from_secs(5);
-/// Bytes of a mail that are kept for its headers, also those that relays add.
+/// Bytes of a mail reserved for headers, including those that relays add.
 const HEADER_BYTES: usize = 16 * 1024;
 
-/// What this machine has written about.
+/// What this machine has already mailed.
 struct Written {
     alarms: BTreeSet<Key>,
     ledger: Ledger,
@@ -96,10 +96,7 @@ impl Mailer {
         }
     }
 
-    /// Sends a mail at once, for who wants to know whether that works.
-    ///
-    /// # Errors
-    /// What the relay says.
+    /// Sends a test mail at once. An error contains the relay's reply.
     pub async fn test(&self) -> Result<(), NodeError> {
         let settings = self.configuration.now();
         let missing = || NodeError::Unsuitable("`mail_server` is not set; nothing was sent".to_owned());
@@ -110,10 +107,8 @@ impl Mailer {
             .map_err(NodeError::Unsuitable)
     }
 
-    /// Mails a bundle: its findings as text, and the file in as many mails as it needs; or `only` the part with that number.
-    ///
-    /// # Errors
-    /// Where mail is not configured, there is no such part, or the disk does not take it.
+    /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With `only`, it sends just that
+    /// part.
     pub(crate) async fn mail_bundle(&self, caller: &Caller, id: &str, only: Option<usize>) -> Result<(), NodeError> {
         let settings = self.configuration.now();
         let bundle = self.bundles.get(id)?;
@@ -125,7 +120,7 @@ impl Mailer {
         }
         let limit = Relay::with(&options, SIZE_PATIENCE, |relay| Ok(relay.size_limit())).await.ok().flatten();
         let part_bytes = {
-            // A part that is sent again has to fit between those that arrived.
+            // A resent part must have the same size as those that arrived.
             let mut last = bundle.part_bytes.lock();
             let bytes = only.and(*last).unwrap_or_else(|| part_bytes(limit, bundle.findings.len()));
             *last.insert(bytes)
@@ -148,7 +143,7 @@ impl Mailer {
         Ok(())
     }
 
-    /// Mails what is wrong, and sends what waits, until the node stops.
+    /// Mails alarms and sends queued mail until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.configuration.watch();
         let directory = self.outbox.directory.clone();
@@ -208,7 +203,7 @@ impl Mailer {
         self.cluster.reached().first() == Some(&self.cluster.who.node)
     }
 
-    /// One mail for all that is new.
+    /// Writes one mail for all new alarms.
     async fn mail_alarms(
         &self,
         options: &MailOptions,
@@ -218,12 +213,12 @@ impl Mailer {
         let alarms = self.alarms.list();
         told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
         if !self.writes_mail() {
-            // Another one writes. What it may not have written yet when it dies stays new.
+            // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.
             let old_ms = time::wall_ms().saturating_sub(time::millis(MAIL_HANDOVER));
             told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key));
             return Ok(());
         }
-        // This machine's trouble with mail would arrive only when it is over.
+        // A mail about this machine's own mail failure would arrive only after the failure is over.
         let own = Key { code: Code::MailFailing, subject: Subject::Node(self.cluster.who.node) };
         let new = alarms.into_iter().filter(|alarm| !told.contains(&alarm.key()) && alarm.key() != own);
         let new = self.alarms.with_causes(new.collect()).await;
@@ -239,7 +234,8 @@ impl Mailer {
         Ok(())
     }
 
-    /// One mail for each cause of this machine's own crashes. A machine that does not come back to write it is an alarm.
+    /// Writes one mail for each cause of this machine's own crashes. A machine that does not come back raises an alarm
+    /// instead.
     async fn mail_crashes(&self, options: &MailOptions, ledger: &mut Ledger) -> Result<(), NodeError> {
         let mut crashes = crashes::list(self.disk.dir()).await?.reports;
         crashes.retain(|crash| crash.node == self.cluster.who.node);
@@ -257,7 +253,7 @@ impl Mailer {
         Ok(())
     }
 
-    /// Whether this hour had room for it.
+    /// Returns false if this hour's limit is used up.
     async fn mail_within_limit(
         &self,
         options: &MailOptions,
@@ -285,7 +281,7 @@ impl Mailer {
         }
     }
 
-    /// Says how the machines are, also where all is well.
+    /// Writes the weekly status mail, even if all is well.
     async fn mail_week(&self, options: &MailOptions) -> Result<(), NodeError> {
         if !self.writes_mail() {
             return Ok(());
@@ -326,14 +322,14 @@ fn findings(alarms: &[Alarm]) -> String {
     alarms.iter().map(one).collect::<Vec<_>>().join("\n")
 }
 
-/// Bytes of a file that fit into one mail beside a text. Base64 makes a line of 78 bytes of 57. The servers behind the relay may
-/// take less than it does, so a high limit makes parts no larger.
+/// Bytes of a file that fit into one mail beside a text. Base64 turns 57 bytes into a line of 78. Servers behind the
+/// relay may accept less than it does, so a high limit does not enlarge the parts.
 fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
     let fitting = |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
     limit.map_or(MAIL_PART_BYTES, fitting).clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
 }
 
-/// The mail with part `number`, from 1.
+/// The mail with part `number`, counted from 1.
 fn mail_of(options: &MailOptions, bundle: &Bundle, part_bytes: usize, number: usize) -> Result<Vec<u8>, String> {
     let mut file = bundle.name();
     let count = bundle.bytes.len().div_ceil(part_bytes);

@@ -1,5 +1,5 @@
 //! `ringfort recover control` lets a stopped survivor continue alone after a majority of the voters is lost for good.
-//! It first asks all reachable nodes. It does nothing if one of them knows more, or if a majority is still there.
+//! It first asks all reachable nodes. It does nothing if one of them has a later log, or if a majority is still up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -35,10 +35,9 @@ use ringfort_store::identity::{Identity, peer};
 #[cfg(test)]
 mod tests;
 
-/// How long `ringfort recover control` asks for other nodes before it takes those that did not answer for lost: several
-/// attempts at a connection on a slow line.
+/// How long to try other nodes before the silent ones count as lost: several connection attempts on a slow link.
 const RECOVERY_ASK: Duration = Duration::from_secs(3);
-/// Between two of these attempts.
+/// The pause between two attempts.
 const RECOVERY_ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// A voter, as the survivor sees it.
@@ -49,45 +48,42 @@ pub struct VoterView {
     pub found: String,
 }
 
-/// What was found, and what going on from here costs.
+/// What was found, and what a recovery from this node costs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Survey {
     pub node: NodeId,
     pub cluster: String,
-    /// The generation that ends by it.
+    /// The generation that the recovery ends.
     pub generation: u64,
     pub voters: Vec<VoterView>,
     /// Voters that are given up.
     pub lost: Vec<NodeId>,
-    /// What is given up, a sentence each.
+    /// What is given up, one sentence each.
     pub given_up: Vec<String>,
-    /// Where the old control group is kept; none where nothing was done.
+    /// Where the old control group is kept. Null if nothing was done.
     pub kept_as: Option<String>,
 }
 
-/// What became of it.
 #[derive(Debug)]
 pub enum Outcome {
-    /// There is nothing to recover, or somebody else should be asked; in words. Nothing was changed.
+    /// There is nothing to recover, or another node should do it. Nothing was changed.
     Refused(String),
-    /// This is what it would cost; nothing was changed.
+    /// What a recovery would cost. Nothing was changed.
     Surveyed(Survey),
-    /// This is what it did.
     Recovered(Survey),
-    /// An earlier attempt had ended before its last step, which was done now.
+    /// An earlier attempt was interrupted before its last step, and this call completed it.
     Finished,
 }
 
-/// What another node says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PeerAnswer {
-    /// It runs, and its last entry is this one.
+    /// It is up, and this is its last entry.
     Here(Option<Id>),
-    /// It is of a later generation.
+    /// It belongs to a later generation.
     Later,
-    /// It says that this node was removed.
+    /// It reports that this node was removed.
     Removed(String),
-    /// Nothing, for this reason.
+    /// No answer, with the reason.
     Nothing(String),
 }
 
@@ -95,10 +91,8 @@ fn failed(error: impl std::fmt::Display) -> OfflineError {
     OfflineError::Failed(error.to_string())
 }
 
-/// Looks at what the node in `data` knows and who else is there; with `accept_loss` goes on alone.
-///
-/// # Errors
-/// [`OfflineError`]; nothing was changed then.
+/// Examines the node in `data` and asks the other members. With `accept_loss`, the node then continues alone. An error
+/// means that nothing was changed.
 pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineError> {
     let dir = offline::hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
@@ -123,7 +117,7 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
     Ok(Outcome::Recovered(Survey { kept_as: Some(aside.display().to_string()), ..survey }))
 }
 
-/// Whether this node may go on alone, and without which voters.
+/// Whether this node may continue alone, and without which voters.
 fn judge(me: NodeId, known: &Known, said: &BTreeMap<NodeId, PeerAnswer>) -> Result<BTreeSet<NodeId>, String> {
     let members = &known.members;
     if known.state.member(me).is_none() {
@@ -164,7 +158,7 @@ fn survey(
     let found = |node: &NodeId| match said.get(node) {
         _ if *node == identity.node => "this node".to_owned(),
         Some(PeerAnswer::Here(_)) => "is there, and knows no more".to_owned(),
-        // One that was there a moment ago may only restart.
+        // A node that was up a moment ago may only be restarting.
         Some(PeerAnswer::Nothing(why)) => match heard.get(node) {
             Some(at) => format!("not reached: {why}; it last said something at {at}"),
             None => format!("not reached: {why}"),
@@ -217,7 +211,7 @@ fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
     given_up
 }
 
-/// Takes in nothing; notes who says that this node was removed.
+/// Ignores all input except reports that this node was removed.
 #[derive(Default)]
 struct RemovalInbox(Mutex<BTreeMap<NodeId, String>>);
 
@@ -243,7 +237,6 @@ impl Inbox for RemovalInbox {
     }
 }
 
-/// Asks every other member.
 async fn ask_all(
     dir: &DataDir,
     identity: &Identity,
@@ -256,14 +249,14 @@ async fn ask_all(
     }
     let PeerFiles { authority, certificate, key } = peer::read(&dir.sub("identity"), identity).map_err(failed)?;
     let proof = PeerIdentity { cluster: identity.cluster, node: identity.node, authority, certificate, key };
-    // It calls; nobody is told where it could be called.
+    // Only makes outgoing calls, and advertises this address to nobody.
     let settings = Settings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(failed)?;
     let ear = Arc::new(RemovalInbox::default());
     let peers = Peers::start(settings, &proof, Arc::<RemovalInbox>::clone(&ear)).map_err(failed)?;
     for (node, addresses) in &others {
         peers.know(*node, addresses.clone());
     }
-    // One of them may have been given an address of this machine.
+    // Another node may have been given an address of this machine.
     peers.left(state.member(identity.node).map(|me| me.addresses.clone()).unwrap_or_default());
     let lanes = Lanes::new(Some(peers.clone()));
     let asked = others.keys().map(|node| ask_one(&lanes, &peers, &ear, *node, state.generation));

@@ -10,7 +10,6 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, Reload, Reloaded};
 
-/// Reloads the configuration by order.
 pub struct Reloads {
     configuration: Arc<Configuration>,
     control: Arc<Control>,
@@ -22,20 +21,14 @@ impl Reloads {
         Self { configuration: runtime.configuration.clone(), control: runtime.control.clone(), timeline }
     }
 
-    /// Has the configuration and the certificate read anew.
-    ///
-    /// # Errors
-    /// [`NodeError::BadConfig`] where it is not good: then everything is as before.
+    /// Reloads the configuration and the certificate. After [`NodeError::BadConfig`] nothing has changed.
     pub async fn reload(&self, caller: &Caller) -> Result<Reloaded, NodeError> {
         let done = self.configuration.reload(Reload::All).await?;
         self.audit_reload(caller, &done).await?;
         Ok(done)
     }
 
-    /// Notes a reload in the audit.
-    ///
-    /// # Errors
-    /// [`NodeError`]; the reload is done all the same.
+    /// Records a reload in the timeline and the audit log. An error does not undo the reload.
     pub async fn audit_reload(&self, caller: &Caller, done: &Reloaded) -> Result<(), NodeError> {
         let mut changed = done.changes.clone();
         changed.extend(done.certificate_changed.then(|| "the certificate shown".to_owned()));

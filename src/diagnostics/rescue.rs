@@ -33,32 +33,30 @@ use examine::{Examining, ExaminingView};
 use look::{DataLocation, LOCK, Overview};
 use people::People;
 
-/// How long a question to the disk may take before it is said that the disk does not answer.
+/// How long a disk operation may take before the disk is reported as not answering.
 const RESCUE_DISK_PATIENCE: Duration = Duration::from_secs(5);
-/// Questions to the disk at once: where it hangs, each holds a thread.
+/// Concurrent disk operations. On a hung disk, each holds a thread.
 const RESCUE_LOOKS_MAX: usize = 8;
-/// How often the rescue console looks for free space when there was none.
+/// How often the console checks a full disk for free space.
 const RESCUE_ROOM_EVERY: Duration = Duration::from_secs(1);
 
-/// Tells a process that it is the rescue console, and of what.
+/// The environment variable that makes a process the rescue console. It holds the [`RescueHandover`].
 pub const RESCUE: &str = "RINGFORT_RESCUE";
 
-/// How a rescue console ends that wants a worker to be tried.
+/// The exit status with which the console asks for a worker to be tried.
 pub const AGAIN: Exit = Exit::TryAgain;
 
-/// What a rescue console is of.
 #[derive(Debug, Clone)]
 pub struct RescueOptions {
     pub data: PathBuf,
-    /// Names of the node besides its own.
+    /// Additional names of the node.
     pub names: Vec<String>,
-    /// Its name where the directory does not say it.
+    /// The name to use if the directory has none.
     pub name: String,
     /// Bytes of the disk that are kept free.
     pub reserve: u64,
-    /// What the supervisor says.
     pub told: RescueHandover,
-    /// Files for support are encrypted to it.
+    /// Bundles are encrypted to this key.
     pub vendor_key: Option<VendorKey>,
 }
 
@@ -78,15 +76,13 @@ struct Inner {
     looks: Arc<Semaphore>,
     again: Notify,
     vendor_key: Option<VendorKey>,
-    /// The last that was made.
+    /// The last bundle that was made.
     bundle: Mutex<Option<Arc<Bundle>>>,
 }
 
 impl Rescue {
-    /// Reads who this is. Without that there is nobody to sign in as, and it says so.
-    ///
-    /// # Errors
-    /// Where the kernel has no entropy yet.
+    /// Reads the node's identity, and opens without it if it is unreadable. Fails only if the kernel has no entropy
+    /// yet.
     pub fn open(options: RescueOptions) -> Result<Self, NodeError> {
         let RescueOptions { data, names, name, reserve, told, vendor_key } = options;
         let who = identity::read(&data.join("identity")).inspect_err(|error| tracing::error!(%error, "who is this?"));
@@ -107,11 +103,11 @@ impl Rescue {
         })))
     }
 
-    /// Keeps what is logged where the node keeps its log; where there is no room for it, on standard error only.
+    /// Writes the log into the node's log directory. If that fails, lines go to standard error only.
     pub fn keep_log(&self, logs: &Logs) {
         let dir = self.0.place.log_dir();
         let node = self.0.node.unwrap_or(NodeId(0));
-        // A directory that is missing is not made.
+        // Do not create a missing directory.
         if dir.is_dir()
             && let Err(error) = logs.keep(&dir, node)
         {
@@ -119,19 +115,17 @@ impl Rescue {
         }
     }
 
-    /// The node's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Its number, where that is known.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.0.node
     }
 
-    /// Its cluster; 0 where it is not known.
+    /// 0 if it is unknown.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.0.cluster
@@ -143,37 +137,26 @@ impl Rescue {
         self.0.names.iter().chain([&self.0.name]).any(|known| known.eq_ignore_ascii_case(name))
     }
 
-    /// What the supervisor said.
     #[must_use]
     pub fn told(&self) -> &RescueHandover {
         &self.0.told
     }
 
-    /// Everything in one view.
-    ///
-    /// # Errors
-    /// [`NodeError`] where the disk does not answer.
+    /// Fails if the disk does not answer.
     pub async fn overview(&self) -> Result<Overview, NodeError> {
         let told = self.0.told.clone();
         let own = self.examined().is_some_and(|view| view.running);
         let mut seen = self.look("looking at the node", move |place| Ok(place.overview(Some(&told)))).await?;
-        // Who reads everything stored holds the directory meanwhile.
+        // This console's own examination holds the lock while it runs.
         seen.checks.retain(|check| !own || check.name != LOCK);
         Ok(seen)
     }
 
-    /// All crash reports that this machine keeps, the newest first.
-    ///
-    /// # Errors
-    /// [`NodeError`] where they cannot be read.
+    /// The matching crash reports on this machine, newest first.
     pub async fn crashes(&self, query: CrashQuery) -> Result<CrashesView, NodeError> {
         self.look("listing crash reports", move |place| place.crashes(&query)).await
     }
 
-    /// One of them.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`] and others.
     pub async fn crash(&self, id: &str) -> Result<Report, NodeError> {
         let missing = || NodeError::NotFound { what: "crash report", name: id.to_owned() };
         let id = CrashId::parse(id).ok_or_else(missing)?;
@@ -184,36 +167,31 @@ impl Rescue {
         read.await?.ok_or_else(missing)
     }
 
-    /// Lines of this node's log.
-    ///
-    /// # Errors
-    /// [`NodeError::Io`] where it cannot be read, or is asked for what cannot be looked for.
+    /// Lines of this node's log. Fails if the log is unreadable or the search is invalid.
     pub async fn log_page(&self, query: LogQuery) -> Result<LogPage, NodeError> {
         let name = self.0.name.clone();
         self.look("looking through the log", move |place| place.log(&query, &name)).await
     }
 
-    /// Begins to read everything stored, where nobody does already.
+    /// Starts checking everything stored, unless a check is running.
     pub fn begin_examining(&self) {
         self.examining().begin(&self.0.place.data);
     }
 
-    /// How far that is.
+    /// The progress of that check.
     #[must_use]
     pub fn examined(&self) -> Option<ExaminingView> {
         self.examining().view()
     }
 
-    /// Ends this process, so that the supervisor tries a worker.
-    ///
-    /// # Errors
-    /// [`NodeError::Unsuitable`] where another process has the directory: no worker could take it.
+    /// Ends this process, so that the supervisor tries a worker. Fails with [`NodeError::Unsuitable`] if another
+    /// process holds the directory, because no worker could take it.
     pub async fn start_again(&self) -> Result<(), NodeError> {
         let own = self.examining().stop();
         let busy = self.look("looking who has the directory", move |place| {
             Ok(!own && matches!(data_dir::lock(&place.data), Err(DataDirError::InUse { .. })))
         });
-        // What cannot be looked at does not keep anybody from trying.
+        // A failed check does not prevent the attempt.
         if busy.await.unwrap_or(false) {
             let reason = "another process has the data directory, such as `ringfort doctor`; nothing was changed; try again \
                           when it is done";
@@ -224,10 +202,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// Ends this process, so that the previous release starts.
-    ///
-    /// # Errors
-    /// [`NodeError::Unsuitable`] where the way back is closed.
+    /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unsuitable`] if the way back is
+    /// closed.
     pub async fn go_back(&self) -> Result<(), NodeError> {
         let previous = self.look("choosing the previous release", |place| place.go_back()).await?;
         tracing::warn!(previous, "the previous release starts because an operator asks for it");
@@ -236,7 +212,7 @@ impl Rescue {
         Ok(())
     }
 
-    /// Returns when a worker is to be tried: somebody asks for it, or there is room on the disk where there was none.
+    /// Returns when a worker is to be tried: an operator asks for it, or a full disk has room again.
     pub async fn asked_again(&self) {
         tokio::select! {
             () = self.0.again.notified() => {}
@@ -257,7 +233,7 @@ impl Rescue {
         }
     }
 
-    /// Nothing goes on here any more.
+    /// Stops a running examination.
     pub fn close(&self) {
         self.examining().stop();
     }
@@ -266,7 +242,7 @@ impl Rescue {
         self.0.examining.lock()
     }
 
-    /// Asks the disk, on a thread of its own and not for long: it may be what hangs.
+    /// Runs a disk operation on a blocking thread with a timeout, because the disk may be what hangs.
     async fn look<T: Send + 'static>(
         &self,
         doing: &'static str,

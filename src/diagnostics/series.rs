@@ -26,39 +26,37 @@ use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, Tele
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
-/// Samples kept at that pace: fifteen minutes, about 35 KiB.
+/// Samples of five seconds: fifteen minutes, about 35 KiB.
 const SAMPLES_FINE: usize = 180;
-/// How often one is kept for longer.
 const SAMPLE_COARSE_EVERY: Duration = Duration::from_secs(60);
-/// Samples kept at that pace: a day, about 280 KiB.
+/// Samples of one minute: a day, about 280 KiB.
 const SAMPLES_COARSE: usize = 1440;
-/// Samples kept of an hour each: a month, about 140 KiB.
+/// Samples of one hour: a month, about 140 KiB.
 const SAMPLES_HOURLY: usize = 720;
-/// How often these two are written to the disk, about 150 KiB: after a crash so much is missing in the charts.
+/// How often the minutes and hours are saved, about 150 KiB. After a crash the charts lack at most this much time.
 const HISTORY_SAVED_EVERY: Duration = Duration::from_secs(600);
-/// Samples over which the figures of "the last minute" reach.
 const SAMPLES_LAST_MINUTE: usize = 12;
-/// History that a forecast of the disk needs: with less, one preallocated segment would look like a trend.
+/// The history that a disk forecast needs. With less, one preallocated segment would look like a trend.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
-/// History that it looks at: a morning tells more about the evening than yesterday does.
+/// The history that a forecast uses. The morning predicts the evening better than yesterday does.
 const FORECAST_WINDOW: Duration = Duration::from_secs(6 * 3600);
-/// Between two looks at how busy tasks and threads are.
+/// How often the load of tasks and threads is sampled.
 const TASK_SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
-/// A forecast that lies further ahead is none.
+/// A forecast beyond this counts as steady.
 const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// All counters at one instant.
 #[derive(Debug, Clone)]
 pub struct Counters {
-    /// By the wall clock, for people.
+    /// Wall clock, for display.
     pub at_ms: u64,
-    /// Milliseconds since the node's start, which is what rates are made of.
+    /// Milliseconds since the node's start. Rates are computed from this.
     pub mono_ms: u64,
     pub operations: [Counts; OPERATION_COUNT],
     pub records: u64,
     pub syncs: u64,
-    /// Free bytes of the disk, where they could be seen.
+    /// Free bytes, if known.
     pub disk_free: Option<u64>,
 }
 
@@ -66,11 +64,9 @@ pub struct Counters {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationSample {
     pub count: u32,
-    /// Those of class 5xx.
+    /// Responses with status 5xx.
     pub failed: u32,
-    /// Half of the answers came within.
     pub p50_us: Option<u32>,
-    /// 99 of 100 answers came within.
     pub p99_us: Option<u32>,
 }
 
@@ -78,20 +74,19 @@ pub struct OperationSample {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     pub at_ms: u64,
-    /// The same since the node's start.
+    /// The end of the sample, in milliseconds since the node's start.
     pub mono_ms: u64,
-    /// How long it was; 0 for the first one.
+    /// 0 for the first sample.
     pub span_ms: u64,
     /// By operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
     pub operations: [OperationSample; OPERATION_COUNT],
     pub records: u64,
     pub syncs: u64,
-    /// Free bytes of the disk at the end.
+    /// Free bytes at the end of the sample.
     pub disk_free: Option<u64>,
 }
 
 impl Sample {
-    /// What happened from one instant to a later one.
     #[must_use]
     pub fn between(from: &Counters, to: &Counters) -> Self {
         let pairs = from.operations.iter().zip(&to.operations);
@@ -110,13 +105,12 @@ impl Sample {
         }
     }
 
-    /// A count as a rate: so many a second.
     #[must_use]
     pub fn per_second(&self, count: u64) -> f64 {
         if self.span_ms == 0 { 0.0 } else { count as f64 * 1000.0 / self.span_ms as f64 }
     }
 
-    /// Several that follow each other, as one; none of none.
+    /// Merges consecutive samples. `None` if there are none.
     pub fn together<'s>(samples: impl IntoIterator<Item = &'s Self>) -> Option<Self> {
         let mut samples = samples.into_iter();
         let mut all = *samples.next()?;
@@ -135,7 +129,7 @@ impl Sample {
 }
 
 impl OperationSample {
-    /// Both together: the median between theirs, by how many each has, and the worse of the slowest.
+    /// Merges two samples. The medians are averaged by count, and the higher p99 wins.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         let mine = u64::from(self.count);
@@ -174,7 +168,7 @@ impl OperationSample {
     }
 }
 
-/// The latency within which so many of 100 lie, read between the ends of its bucket.
+/// The latency at a percentile, interpolated within its bucket.
 pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
     let all: u64 = latency.iter().sum();
     let rank = (all * percent).div_ceil(100);
@@ -190,12 +184,12 @@ pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Opt
     None
 }
 
-/// The rings.
+/// The ring buffers.
 pub struct Series {
     fine: VecDeque<Sample>,
     coarse: VecDeque<Sample>,
     hourly: VecDeque<Sample>,
-    /// What the steady clock of the node's lives before counts for, in milliseconds.
+    /// The offset that continues the monotonic clock of the node's earlier runs.
     lived_ms: u64,
     /// Counters of the last minute, oldest first.
     lately: VecDeque<Counters>,
@@ -204,7 +198,7 @@ pub struct Series {
 }
 
 impl Default for Series {
-    /// Empty, with all the memory that it will ever have.
+    /// Allocates all the memory that the series will ever use.
     fn default() -> Self {
         Self {
             fine: VecDeque::with_capacity(SAMPLES_FINE),
@@ -218,7 +212,7 @@ impl Default for Series {
 }
 
 impl Series {
-    /// Notes what happened since the last time.
+    /// Records what happened since the previous call.
     pub fn add(&mut self, mut now: Counters) {
         now.mono_ms += self.lived_ms;
         if let Some(last) = self.lately.back() {
@@ -233,7 +227,7 @@ impl Series {
         push(&mut self.lately, SAMPLES_LAST_MINUTE + 1, now);
     }
 
-    /// With the first minute of an hour the one before it is whole.
+    /// The first minute of an hour completes the previous hour.
     fn add_minute(&mut self, minute: Sample) {
         if self.coarse.back().is_some_and(|last| hour(last) != hour(&minute))
             && let Some(whole) = self.last_hour()
@@ -243,7 +237,7 @@ impl Series {
         push(&mut self.coarse, SAMPLES_COARSE, minute);
     }
 
-    /// The minutes of the newest hour, as one.
+    /// The minutes of the newest hour, merged.
     fn last_hour(&self) -> Option<Sample> {
         let last = hour(self.coarse.back()?);
         // Minutes of this hour from before a jump of the clock are in `hourly` already.
@@ -251,7 +245,7 @@ impl Series {
         Sample::together(self.coarse.iter().skip(begin))
     }
 
-    /// What a range shows, oldest first.
+    /// Oldest first.
     fn samples(&self, range: Range) -> Vec<Sample> {
         let newest = |ring: &VecDeque<Sample>, count: usize| {
             ring.iter().skip(ring.len().saturating_sub(count)).copied().collect::<Vec<_>>()
@@ -268,20 +262,19 @@ impl Series {
         samples
     }
 
-    /// What the last minute was like; the beginning of the node where that is less long ago.
+    /// The last minute as one sample, or the time since the start if that is shorter.
     #[must_use]
     pub fn last_minute(&self) -> Option<Sample> {
         Some(Sample::between(self.lately.front()?, self.lately.back()?))
     }
 
-    /// When the disk is down to its reserve at the present rate.
     #[must_use]
     pub fn forecast(&self, reserve: u64) -> Forecast {
         forecast(&self.coarse, reserve)
     }
 }
 
-/// Which hour it ended in, by the wall clock.
+/// The wall-clock hour in which the sample ended.
 fn hour(sample: &Sample) -> u64 {
     sample.at_ms / 3_600_000
 }
@@ -293,32 +286,30 @@ fn push<T>(ring: &mut VecDeque<T>, max: usize, item: T) {
     ring.push_back(item);
 }
 
-/// When the disk is down to its reserve, if it goes on like this.
+/// When free space will be down to the reserve at the present rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forecast {
     TooEarly {
-        /// Seconds of history there are.
+        /// Seconds of history available.
         have_s: u64,
         /// Seconds of history needed.
         need_s: u64,
     },
-    /// Free space does not shrink so that it would matter.
+    /// Free space does not shrink enough to matter.
     Steady {
-        /// Seconds of history looked at.
+        /// Seconds of history used.
         over_s: u64,
     },
-    /// In so many seconds.
     In {
         seconds: u64,
-        /// Bytes used up a day.
         bytes_per_day: u64,
-        /// Seconds of history looked at.
+        /// Seconds of history used.
         over_s: u64,
     },
     Reached,
 }
 
-/// The line of least squares through free space, prolonged to the reserve.
+/// Fits a least-squares line to free space, and extends it to the reserve.
 fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
     let window_ms = time::millis(FORECAST_WINDOW);
     let last_ms = samples.back().map_or(0, |last| last.mono_ms);
@@ -359,7 +350,7 @@ fn whole(number: f64) -> u64 {
 /// How far back a view reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Range {
-    /// Fifteen minutes by five seconds.
+    /// Fifteen minutes, in samples of five seconds.
     Fine,
     Hour,
     Day,
@@ -368,10 +359,10 @@ pub enum Range {
 }
 
 impl Range {
-    /// All of them, the shortest first.
+    /// Shortest first.
     pub const ALL: [Self; 5] = [Self::Fine, Self::Hour, Self::Day, Self::Week, Self::Month];
 
-    /// As in addresses.
+    /// The name in URLs.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -383,7 +374,6 @@ impl Range {
         }
     }
 
-    /// How long it is.
     #[must_use]
     pub fn span(self) -> Duration {
         let hours = match self {
@@ -397,14 +387,12 @@ impl Range {
     }
 }
 
-/// What happened lately, as it was when it was asked for.
 #[derive(Debug, Clone)]
 pub struct History {
     /// Oldest first.
     pub samples: Vec<Sample>,
-    /// How far back they could reach.
     pub range: Range,
-    /// The last minute in one; `None` before the first look.
+    /// The last minute as one sample. `None` before the first sample.
     pub last_minute: Option<Sample>,
     pub forecast: Forecast,
 }
@@ -441,7 +429,6 @@ impl Sampler {
         }
     }
 
-    /// What happened lately.
     #[must_use]
     pub fn history(&self, range: Range) -> History {
         let series = self.series.lock();
@@ -453,7 +440,7 @@ impl Sampler {
         }
     }
 
-    /// Changes with every sample: the beat of live views.
+    /// Changes with every sample, which makes live views refresh.
     #[must_use]
     pub fn beat(&self) -> watch::Receiver<u64> {
         self.beat.subscribe()
@@ -473,7 +460,7 @@ impl Sampler {
                 _at = every.tick() => false,
                 () = self.stopping.begun(), if !stops => true,
             };
-            // A disk that hangs must not stop the figures, which show that it does.
+            // A hung disk must not stop the figures that reveal it.
             if saved.elapsed() >= HISTORY_SAVED_EVERY && saving.as_ref().is_none_or(JoinHandle::is_finished) {
                 let this = self.clone();
                 (saved, saving) = (

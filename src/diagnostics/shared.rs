@@ -1,4 +1,4 @@
-//! What is shared, with what this node holds of it now: `proto::diagnostics::shared`'s table beside live figures.
+//! Lists the shared state: the table of `proto::diagnostics::shared`, with this node's live figures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,28 +19,25 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
 use ringfort_store::partition::open::DiskStore;
 
-/// All of it, as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SharedView {
-    /// The node that says this.
+    /// The node that reports this.
     pub node: u64,
     pub kinds: Vec<KindView>,
     pub pieces: Vec<PieceView>,
 }
 
-/// A kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KindView {
     pub kind: Kind,
     pub meaning: &'static str,
     pub cost: &'static str,
-    /// How many pieces are of it.
+    /// The number of pieces of this kind.
     pub pieces: usize,
-    /// How it is with it now.
+    /// Its current state, as text.
     pub now: String,
 }
 
-/// A piece.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PieceView {
     pub name: &'static str,
@@ -49,11 +46,11 @@ pub struct PieceView {
     /// Why it is of this kind.
     pub why: &'static str,
     pub stops: &'static str,
-    /// What goes on without it.
+    /// What keeps working without it.
     pub goes_on: &'static str,
-    /// Entries now, where they are counted.
+    /// Current entries, or null if they are not counted.
     pub entries: Option<u64>,
-    /// Bytes now on this node, where they are known.
+    /// Current bytes on this node, or null if unknown.
     pub bytes: Option<u64>,
 }
 
@@ -81,7 +78,6 @@ impl SharedState {
         }
     }
 
-    /// Every piece of shared state.
     #[must_use]
     pub fn view(&self) -> SharedView {
         let state = self.control.state();
@@ -108,7 +104,7 @@ impl SharedState {
         }
     }
 
-    /// Entries and bytes of what is not control state.
+    /// Entries and bytes of a piece that is not control state.
     fn held_here(&self, id: Id) -> (Option<u64>, Option<u64>) {
         let entries = |count: usize| (Some(count as u64), None);
         match id {
@@ -143,7 +139,7 @@ impl SharedState {
         }
     }
 
-    /// How it is with one kind, in words.
+    /// The current state of one kind, as text.
     fn how_it_is_with(&self, kind: Kind) -> String {
         match kind {
             Kind::Consensus => self.consensus_now(),

@@ -1,5 +1,5 @@
-//! The cluster in SNMP, through the `snmpd` that the machine has already: a subagent of it (AgentX, RFC 2741), so that access,
-//! encryption and the receivers of traps stay as the customer set them up. What is where is in `installer/RINGFORT-MIB.txt`.
+//! Exposes the cluster in SNMP as a subagent (AgentX, RFC 2741) of the machine's own `snmpd`. Access, encryption and
+//! trap receivers therefore stay as the customer configured them. `installer/RINGFORT-MIB.txt` defines the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,18 +25,17 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Telemetry;
 
-/// In the part that net-snmp keeps free for everybody (`netSnmpPlaypen`), with the port of the product.
+/// Under net-snmp's free-for-all subtree (`netSnmpPlaypen`), with the product's port number.
 const ROOT: [u32; 11] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 1];
 const TRAP: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 1];
 const TRAP_OID: [u32; 11] = [1, 3, 6, 1, 6, 3, 1, 1, 4, 1, 0];
 const HEAD_BYTES: usize = 20;
-/// A request of a manager has a few names.
+/// A manager's request has only a few names.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
-/// Letters of a text, as a DisplayString has them.
+/// The maximum length of a DisplayString.
 const TEXT_BYTES_MAX: usize = 255;
 const TICK: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(5);
-/// The names of the figures, for a manager.
 pub const MIB: &str = include_str!("../../installer/RINGFORT-MIB.txt");
 
 type Name = Vec<u32>;
@@ -63,7 +62,7 @@ fn gauge(number: u64) -> Value {
     Value::Gauge32(u32::try_from(number).unwrap_or(u32::MAX))
 }
 
-/// What a manager asked for, by the names in its ranges.
+/// Answers a Get or GetNext for each range.
 fn answer(tree: &Tree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
     let one = |range: &SearchRange| {
         let start = name_of(&range.start);
@@ -84,7 +83,7 @@ fn next(tree: &Tree, start: &Name, also_itself: bool, end: &Name) -> Option<VarB
     Some(VarBind { name: id(name).ok()?, data: data.clone() })
 }
 
-/// Each name that is repeated goes on from where it was.
+/// Each repeater continues from its previous result.
 fn answer_bulk(tree: &Tree, bulk: &GetBulk) -> Vec<VarBind> {
     let (once, repeated) = bulk.sr.0.split_at(usize::from(bulk.non_repeaters).min(bulk.sr.0.len()));
     let mut answers = answer(tree, &Type::GetNext, once);
@@ -104,7 +103,8 @@ fn answer_bulk(tree: &Tree, bulk: &GetBulk) -> Vec<VarBind> {
     answers
 }
 
-/// Why `snmpd` is not reached. The agent reads the alarms, so they read this and not the agent.
+/// Why `snmpd` is unreachable. This is separate from the agent, because the agent depends on the alarms and they read
+/// this.
 #[derive(Default)]
 pub struct SnmpFailure(Mutex<Option<String>>);
 
@@ -156,9 +156,9 @@ impl SnmpAgent {
         }
     }
 
-    /// Answers the machine's `snmpd`, and tells it of alarms, until the node stops.
+    /// Answers the machine's `snmpd` and sends it alarms as traps, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        // Empty, so that the alarms of the start are traps too.
+        // `told` starts empty, so that alarms that exist at the start become traps too.
         let mut settings = self.configuration.watch();
         let mut told = BTreeSet::new();
         while !self.stopping.has_begun() {
@@ -195,7 +195,7 @@ impl SnmpAgent {
         tracing::info!("snmpd has the figures of this cluster");
         let mut tick = tokio::time::interval(TICK);
         let (reader, mut writer) = stream.into_split();
-        // Goes on over many looks at the alarms: half a message must not be lost.
+        // The read future outlives the ticks, so that half a message is never lost.
         let mut reading = Box::pin(read_on(reader));
         loop {
             tokio::select! {
@@ -217,7 +217,7 @@ impl SnmpAgent {
         }
     }
 
-    /// None for what needs no answer.
+    /// `None` if the message needs no answer.
     fn answer_snmp(&self, message: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let header = Header::from_bytes(message)?;
         let mut response = Response::from_header(&header);
@@ -242,7 +242,7 @@ impl SnmpAgent {
         response.to_bytes().map(Some)
     }
 
-    /// Everything that there is to ask, by its name.
+    /// All objects, by OID.
     fn snmp_tree(&self) -> Tree {
         let status = self.status.view();
         let mut tree = Tree::new();

@@ -1,4 +1,4 @@
-//! The node in one view: for `/v1/status`, the command line, and `/metrics`.
+//! Summarises the node for `/v1/status`, the command line and `/metrics`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,7 +25,6 @@ use ringfort_runtime::telemetry::{Gauge, Telemetry};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
-/// A node in one view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Status {
     pub node: u64,
@@ -40,38 +39,33 @@ pub struct Status {
     pub addresses: Vec<String>,
     /// It listens on loopback only: devices on other machines cannot reach it.
     pub loopback_only: bool,
-    /// Seconds since its start.
     pub uptime_s: u64,
     pub partitions: usize,
     pub buckets: usize,
-    /// Who owns what, in short.
     pub ring: RingCounts,
-    /// This node in the control group.
     pub control: ControlView,
     pub survives: Survives,
     pub alarms: Vec<Alarm>,
-    /// Bytes of the disk.
     pub disk: Disk,
-    /// The journal since the start.
     pub journal: JournalCounts,
 }
 
-/// A node in the control group.
+/// This node's state in the control group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ControlView {
-    /// Who orders changes, where this node hears somebody who does.
+    /// The leader, if this node is in contact with one.
     pub leader: Option<u64>,
-    /// The last one in which it voted.
+    /// The last term in which this node voted.
     pub term: u64,
-    /// So many entries of the history are in its copy.
+    /// Log entries applied to this node's copy.
     pub applied: u64,
     /// Rises when the control group is recovered from a survivor.
     pub generation: u64,
-    /// Milliseconds since it had contact with a leader that a majority stands by; none: not since its start.
+    /// Milliseconds since contact with a leader that a majority supports. Null if there was none since the start.
     pub contact_ms: Option<u64>,
 }
 
-/// The layout in short.
+/// A summary of the layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RingCounts {
     pub version: u64,
@@ -79,15 +73,15 @@ pub struct RingCounts {
     pub nodes: Vec<u64>,
     /// Partitions whose owners are changing.
     pub moving: usize,
-    /// Partitions of which an owner does not have everything yet.
+    /// Partitions with an owner that is not fully synced.
     pub behind: usize,
     /// Partitions that this node still has to merge.
     pub to_merge: usize,
-    /// Bytes of objects that came for partitions since the start.
+    /// Bytes of objects received for partitions since the start.
     pub merged_bytes: u64,
 }
 
-/// Bytes of the disk.
+/// All in bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Disk {
     pub free: u64,
@@ -97,7 +91,7 @@ pub struct Disk {
     pub index: u64,
 }
 
-/// The journal since the start.
+/// Journal totals since the start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct JournalCounts {
     pub records: u64,
@@ -108,7 +102,6 @@ pub struct JournalCounts {
     pub overlay_bytes: u64,
 }
 
-/// Sums up this node for `/v1/status` and `/metrics`.
 pub struct StatusReporter {
     addresses: Arc<Addresses>,
     cluster: Arc<Cluster>,
@@ -178,7 +171,6 @@ impl StatusReporter {
         ControlView { leader, term, applied: next, generation, contact_ms }
     }
 
-    /// This node in one view.
     #[must_use]
     pub fn view(&self) -> Status {
         let space = self.disk.space();

@@ -44,17 +44,14 @@ use watch::{LastExit, WatchedWorker};
 /// Tells a supervisor to die with the process that started it (`ringfort dev`).
 pub const DIE_WITH: &str = "RINGFORT_DIE_WITH";
 
-/// Of the last crash's reason, so that the whole fits into an alarm.
+/// Bytes of the last crash's reason, so that the whole text fits into an alarm.
 const FALL_BACK_REASON_BYTES: usize = 300;
 
-/// Couriers that are on their way at once: each ends by itself after a while.
+/// Concurrent crash senders. Each ends by itself after a timeout.
 const CRASH_SENDERS: usize = 8;
 
-/// Runs workers until one ends in order or cannot be helped by a restart. Returns the status to end with. They have
-/// `environment` beside that of this process.
-///
-/// # Errors
-/// Where the operating system gives no process or no signals.
+/// Runs workers until one ends cleanly or a restart cannot help, and returns the exit status. Workers get `environment`
+/// in addition to that of this process.
 pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: &[(&str, String)]) -> io::Result<u8> {
     let mut supervisor = Supervisor {
         arguments,
@@ -71,7 +68,8 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
     let _as_long_as_this_runs = Beat::begin();
     loop {
         let over = match supervisor.run_worker().await? {
-            // The previous release may read what this one takes for damage. That says too little to take the others back.
+            // The previous release may be able to read what this one takes for damage. That is too little evidence to
+            // roll back the other machines.
             WorkerEnd::Over(code)
                 if code == Exit::BadData.code()
                     && fall_back(data, "could not read its data", supervisor.last_reason()) =>
@@ -94,33 +92,31 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
     }
 }
 
-/// How a worker's life ended.
 enum WorkerEnd {
-    /// With this status all is over.
+    /// The supervisor exits with this status.
     Over(u8),
-    /// Another one may do better.
+    /// Another worker may do better.
     Ended(Next),
 }
 
 struct Supervisor<'a> {
     arguments: &'a [OsString],
-    /// For workers, beside that of this process.
+    /// Additional variables for workers.
     environment: &'a [(&'a str, String)],
     data: &'a Path,
-    /// Of this process: the worker keeps it.
+    /// The supervisor's log. The worker writes it to disk.
     logs: &'a Logs,
     signals: Signals,
     marker: Marker,
     crash_senders: Vec<Child>,
     lives: Lives,
-    /// What the last end left behind.
     left: Option<LastExit>,
-    /// Why the last worker ended before it had the directory, where none comes after it.
+    /// The report of a worker that ended before it held the directory and has no successor.
     refused: Option<Report>,
 }
 
 impl Supervisor<'_> {
-    /// A worker from its start to its end.
+    /// Runs one worker to its end.
     async fn run_worker(&mut self) -> io::Result<WorkerEnd> {
         let mut watched = WatchedWorker::new(self.data);
         let mut worker = watched.start(|deck| self.start(deck))?;
@@ -144,7 +140,7 @@ impl Supervisor<'_> {
     fn start(&self, deck: Option<String>) -> io::Result<Child> {
         let mut command = Command::new(program::own()?);
         command.args(self.arguments).env(WORKER_OF, std::process::id().to_string()).kill_on_drop(true);
-        // A node that rests should be small (docs/internals/adr/0009-memory.md).
+        // An idle node should use little memory (docs/internals/adr/0009-memory.md).
         command.env("MIMALLOC_ARENA_EAGER_COMMIT", "0").env("MIMALLOC_PURGE_DELAY", "1000");
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         if let Some(deck) = deck {
@@ -155,16 +151,16 @@ impl Supervisor<'_> {
 
     fn next(&mut self, watched: &WatchedWorker) -> Next {
         match self.lives.ended(watched.lived(), time::wall_ms()) {
-            // Another one has the directory, and its addresses.
+            // Another process holds the directory and its addresses.
             Next::Rescue if !watched.holds() && self.is_in_use() => Next::Again(rescue_rules::pause(self.lives.ends())),
             next @ (Next::Again(_) | Next::Rescue) => next,
         }
     }
 
-    /// Keeps the report about an end, and has it taken to other nodes.
+    /// Stores the report about an end, and has it sent to other nodes.
     fn note_end(&mut self, watched: &mut WatchedWorker, status: ExitStatus, asked_to_stop: bool, life: &WorkerEnd) {
-        // Of an end that follows from one before others know the reason, and whoever may have another one's identity does not
-        // speak in its name.
+        // Report a refused start only for the first worker, because peers know the cause of an end that follows
+        // another. Do not report bad data: the identity may belong to another node.
         let is_first = self.left.is_none() && !watched.holds();
         let is_refused = is_first && matches!(life, WorkerEnd::Over(code) if *code != Exit::BadData.code());
         let may_write = watched.holds() || matches!(life, WorkerEnd::Ended(_)) && watched.may_write();
@@ -173,18 +169,18 @@ impl Supervisor<'_> {
         if is_refused {
             self.refused = Some(report.clone());
         }
-        // What was tried from the rescue console and failed as before would push out the reports of how it began.
+        // Retries from the rescue console that fail as before would push out the reports of the first failures.
         let known = self.left.take().filter(|left| self.lives.ends() > RESCUE_AFTER_ENDS && left.is_of(&report));
         let mut left = match known {
             Some(left) => left.once_more(&report),
-            // Nobody could tell whose it is.
+            // A report without a node could not be attributed.
             None => {
                 let is_named = report.node != NodeId(0);
                 watched.keep(report, may_write && is_named)
             }
         };
         if may_write {
-            // Whoever finds it would report the same end once more.
+            // A later start that found the marker would report the same end again.
             self.marker.remove();
             left.new.take().iter().for_each(|report| self.start_crash_sender(report));
         }
@@ -195,12 +191,13 @@ impl Supervisor<'_> {
         self.left.as_ref().map_or("no report could be made", |left| &left.end.reason)
     }
 
-    /// Also by an operator's order in the rescue console. Only a launcher can start the other release.
+    /// Includes a fall-back that an operator ordered in the rescue console. Only a launcher can start the other
+    /// release.
     fn has_fallen_back(&self) -> bool {
         std::env::var_os(INSTALLED).is_some() && Slots::read(self.data).has_left(release::own())
     }
 
-    /// The pause between two workers; the status to end with, where a stop is asked for.
+    /// Pauses between two workers. Returns the exit status if a stop is requested.
     async fn rest(&mut self, pause: Duration) -> Option<u8> {
         let ends_in_a_row = self.lives.ends();
         tracing::error!(pause_ms = time::millis(pause), ends_in_a_row, "the worker is started again after a pause");
@@ -210,7 +207,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Waits for the worker's end; whether a stop was asked for before.
+    /// Waits for the worker's end. Also returns whether a stop was requested before it.
     async fn until_end(&mut self, worker: &mut Child, watched: &mut WatchedWorker) -> io::Result<(ExitStatus, bool)> {
         let mut asked_to_stop = false;
         let mut tick = tokio::time::interval(WATCH_TICK);
@@ -219,7 +216,7 @@ impl Supervisor<'_> {
             let signal = tokio::select! {
                 biased;
                 status = worker.wait() => return Ok((status?, asked_to_stop)),
-                // From a terminal both processes hear it; the worker takes a second one calmly.
+                // A terminal signals both processes. The worker tolerates the second signal.
                 signal = self.signals.next() => signal,
                 _at = tick.tick() => {
                     self.crash_senders.retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
@@ -239,19 +236,20 @@ impl Supervisor<'_> {
             asked_to_stop |= signal == Signal::TERM;
             let pid = worker.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
             if let Some(pid) = pid {
-                // It may have ended in this instant; then `wait` says so next.
+                // It may have just ended, and `wait` reports that next.
                 let _ended = rustix::process::kill_process(pid, signal);
             }
         }
     }
 
-    /// Has a report taken to other nodes. Where no process is to be had the next worker does it, if it is on the disk.
+    /// Sends a report to other nodes. If no process can be started, the next worker delivers it, provided that it is on
+    /// disk.
     fn start_crash_sender(&mut self, report: &Report) {
         if self.crash_senders.len() >= CRASH_SENDERS {
             return;
         }
         let parcel = flight::parcel(&report.encode());
-        // Under a limit of file sizes shared memory is a file, too.
+        // A limit on file sizes also applies to shared memory.
         let parcel = parcel.or_else(|_limited| flight::piped(&classify::brief(report.clone()).encode()));
         let started = program::own().and_then(|binary| {
             Command::new(binary)
@@ -270,7 +268,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// No worker comes after this one: those that are on their way get their time.
+    /// No worker follows, so give running crash senders time to finish.
     async fn await_crash_senders(&mut self) {
         let all = async {
             for crash_sender in &mut self.crash_senders {
@@ -286,8 +284,8 @@ fn may_fall_back(data: &Path) -> bool {
     slots::way_back(data).is_some() && !DataLocation { data: data.to_owned(), reserve: 0 }.lacks_room()
 }
 
-/// Makes the previous release the next one, if the way back is open. `what` says what the release did, and `last` why its
-/// last start ended.
+/// Makes the previous release the next one, if the way back is open. `what` says what the release did, and `last` why
+/// its last start ended.
 #[must_use]
 pub fn fall_back(data: &Path, what: &str, last: &str) -> bool {
     if !may_fall_back(data) {
@@ -306,24 +304,24 @@ pub fn fall_back(data: &Path, what: &str, last: &str) -> bool {
     }
 }
 
-/// Whether another start may help after a program ended so.
+/// Whether a restart may help after this exit status.
 #[must_use]
 pub fn is_crash(status: ExitStatus) -> bool {
     final_code(status, false).is_none()
 }
 
-/// Whether it ended by what asks it to stop, before it could hear it.
+/// Whether a stop signal killed the process before it had installed its handler.
 fn is_told_to_stop(status: ExitStatus) -> bool {
     use std::os::unix::process::ExitStatusExt;
     let asks = [Signal::TERM, Signal::INT].map(Signal::as_raw);
     status.signal().is_some_and(|signal| asks.contains(&signal))
 }
 
-/// The status to end with, or `None` where a new worker may do better.
+/// The supervisor's exit status, or `None` if a new worker may do better.
 fn final_code(status: ExitStatus, asked_to_stop: bool) -> Option<u8> {
     let code = status.code().and_then(Exit::from_code);
     match code {
-        // A stop that comes meanwhile is for all releases.
+        // A stop that arrives during a switch applies to all releases.
         Some(Exit::Switched) if asked_to_stop => Some(Exit::Ok.code()),
         // Wrong options, wrong rights, damaged data: the next start would find the same.
         Some(
@@ -342,7 +340,6 @@ fn final_code(status: ExitStatus, asked_to_stop: bool) -> Option<u8> {
     }
 }
 
-/// What somebody outside asks of Ringfort.
 pub struct Signals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
@@ -350,7 +347,7 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Listens from now on.
+    /// Installs the handlers.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             terminate: unix::signal(SignalKind::terminate())?,
@@ -366,7 +363,7 @@ impl Signals {
         }
     }
 
-    /// The next one, as it is passed on.
+    /// The next signal, as it is forwarded.
     pub async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
@@ -376,10 +373,7 @@ impl Signals {
     }
 }
 
-/// Called first thing in a child: it dies with the process that started it. Returns false where that is gone already.
-///
-/// # Errors
-/// Where the kernel refuses.
+/// Makes a child die with the process that started it. Call it first. Returns false if that process is already gone.
 pub fn die_with(starter: u32) -> io::Result<bool> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let parent = rustix::process::getppid().map(Pid::as_raw_nonzero).map(std::num::NonZeroI32::get);

@@ -1,4 +1,4 @@
-//! The vendor's support, as far as the site allows to reach it: to whose key bundles are encrypted, and where they may be sent.
+//! Sends bundles to the vendor's support, by upload or by mail, as far as the site allows.
 
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use ringfort_runtime::worker;
 pub struct Destination {
     /// A URL without its secrets, or mail addresses.
     pub to: String,
-    /// False: no support address is set, so those who get alarms get the bundle.
+    /// False if no support address is set. The recipients of alarms then get the bundle.
     pub is_vendor: bool,
 }
 
@@ -30,10 +30,7 @@ impl Mailer {
         Some(Destination { to, is_vendor: !settings.support.mail.is_empty() })
     }
 
-    /// Sends a bundle: straight to `support_url`, else by mail; with `part`, only that mail.
-    ///
-    /// # Errors
-    /// Where it may not, or does not arrive.
+    /// Sends a bundle to `support_url`, or else by mail. With `part`, it sends only that mail.
     pub async fn send_bundle(&self, caller: &Caller, id: &str, part: Option<usize>) -> Result<(), NodeError> {
         let bundle = self.bundles.get(id)?;
         let Some(vendor) = self.configuration.now().support.upload.clone() else {

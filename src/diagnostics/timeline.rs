@@ -34,13 +34,13 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{Everything, ReadFrom, Want};
 use ringfort_store::log_file::{Bounds, Writer};
 
-/// Bytes of the timeline on disk: entries of about 300, so tens of thousands, the changes of years.
+/// Bytes of the timeline on disk. At about 300 per entry, that is tens of thousands of entries: years of changes.
 const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
-/// Bytes of one of its segments: the oldest sixteenth goes at once.
+/// Bytes of one segment. The oldest sixteenth is dropped at a time.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
-/// Entries that wait for the disk: more than a cluster changes while a disk hangs for its longest.
+/// Entries queued for the disk: more than a cluster produces during the longest disk stall.
 const TIMELINE_WAITING_MAX: usize = 1000;
-/// How long a node that starts waits for its supervisor's report about the end before it: some ticks of that.
+/// How long a starting node waits for its supervisor's report about the previous end: a few supervisor ticks.
 const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
 
 /// Under `blackbox`.
@@ -48,24 +48,22 @@ pub const TIMELINE_DIR: &str = "timeline";
 
 const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_bytes: TIMELINE_LOG_BYTES };
 
-/// What all nodes told.
+/// The entries of all nodes.
 struct Gathered {
     linked: Vec<Linked>,
     unanswered: BTreeMap<NodeId, &'static str>,
 }
 
-/// What is looked for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Filter {
-    /// Wall milliseconds from which on.
+    /// Wall milliseconds, inclusive.
     pub since_ms: u64,
-    /// Wall milliseconds up to which.
+    /// Wall milliseconds, inclusive.
     pub until_ms: u64,
-    /// Only what is about this node, or what it alone tells.
+    /// Only entries about this node, or about no node and reported by it alone.
     pub node: Option<NodeId>,
-    /// Only of this kind.
     pub kind: Option<String>,
-    /// Entries at most: the newest ones.
+    /// The newest entries are kept.
     pub limit: usize,
 }
 
@@ -75,11 +73,10 @@ impl Default for Filter {
     }
 }
 
-/// An entry for programs and people.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct EntryView {
     pub id: String,
-    /// When it was seen first.
+    /// When it was first seen.
     pub at: String,
     pub kind: String,
     /// The node that it is about.
@@ -87,24 +84,22 @@ pub struct EntryView {
     pub code: Option<String>,
     /// Who ordered it.
     pub by: Option<String>,
-    /// For people.
     pub text: String,
     pub told_by: Vec<NodeId>,
-    /// The id of what it follows from.
+    /// The id of the entry that caused it.
     pub cause: Option<String>,
     pub cause_text: Option<String>,
-    /// The id of what is over with it.
+    /// The id of the entry that it ends.
     pub ends: Option<String>,
 }
 
-/// What changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TimelineView {
     /// Oldest first.
     pub entries: Vec<EntryView>,
-    /// Whether there are older ones that fit.
+    /// Whether older entries match too.
     pub more: bool,
-    /// Who did not answer, and why.
+    /// The nodes that did not answer, with the reason.
     pub unanswered: BTreeMap<NodeId, &'static str>,
 }
 
@@ -114,10 +109,7 @@ impl Filter {
         Period::parse_or_ago(text, time::wall_ms()).ok_or_else(|| format!("not {FORMS_OR_AGO}"))
     }
 
-    /// The beginning of that period.
-    ///
-    /// # Errors
-    /// As [`Self::period`].
+    /// The beginning of a [`Self::period`].
     pub fn instant(text: &str) -> Result<u64, String> {
         Self::period(text).map(|period| period.first_ms)
     }
@@ -182,7 +174,7 @@ impl Timeline {
         }
     }
 
-    /// Writes entries until that of this node's stop is on disk.
+    /// Writes entries until the entry for this node's stop is on disk.
     pub async fn run(self: Arc<Self>) {
         let Some(mut queue) = self.queue.lock().take() else { return };
         let mut log = None;
@@ -238,7 +230,7 @@ impl Timeline {
         self.last_seq.send_replace(recent.last());
     }
 
-    /// How this node's life before ended, in words, where it did not in order.
+    /// How this node's previous run ended, if it did not stop cleanly.
     pub(crate) async fn last_unclean_exit(&self) -> Option<String> {
         let dir = self.dir();
         let looked = worker::block("reading the timeline", move || {
@@ -260,12 +252,12 @@ impl Timeline {
                     "failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it"
                 ));
             }
-            // Its supervisor looks into it at the same time.
+            // The supervisor is investigating at the same time.
             tokio::time::sleep(WATCH_TICK).await;
         }
     }
 
-    /// The reason of the last report about an end of this node since then.
+    /// The reason in the last fatal report of this node since `since_ms`.
     async fn end_reported_since(&self, since_ms: u64) -> Option<String> {
         let me = self.cluster.who.node;
         let reports = crashes::list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
@@ -279,7 +271,7 @@ impl Timeline {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 
-    /// For another node: the newest of what this one saw, or of what it keeps for one that is gone.
+    /// The newest entries of this node, or with `of`, of the local copy of that node's timeline.
     pub async fn answer_timeline(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
         let dir = of.map_or_else(|| self.dir(), |node| self.black_box.box_of(node, TIMELINE_DIR));
         let is_open = until_ms >= Filter::default().until_ms;
@@ -306,7 +298,7 @@ impl Timeline {
         DiagnosisResponse::Timeline(all.into_iter().skip(skip).map(|line| Blob(line.into())).collect())
     }
 
-    /// What this node saw change since then, oldest first.
+    /// This node's entries since `since_ms`, oldest first.
     pub(crate) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
         let told = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
         let DiagnosisResponse::Timeline(told) = told else { return Vec::new() };
@@ -323,7 +315,7 @@ impl Timeline {
         fitting.map(|numbered| record_of(node, start, numbered).encode()).collect()
     }
 
-    /// What changed, as all nodes tell it.
+    /// The merged timeline of all nodes.
     pub async fn view(&self, filter: &Filter) -> TimelineView {
         self.gather(filter.since_ms, filter.until_ms).await.view(filter)
     }
@@ -345,7 +337,7 @@ impl Timeline {
                 }
             }
         }
-        // What is kept of those who are gone, by whom ever.
+        // For nodes that did not answer, use the copies on any other node.
         for node in unanswered.keys() {
             for said in self
                 .cluster
@@ -361,7 +353,7 @@ impl Timeline {
     }
 }
 
-/// The line that stands for an event on disk and between nodes.
+/// The form of an event on disk and between nodes.
 fn record_of(teller: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     let NumberedEvent { seq, stamp, lost_before, event, .. } = numbered.clone();
     let Event { kind, node, code, text, epoch, by } = event;
@@ -372,7 +364,7 @@ fn record_of(teller: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     Entry { id, stamp, teller, kind, node, code, epoch, by, text }.to_record(start, seq)
 }
 
-/// Lines of the disk and those in memory that are not among them, oldest first.
+/// The lines from disk, plus those in memory that are not among them, oldest first.
 fn with_recent(mut lines: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let known: BTreeSet<&[u8]> = lines.iter().map(Vec::as_slice).collect();
     let new: Vec<Vec<u8>> = recent.into_iter().filter(|line| !known.contains(line.as_slice())).collect();
@@ -380,7 +372,7 @@ fn with_recent(mut lines: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     lines
 }
 
-/// What a node told of what it saw itself; a line that is none, or is another's, is left out.
+/// Parses the entries of `node`. Skips invalid lines and those of other nodes.
 fn read_told(node: NodeId, told: &[Blob]) -> Vec<Entry> {
     let records = told.iter().take(TIMELINE_PAGE_MAX).filter_map(|line| Record::parse(&line.0));
     records.filter(|record| record.node == node).filter_map(Entry::of_record).collect()

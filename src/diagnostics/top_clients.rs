@@ -10,23 +10,22 @@ use ringfort_base::time;
 use ringfort_proto::diagnostics::top_clients::{Client, ClientCounts, TopClients};
 use ringfort_runtime::caller::Caller;
 
-/// Of so many requests one is looked at: whoever asks too much makes thousands.
+/// One request in this many is sampled. A client that overloads the node makes thousands.
 const ASKERS_SAMPLED: u64 = 16;
-/// Fewer requests in the window, and it says nothing who made them.
+/// With fewer requests in the window, their origin is not significant.
 const ASKERS_MIN: u64 = 1_000;
-/// So many are shown.
 const ASKERS_SHOWN: usize = 5;
-/// Whoever makes so many of a hundred requests is told of where there are too many.
+/// An overload alarm names a client that makes at least this share of the requests.
 const ASKERS_TOLD_PERCENT: u64 = 50;
 
-/// Somebody who asked much in the last minute.
+/// One of the busiest clients of the last minute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientView {
-    /// The address; `local` through the control socket.
+    /// The address, or `local` for the control socket.
     pub from: String,
     /// The token's or user's name.
     pub name: String,
-    /// Requests, about.
+    /// An estimate from sampling.
     pub requests: u64,
     pub percent: u64,
 }
@@ -39,9 +38,9 @@ pub struct ClientCounter {
 }
 
 impl ClientCounter {
-    /// Somebody asks for values.
+    /// Counts a request for values.
     pub fn note_caller(&self, caller: &Caller) {
-        // Whoever asks much is met often enough; the others pay nothing.
+        // Sampling still finds a busy client, and costs the other requests nothing.
         if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(ASKERS_SAMPLED) {
             return;
         }
@@ -49,7 +48,7 @@ impl ClientCounter {
         self.askers.lock().note(asker, time::steady_ms().0);
     }
 
-    /// Who asked most in the last minute, where that is something to speak of.
+    /// The busiest clients of the last minute. Empty if there were few requests.
     pub(crate) fn askers(&self) -> Vec<ClientView> {
         let mut askers = self.askers.lock();
         let TopClients { all, most } = askers.lately(ASKERS_SHOWN, time::steady_ms().0);
@@ -65,7 +64,7 @@ impl ClientCounter {
         most.into_iter().map(view).collect()
     }
 
-    /// Behind the words about a node that has too much to do.
+    /// A sentence on the dominant client, if there is one, to append to an overload alarm.
     pub(crate) fn who_asks_most(&self) -> String {
         self.askers().first().filter(|most| most.percent >= ASKERS_TOLD_PERCENT).map_or_else(String::new, in_words)
     }

@@ -1,4 +1,4 @@
-//! Tries a group of settings on every machine, as that machine has them in force.
+//! Tests a group of settings on every machine, with the values in force there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use ringfort_runtime::settings::{Configuration, Settings};
 use ringfort_runtime::vendor::Vendor;
 use ringfort_runtime::{Runtime, worker};
 
-/// For one machine's trial: a person waits.
+/// The timeout of one machine's test. A person is waiting.
 const PATIENCE: Duration = Duration::from_secs(25);
 const ASK_WITHIN: Duration = Duration::from_secs(30);
 
@@ -33,7 +33,6 @@ pub struct Trial {
     pub text: String,
 }
 
-/// Tests groups of settings.
 pub struct Trials {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
@@ -53,13 +52,10 @@ impl Trials {
         }
     }
 
-    /// Tries the group with this name or key. The results are in the order of the machines' names.
-    ///
-    /// # Errors
-    /// There is no such group.
+    /// Tests the group with this name or key, and sorts the results by machine name. Fails if there is no such group.
     pub async fn on_all(&self, caller: &Caller, name: &str) -> Result<Vec<Trial>, NodeError> {
         let group = shared::group(name).ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
-        // A trial is wanted also where the cluster has no majority.
+        // The test must also work while the cluster has no majority.
         if self.control.group.catch_up().await.is_ok() {
             self.control
                 .order_in_words(caller, format!("tests the settings for {}", group.name), Command::Note)

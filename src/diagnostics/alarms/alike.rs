@@ -9,7 +9,7 @@ use crate::alarms::{Alarms, AllAlarms};
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::alarm::Alarm;
 
-/// So many machines that all say the same of themselves are said to share the cause: two may have the same accident.
+/// The fewest machines for which a shared cause is suggested. Two may fail alike by chance.
 const ALIKE_MACHINES_MIN: usize = 3;
 
 impl Alarms {
@@ -18,7 +18,7 @@ impl Alarms {
         state.members.keys().filter(|node| state.member(**node).is_some()).copied().collect()
     }
 
-    /// Adds to what every one of them says that it does.
+    /// Adds a note to each alarm that every machine raises about itself.
     pub(super) fn note_alike(&self, alarms: &mut [Alarm]) {
         let machines = self.machines();
         let me = self.cluster.who.node;
@@ -30,7 +30,7 @@ impl Alarms {
         }
     }
 
-    /// The same of the alarms of all nodes.
+    /// Like [`Self::note_alike`], for the alarms collected from all nodes.
     pub(super) fn note_alike_of_all(&self, all: &mut AllAlarms) {
         let machines = self.machines();
         let own = |told_by: &[NodeId], alarm: &Value| {
@@ -68,7 +68,7 @@ fn words(machines: usize) -> String {
     )
 }
 
-/// Of what kind something is that every one of these says of itself.
+/// The codes that each of `machines` reports about itself.
 fn of_every<'c>(machines: &BTreeSet<NodeId>, told: impl Iterator<Item = (&'c str, NodeId)>) -> BTreeSet<&'c str> {
     if machines.len() < ALIKE_MACHINES_MIN {
         return BTreeSet::new();

@@ -5,7 +5,7 @@ use ringfort_proto::diagnostics::alarm::Finding;
 use ringfort_proto::diagnostics::alarm::code::Code;
 
 impl Alarms {
-    /// The local control socket could not be made; this node goes on without it.
+    /// Records that the local control socket could not be created. The node runs without it.
     pub fn note_no_socket(&self, why: String) {
         let _first_word_counts = self.no_socket.set(why);
     }

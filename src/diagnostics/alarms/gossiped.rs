@@ -14,7 +14,7 @@ use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse
 use ringfort_proto::diagnostics::old_quotes;
 use serde::Deserialize;
 
-/// Since when each was heard, in wall milliseconds.
+/// When each alarm first arrived by gossip, in wall milliseconds.
 pub(super) type FirstReported = BTreeMap<Key, u64>;
 
 #[derive(Deserialize)]
@@ -49,7 +49,7 @@ impl Alarms {
         alarms
     }
 
-    /// What those that are there said last of themselves.
+    /// The alarms that live peers last gossiped about themselves.
     pub(super) fn gossiped_alarms(&self) -> Vec<Alarm> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
@@ -73,20 +73,20 @@ impl Alarms {
     }
 }
 
-/// Of one that is there.
+/// The alarm codes of a peer, unless it is down.
 fn said(seen: &PeerState) -> Option<CodeSet> {
     let there = matches!(seen.status, Status::Up | Status::Suspect | Status::Leaving);
     seen.news.as_ref().filter(|_| there).map(|news| news.alarms)
 }
 
-/// Behind other words about one that is gone.
+/// A sentence on the last alarms of a node that is gone, to append to other text.
 pub(super) fn last_words(codes: CodeSet) -> String {
     let says: Vec<&str> = codes.iter().map(|code| code.says()).collect();
     if says.is_empty() { String::new() } else { format!(" It had said that it {}.", says.join(", that it ")) }
 }
 
 impl AllAlarms {
-    /// What nodes said of themselves that do not answer now.
+    /// Adds the gossiped alarms of the nodes that did not answer.
     pub(super) fn add_gossiped(&mut self, told: Vec<Alarm>) {
         for alarm in told {
             let Some(node) = alarm.said_by.filter(|node| self.unanswered.contains_key(node)) else { continue };

@@ -4,10 +4,10 @@ use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::refusals::TokenState;
 
-/// Groups that an alarm names. The table has all.
+/// Groups that an alarm names. The table of refusals lists all.
 const NAMED_MAX: usize = 4;
 
-/// What the groups have in common is said once: a removed token may be refused in many buckets.
+/// Merges groups with the same cause: a removed token may be refused in many buckets.
 pub(super) fn in_words(groups: &[RefusalView], state: &State) -> String {
     let mut sentences: Vec<(String, u64, &RefusalView)> = Vec::new();
     for group in groups {

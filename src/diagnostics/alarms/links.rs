@@ -10,14 +10,14 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
-/// So many missed answers of one node raise an alarm: one is a moment's load, and two may be the same one seen by two.
+/// Missed answers of one node that raise an alarm. One is brief load, and two may be one event that two nodes saw.
 const FLAPS_MIN: usize = 3;
-/// Round trips to another machine that take longer are told of: two continents are 200 ms apart.
+/// A round trip this long raises an alarm. Two continents are 200 ms apart.
 const LINK_SLOW: Duration = Duration::from_millis(250);
-/// So many broken connections in a minute raise an alarm: a machine that restarts makes one or two.
+/// Broken connections per minute that raise an alarm. A restart causes one or two.
 const BREAKS_MIN: usize = 6;
 
-/// `from`: who does not reach it; `why` begins with a blank.
+/// `from` names the node that cannot reach `node`. `why` begins with a space.
 pub(super) fn of_link(node: NodeId, member: &Member, seen: &PeerState, from: &str, why: &str) -> Option<Finding> {
     if seen.status != Status::Up || seen.link != Link::Broken {
         return None;
@@ -29,7 +29,7 @@ pub(super) fn of_link(node: NodeId, member: &Member, seen: &PeerState, from: &st
     Some(Finding::new(Code::LinkBroken, Subject::Node(node), cause, to_do))
 }
 
-/// `breaks`: how often connections to it broke off of late.
+/// `breaks` counts the connections to `node` that broke recently.
 pub(super) fn of_breaks(node: NodeId, member: &Member, seen: &PeerState, from: &str, breaks: usize) -> Option<Finding> {
     if breaks < BREAKS_MIN || seen.status != Status::Up {
         return None;
@@ -45,7 +45,7 @@ pub(super) fn of_breaks(node: NodeId, member: &Member, seen: &PeerState, from: &
     Some(Finding::new(Code::LinkFlaps, Subject::Node(node), cause, to_do))
 }
 
-/// `took`: how long the smallest question to it and the answer take.
+/// `took` is the round-trip time of the smallest request.
 pub(super) fn of_pace(
     node: NodeId,
     member: &Member,
@@ -65,8 +65,8 @@ pub(super) fn of_pace(
     Some(Finding::new(Code::LinkSlow, Subject::Node(node), cause, to_do))
 }
 
-/// `doubts`: how often each of the others was suspected in the last [`FLAPS_WINDOW`]. Who is in doubt about all of them, where
-/// there are several, is the one whose network is bad.
+/// `doubts` counts how often each peer was suspected in the last [`FLAPS_WINDOW`]. A node that has several peers and
+/// suspects them all blames its own network.
 pub(super) fn of_doubts<'n>(
     me: NodeId,
     doubts: &BTreeMap<NodeId, usize>,

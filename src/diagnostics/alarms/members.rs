@@ -10,12 +10,12 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
-/// What is known of a node besides how it is seen.
+/// What is known about a node besides its [`PeerState`].
 #[derive(Debug, Default)]
 pub(super) struct Known {
-    /// How it ended, where somebody said so.
+    /// How it ended, if that was reported.
     pub(super) told: Option<String>,
-    /// What the last try to reach it said.
+    /// The result of the last attempt to reach it.
     pub(super) trouble: Option<Trouble>,
     pub(super) heard: bool,
 }
@@ -26,7 +26,7 @@ pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: 
     let name = &member.name;
     let mut found = Vec::new();
     let fails_at_its_start = seen.status == Status::Leaving && told.is_some();
-    // However it went: what is at its place now is not it.
+    // Another node answers at its address, however it went down.
     let stranger = trouble.clone().filter(|trouble| trouble.kind == Kind::Stranger && !is_there(seen));
     if !matches!(seen.status, Status::Down | Status::Gone) && !fails_at_its_start && stranger.is_none() {
         return found;
@@ -83,7 +83,7 @@ fn is_there(seen: &PeerState) -> bool {
     matches!(seen.status, Status::Up | Status::Suspect)
 }
 
-/// What the last try to connect showed, as sentences that begin with a blank. It states observations, not causes.
+/// Describes the last attempt to connect, with a leading space. It states observations, not causes.
 fn in_words(trouble: &Trouble) -> String {
     let seen = match trouble.kind {
         Kind::Refused => "Its machine is up, and refuses connections to Ringfort's port",

@@ -12,10 +12,10 @@ use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_runtime::procfs;
 use ringfort_runtime::procfs::Paging;
 
-/// Within this time a node that met the limit of its open files tells of it: whoever waits is accepted again and again.
+/// The alarm lasts this long after the node hit its limit of open files. Waiting connections make it hit the limit
+/// repeatedly.
 const FILES_MET_WITHIN: Duration = Duration::from_secs(5);
-/// Hundredths of it from which on a node gets too little of its processor: with two programs for each core it is late for a
-/// tenth of the time.
+/// The share of time spent waiting for a processor at which a node is starved. With two programs per core it is 10 %.
 const STARVED_PERCENT: u64 = 40;
 /// With so many major page faults a second, requests wait for memory: each takes some milliseconds of a disk.
 const FAULTS_PER_S: u64 = 50;

@@ -13,7 +13,7 @@ use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 use ringfort_runtime::cluster::status::margin;
 use ringfort_runtime::cluster::view::now_ms;
 
-/// Machines that an alarm names: what is read at a glance.
+/// Machines that an alarm names, few enough to read at a glance.
 const ALARM_NAMES_MAX: usize = 5;
 
 impl Alarms {
@@ -21,7 +21,7 @@ impl Alarms {
         let voters = self.control.group.voters().into_iter().collect();
         let mut found = of_voters(state, &voters, &self.cluster.live());
         found.extend(of_owners(state, &self.cluster.reached()));
-        // A node that starts has not heard all of the others yet: they may be on their way.
+        // A starting node has not heard from all peers yet, and they may be starting too.
         let now_ms = now_ms();
         if self.cluster.peer_status().values().any(|seen| seen.is_awaited(now_ms)) {
             found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
@@ -54,13 +54,13 @@ fn of_voters(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) 
     found
 }
 
-/// `there`: those that this node reaches.
+/// `there` holds the nodes that this node reaches.
 fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
     let Margin { left, cause } = margin(state, there)?;
     let Cause { partition, owners, need, .. } = cause;
     let owners_of_it = &state.layout.assignment(partition).read_from().owners;
     let missing: Vec<NodeId> = owners_of_it.iter().filter(|owner| !there.contains(owner)).copied().collect();
-    // The middle of a sentence, or its beginning.
+    // Capitals depend on whether a leading clause begins the sentence.
     let (lead, some, the) = match missing.as_slice() {
         [] => (String::new(), "Some", "The"),
         [_] => (format!("While {} is missing, ", named(state, &missing)), "some", "the"),
@@ -74,7 +74,7 @@ fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
         );
         return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
     }
-    // Where all are there and it is no better the cluster was made so, which the badge says.
+    // No alarm if the margin is no better with all nodes up. The cluster was set up that way, and the badge shows it.
     let everyone = state.members.keys().copied().collect();
     if left == Some(0) && margin(state, &everyone).is_some_and(|margin| margin.left > Some(0)) {
         let cause = format!(
@@ -91,7 +91,7 @@ fn sentence_of(state: &State, node: NodeId) -> String {
     format!("Node {node}{name}")
 }
 
-/// For the middle of a sentence, a few of them by name.
+/// Names the first few nodes, for use in the middle of a sentence.
 fn named(state: &State, nodes: &[NodeId]) -> String {
     let names = nodes.iter().take(ALARM_NAMES_MAX).map(|node| sentence_of(state, *node).replacen('N', "n", 1));
     let names = names.collect::<Vec<_>>().join(", ");

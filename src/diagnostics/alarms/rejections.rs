@@ -25,14 +25,14 @@ impl Alarms {
     }
 }
 
-/// Why they were refused, in words that no device chose. A refusal that blames the request may quote a value or a token.
+/// The reason, without text that a device chose. A refusal that blames the request may quote a value or a token.
 fn reason(many: &ManyRejected, state: &State) -> Option<String> {
     match (many.code, many.fault) {
         (_, Fault::Ours) | ("tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected", _) => {
             Some(many.last.clone())
         }
         ("no_such_bucket", Fault::Theirs) => {
-            // The groups name a misspelt bucket, once it keeps coming.
+            // A misspelt bucket is named by the groups instead, once it recurs.
             let name = many.last.split('`').nth(1)?;
             let removal = Command::RemoveBucket { name: name.to_owned() }.in_words();
             let was_removed = state.audit_chain(Chain::All).entries().any(|entry| entry.what == removal);

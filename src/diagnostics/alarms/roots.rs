@@ -8,7 +8,7 @@ use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 use ringfort_store::roots::Taken;
 
-/// `gone`: where it was.
+/// `gone` is the former path of the directory.
 pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
     let (what, to_do) = match is_mounted_over(Path::new(gone)) {
         true => (
@@ -27,7 +27,7 @@ pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
     Finding::new(Code::FilesGone, me, cause, to_do)
 }
 
-/// Whether what is there now is the root of a file system.
+/// Whether `path` is the root of a file system.
 fn is_mounted_over(path: &Path) -> bool {
     let device = |path: &Path| path.metadata().map(|there| there.dev()).ok();
     let here = device(path);
@@ -36,7 +36,7 @@ fn is_mounted_over(path: &Path) -> bool {
 }
 
 impl Alarms {
-    /// A file that is gone while the directories are there.
+    /// Detects a missing file in directories that still exist.
     pub(super) fn file_taken(&self) -> Option<Finding> {
         let health = self.disk.health();
         if health.gone.is_some() {

@@ -23,7 +23,7 @@ impl Alarms {
     }
 }
 
-/// `here`: where this node is, with a comma before it.
+/// `here` is this node's address as `, at ADDRESS`, or empty.
 fn in_words(twin: DuplicateNode, here: &str) -> String {
     match twin {
         DuplicateNode::Refused { there, other, .. } => {

@@ -25,12 +25,11 @@ use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
 use ringfort_runtime::{procfs, worker};
 use ringfort_store::log_file::{Bounds, Writer};
 
-/// Between two looks at the figures that explain an end: whatever grows until it ends a process does so over several of
-/// them, and a day of them is 5 MiB.
+/// The sampling interval. Growth that ends a process spans several samples, and a day of samples takes 5 MiB.
 const FIGURES_EVERY: Duration = Duration::from_secs(10);
 /// Bytes of the figures of one node on its disk: three days.
 const FIGURES_LOG_BYTES: u64 = 16 * 1024 * 1024;
-/// Bytes of one of its segments: the oldest sixteenth goes at once.
+/// Bytes of one segment. The oldest sixteenth of the log is dropped at a time.
 const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 
 /// Under `blackbox`.
@@ -38,18 +37,17 @@ pub const FIGURES_DIR: &str = "figures";
 
 const BOUNDS: Bounds = Bounds { segment_bytes: FIGURES_SEGMENT_BYTES, total_bytes: FIGURES_LOG_BYTES };
 
-/// See [`LogFile`].
 const WRITING: &str = "writing the figures";
 
-/// The kinds of requests, in the order in which they are counted.
+/// The request kinds, in the order of their counters.
 const RATES: [Figure; OPERATION_COUNT] =
     [Figure::Gets, Figure::Puts, Figure::Deletes, Figure::Lists, Figure::Batches, Figure::Others];
 
-/// Reads and writes: where they are among the kinds, and their latencies.
+/// Latencies of reads and writes: the index of the request kind, the figure and the percentile.
 const LATENCIES: [(usize, Figure, u64); 4] =
     [(0, Figure::GetP50, 50), (0, Figure::GetP99, 99), (1, Figure::PutP50, 50), (1, Figure::PutP99, 99)];
 
-/// What rates are counted from.
+/// A snapshot of the counters from which rates are computed.
 struct Before {
     at: Instant,
     operations: [Counts; OPERATION_COUNT],
@@ -64,7 +62,7 @@ struct LogFile {
 }
 
 impl BlackBox {
-    /// Looks every [`FIGURES_EVERY`], until the node stops.
+    /// Takes a sample every [`FIGURES_EVERY`] until the node stops.
     pub async fn run_figures(self: Arc<Self>) {
         if self.logs().is_none() {
             return;
@@ -110,7 +108,7 @@ impl BlackBox {
         }
     }
 
-    /// All but what takes a look at files.
+    /// All figures except those that need file reads.
     fn figures_since(&self, before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
         let mut figures = figures_between(before, now);
         figures.extend([
@@ -123,7 +121,7 @@ impl BlackBox {
         figures
     }
 
-    /// The last lines of a log here, or of what is kept here for another node.
+    /// The last lines of a local log, or with `of`, of the local copy of that node's log.
     pub async fn log_tail(&self, of: Option<NodeId>, log: &str, lines_max: u32) -> DiagnosisResponse {
         let Some(log) = LOGS.into_iter().find(|known| *known == log) else { return DiagnosisResponse::Nothing };
         let dir = of.map_or_else(|| self.blackbox_dir().join(log), |node| self.box_of(node, log));
@@ -138,7 +136,7 @@ impl BlackBox {
     }
 }
 
-/// Rests for so long; returns by how much the runtime was late at the most meanwhile.
+/// Sleeps for `rest`, and returns the runtime's largest lag during that time.
 async fn late_in(rest: Duration) -> Duration {
     let end = time::mono() + rest;
     let mut late = Duration::ZERO;
@@ -184,7 +182,7 @@ fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
     figures
 }
 
-/// Looks at what has to be read, and writes all of it.
+/// Adds the figures that need file reads, and appends the sample.
 fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Result<LogFile> {
     let mut log = log.map_or_else(|| open(dir), Ok)?;
     let me = std::process::id();
@@ -199,7 +197,7 @@ fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Re
     let line = look.to_record(node, log.next).encode();
     let mark = logs::read_mark(&line).unwrap_or_default();
     log.writer.append(&mark, &line)?;
-    // Not synced: others have it before a disk would.
+    // No sync: the watchers get the line before a disk would.
     log.writer.flush()?;
     log.next += 1;
     Ok(log)

@@ -17,43 +17,42 @@ use ringfort_proto::diagnostics::logline;
 use ringfort_runtime::worker;
 use ringfort_store::crashes::Crashes;
 
-/// What one node keeps of another.
+/// The copy that one node keeps of another node's black box.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBox {
     pub of: NodeId,
     /// Bytes of its logs and crash reports.
     pub bytes: u64,
-    /// How many there may be.
+    /// The limit of `bytes`.
     pub bytes_max: u64,
-    /// When the newest line was said; null where there is none.
+    /// When the newest line was logged, or null if there is none.
     pub newest: Option<String>,
 }
 
-/// The same, with who keeps it.
+/// A [`StoredBox`] as the API shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StoredBoxView {
-    /// The one that is meant: who keeps it, or whose it is.
+    /// The holder in `kept_by`, the origin in `keeps`.
     pub node: NodeId,
     pub name: String,
     /// Bytes of logs and crash reports.
     pub bytes: u64,
-    /// How many there may be.
+    /// The limit of `bytes`.
     pub bytes_max: u64,
-    /// When the newest line was said; null where there is none.
+    /// When the newest line was logged, or null if there is none.
     pub newest: Option<String>,
 }
 
-/// The boxes that a node has to do with.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct BoxesView {
-    /// Who keeps its logs, as far as they answer.
+    /// The nodes that keep this node's logs and answered.
     pub kept_by: Vec<StoredBoxView>,
-    /// Whose logs it keeps; none where it does not answer.
+    /// The nodes whose logs this node keeps. Empty if it does not answer.
     pub keeps: Vec<StoredBoxView>,
 }
 
 impl BlackBox {
-    /// For another node: whose logs are kept here.
+    /// Reports to another node whose logs are kept here.
     pub async fn answer_boxes(&self) -> DiagnosisResponse {
         let peers = self.blackbox_dir().join(PEERS_DIR);
         let crashes = Crashes::of(self.disk.dir());
@@ -64,7 +63,6 @@ impl BlackBox {
         )
     }
 
-    /// Who keeps the logs of a node, and whose it keeps.
     pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
         let names = self.control.node_names();
         let name = |of: NodeId| names.get(&of).cloned().unwrap_or_else(|| format!("node {of}"));
@@ -98,7 +96,7 @@ impl BlackBox {
     }
 }
 
-/// When the newest line was said that this data directory has of each other node.
+/// The time of the newest line that this data directory holds of each other node.
 #[must_use]
 pub fn heard(data: &Path) -> BTreeMap<NodeId, String> {
     let kept = kept_in(&data.join(DIR).join(PEERS_DIR), &Crashes::of(data));
@@ -127,7 +125,6 @@ fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
     kept
 }
 
-/// Bytes of the files in a directory.
 fn bytes_in(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()

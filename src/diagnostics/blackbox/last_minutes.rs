@@ -1,5 +1,5 @@
-//! The last minutes of a node that does not answer, as the others keep them: its figures, the end of its log and of its
-//! timeline, its crash reports. Any node puts them together for whoever asks.
+//! Assembles the last minutes of a node that does not answer from the copies on other nodes: its figures, the end of
+//! its log and timeline, and its crash reports. Any node can do this on request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,28 +30,27 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 
-/// Looks at the figures that are shown of a node that is gone: its last fifteen minutes.
+/// Samples shown of a node that is gone: its last fifteen minutes.
 const LAST_FIGURES: usize = 90;
-/// Lines of the log that are shown of it.
 const LAST_LINES: usize = 20;
-/// Entries of the timeline, and crash reports.
+/// The limit for timeline entries, and also for crash reports.
 const LAST_ENTRIES: usize = 10;
 
-/// How a node is inside, or was at its end.
+/// The internal state of a node, now or at its end.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(untagged)]
 pub enum InsideView {
     There(Box<ThereView>),
-    /// It does not answer; others say what they have of it.
+    /// The node does not answer, so the data comes from other nodes.
     Gone(Box<LastView>),
 }
 
-/// How a node is inside, and where its black box is.
+/// The internal state of a node that answers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ThereView {
     #[serde(flatten)]
     pub inside: Inside,
-    /// Its black box, and those that it keeps.
+    /// Who keeps its black box, and whose it keeps.
     pub boxes: BoxesView,
 }
 
@@ -62,34 +61,32 @@ pub struct LastView {
     pub name: String,
     /// Why it does not answer.
     pub why: &'static str,
-    /// When the last line that anybody has of it was said.
+    /// When the newest line that any node has of it was logged.
     pub heard: Option<String>,
     pub kept_by: Vec<StoredBoxView>,
     /// Its figures every ten seconds, oldest first.
     pub figures: Vec<LookView>,
-    /// The last lines of its log.
     pub log: Vec<LineView>,
-    /// The last entries of the timeline that are about it, or that it told.
+    /// The last timeline entries that are about it or that it wrote.
     pub timeline: Vec<EntryView>,
     /// Its last crash reports, the newest first.
     pub crashes: Vec<CrashView>,
 }
 
-/// A look at its figures.
+/// One sample of a node's figures.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct LookView {
     pub at: String,
-    /// By name; what is not there is 0 or was not known.
+    /// By name. A missing figure was 0 or unknown.
     #[serde(flatten, serialize_with = "as_numbers")]
     pub figures: BTreeMap<&'static str, f64>,
 }
 
-/// What was seen of a node beside what it says itself.
+/// What other nodes know about a node.
 #[derive(Debug, Clone, Default)]
 pub struct Around {
-    /// Its black box, and those that it keeps.
     pub boxes: BoxesView,
-    /// Its last minutes, where it does not answer.
+    /// Set if the node does not answer.
     pub last: Option<LastView>,
 }
 
@@ -100,7 +97,7 @@ struct Cached {
     is_asked: bool,
 }
 
-/// Whole numbers without a point.
+/// Writes whole numbers without a decimal point.
 fn as_numbers<S: Serializer>(figures: &BTreeMap<&'static str, f64>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map(figures.iter().filter_map(|(name, value)| {
         let number: serde_json::Number = figures::text(*value).parse().ok()?;
@@ -115,7 +112,7 @@ impl LookView {
         Self { at: time::rfc3339(look.stamp.ms()), figures: figures.collect() }
     }
 
-    /// A figure; 0 where there is none.
+    /// Returns 0 for a missing figure.
     #[must_use]
     pub fn get(&self, name: &str) -> f64 {
         self.figures.get(name).copied().unwrap_or_default()
@@ -156,11 +153,8 @@ impl LastMinutes {
         }
     }
 
-    /// How a member is inside, by its number or name; of one that does not answer, its last minutes.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`] where there is none, [`NodeError::NotTold`] where it does not answer and nobody has anything
-    /// of it.
+    /// The internal state of a member, by number or name, or its last minutes if it does not answer. Fails with
+    /// [`NodeError::NotTold`] if it does not answer and no other node has data of it.
     pub async fn inside(&self, which: &str) -> Result<InsideView, NodeError> {
         let node = self.control.node_named(which)?;
         let why = match self.introspection.inside_of(node).await {
@@ -174,7 +168,7 @@ impl LastMinutes {
         last.map(|last| InsideView::Gone(Box::new(last))).ok_or(NodeError::NotTold { node, why })
     }
 
-    /// The last minutes of a node that does not answer; none where nobody who answers has anything of it.
+    /// `None` if no node that answers has data of `node`.
     pub(crate) async fn last_of(&self, node: NodeId, why: &'static str) -> Option<LastView> {
         let lines = LogQuery { node: Some(node), lines_max: LAST_LINES, ..LogQuery::default() };
         let entries = Filter { node: Some(node), limit: LAST_ENTRIES, ..Filter::default() };
@@ -195,7 +189,7 @@ impl LastMinutes {
             node,
             name: self.control.node_names().get(&node).cloned().unwrap_or_default(),
             why,
-            // RFC 3339 of one zone and one length sorts as time does.
+            // Times in RFC 3339 with one zone and one length sort as text.
             heard: boxes.kept_by.iter().filter_map(|kept| kept.newest.clone()).max(),
             kept_by: boxes.kept_by,
             figures,
@@ -205,7 +199,7 @@ impl LastMinutes {
         })
     }
 
-    /// Its last figures, as whoever keeps most of them has them.
+    /// The node's last figures, merged from all copies.
     async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
         let lines_max = u32::try_from(LAST_FIGURES).unwrap_or(u32::MAX);
         let request = DiagnosisRequest::LogTail { of: Some(node), log: FIGURES_DIR.to_owned(), lines_max };
@@ -221,7 +215,7 @@ impl LastMinutes {
         looks.values().skip(skip).map(LookView::of).collect()
     }
 
-    /// What was seen last around a node, at once; it is looked for again where that is old. For pages that somebody watches.
+    /// Returns the cached result at once, and refreshes it in the background if it is old. For live pages.
     pub fn around_lately(self: &Arc<Self>, node: NodeId) -> Arc<Around> {
         let state = self.control.state();
         let mut watched = self.cache.lock();
@@ -241,7 +235,7 @@ impl LastMinutes {
         Arc::clone(&seen.around)
     }
 
-    /// Looks around a node, which does not answer where there is a reason why, and keeps that for those who watch.
+    /// Refreshes the cached result. `why` is set if the node does not answer.
     pub async fn look_around(&self, node: NodeId, why: Option<&'static str>) {
         let around = match why {
             None => Around { boxes: self.black_box.boxes_of(node).await, last: None },
@@ -251,7 +245,7 @@ impl LastMinutes {
     }
 }
 
-/// Looks of a node; a line that is none, or is another's, is left out.
+/// Parses the samples of `node`. Skips invalid lines and those of other nodes.
 fn read_looks(node: NodeId, told: &[Blob]) -> Vec<Look> {
     let records = told.iter().take(LAST_FIGURES).filter_map(|line| Record::parse(&line.0));
     records.filter(|record| record.node == node).filter_map(|record| Look::of_record(&record)).collect()

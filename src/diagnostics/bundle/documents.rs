@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// By name, without what may not leave the site.
+/// The documents by name, without the data that must not leave the site.
 pub type Documents = BTreeMap<&'static str, Value>;
 
-/// The text of something in a document; empty where it is not there.
+/// The text at a JSON pointer, or an empty string if it is missing.
 pub fn text(value: &Value, at: &str) -> String {
     match value.pointer(at) {
         None | Some(Value::Null) => String::new(),
@@ -21,7 +21,7 @@ pub fn number(value: &Value, at: &str) -> Option<u64> {
     value.pointer(at)?.as_u64()
 }
 
-/// A count of bytes, for people.
+/// Formats the byte count at a JSON pointer.
 pub fn mib(value: &Value, at: &str) -> Option<String> {
     Some(format!("{:.1} MiB", value.pointer(at)?.as_f64()? / f64::from(1 << 20)))
 }

@@ -1,5 +1,5 @@
-//! Which fields of documents may leave the site. Each is declared in `fields.txt`; what is not declared there is left out, so
-//! that a new field cannot carry a secret away unseen.
+//! Decides which fields of documents may leave the site. A field that `fields.txt` does not declare is left out, so
+//! that a new field cannot leak a secret unnoticed.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use crate::bundle::names::Names;
 use crate::bundle::secrets;
 use ringfort_base::redact;
 
-/// In place of a value that nobody declared.
+/// Replaces the value of an undeclared field.
 pub const UNDECLARED: &str = "[not declared]";
 
-/// Keys of the configuration whose values name somebody or some place.
+/// Configuration keys whose values identify a person or a place.
 const OF_CUSTOMER: [&str; 15] = [
     "support_mail",
     "may_call",
@@ -33,19 +33,18 @@ const OF_CUSTOMER: [&str; 15] = [
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Class {
-    /// May go as it is; names in texts are hidden where that is asked for.
+    /// May leave unchanged. Names in its text are hidden on request.
     Public,
-    /// Names somebody or something of the customer.
+    /// Identifies a person or thing at the customer.
     Identifying,
-    /// Its members are named by data, not by us.
+    /// An object whose keys are data, not field names.
     Map,
 }
 
-/// All declarations.
 pub struct Fields(BTreeMap<&'static str, Class>);
 
 impl Fields {
-    /// Those of `fields.txt`.
+    /// Parses `fields.txt`.
     pub fn declared() -> Self {
         let mut fields = BTreeMap::new();
         let mut class = Class::Public;
@@ -62,7 +61,7 @@ impl Fields {
         Self(fields)
     }
 
-    /// Leaves what may go.
+    /// Removes or hides everything that must not leave the site.
     pub fn clean(&self, value: &mut Value, names: &mut Names) {
         match value {
             Value::String(text) => *text = names.show(&without_secrets(text)),
@@ -79,7 +78,7 @@ impl Fields {
                         Some(Class::Public) => self.clean(member, names),
                         Some(Class::Identifying) => hide(member, names),
                         Some(Class::Map) => {
-                            // Of each member, as if it stood alone: its name is data.
+                            // Clean each value alone, because its key is data.
                             match member.as_object_mut() {
                                 Some(inner) => inner.values_mut().for_each(|inner| self.clean(inner, names)),
                                 None => self.clean(member, names),

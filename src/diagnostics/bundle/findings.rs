@@ -1,5 +1,6 @@
-//! The first section of the report: each cause once, with its evidence, what follows from it, and what nobody can know. An alarm
-//! is one machine's view of one moment; here the views of all machines and their past come together. Reads documents only.
+//! The first section of the report: each cause once, with its evidence, its consequences and what remains unknown. An
+//! alarm is one machine's view of one moment, so this combines the views and history of all machines. It reads only
+//! documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,11 +16,11 @@ mod network;
 #[cfg(test)]
 mod tests;
 
-/// Entries of each list about the past: the timeline has the rest.
+/// Entries in each list of past events. The timeline has the rest.
 const PAST_MAX: usize = 8;
-/// Frames of a stack that are shown: enough to see who called.
+/// Stack frames that are shown: enough to see the caller.
 const FRAMES_MAX: usize = 3;
-/// Bytes of each: the rest are the types of generics.
+/// Bytes of each frame. The rest is generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
 /// A limit below half a processor slows requests before the load is high enough for an alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
@@ -30,21 +31,20 @@ pub struct Finding {
     pub cause: String,
     pub since: String,
     pub evidence: Vec<String>,
-    /// What the evidence does not tell.
+    /// What the evidence leaves open.
     pub unknown: String,
     pub to_do: String,
     pub follow: Vec<String>,
 }
 
-/// All of them.
 #[derive(Debug)]
 pub struct Findings {
     pub now: Vec<Finding>,
-    /// What is over, and may be the answer all the same; the newest first.
+    /// Past events that may still explain a problem, newest first.
     pub earlier: Vec<Finding>,
-    /// Recent changes that took data or access away; the newest first.
+    /// Recent changes that removed data or access, newest first.
     pub removals: Vec<String>,
-    /// Alarms that are over; the newest first.
+    /// Cleared alarms, newest first.
     pub over: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ impl Findings {
     }
 }
 
-/// As the text of a mail.
+/// Formats the findings for a mail.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.now.is_empty() {
@@ -118,7 +118,7 @@ fn of_alarms(documents: &Documents) -> Vec<Finding> {
     found
 }
 
-/// The alarm that this one follows from: never one about another machine.
+/// The alarm that this one follows from. It is never about another machine.
 fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
     let code = alarm.get("follows_from")?.as_str()?;
     let fits =
@@ -127,11 +127,11 @@ fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
 }
 
 fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
-    // No chain of causes is longer than their set.
+    // A chain of causes cannot be longer than the number of codes.
     (0..CODES.len()).fold(alarm, |at, _| parent(alarms, at).unwrap_or(at))
 }
 
-/// Name and words of an alarm that a machine raises about itself: `Node 2 (NAME): WORDS`.
+/// The name and text of an alarm that a machine raises about itself: `Node 2 (NAME): TEXT`.
 fn own(alarm: &Value) -> Option<(&str, &str)> {
     let (name, rest) = alarm.get("cause")?.as_str()?.strip_prefix("Node ")?.split_once(" (")?.1.split_once(')')?;
     Some((name, rest.strip_prefix(": ")?))
@@ -156,7 +156,7 @@ fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d
     list(documents, "timeline", "/entries").iter().rev().filter(move |entry| text(entry, "/kind") == kind)
 }
 
-/// The order that the timeline has as the cause of an entry.
+/// The order that the timeline records as the cause of an entry.
 fn order_of(documents: &Documents, entry: &Value) -> Option<String> {
     let order = entries(documents, "ordered").find(|order| order.get("id") == entry.get("cause"))?;
     Some(format!("It began after this order, at {}: {}", text(order, "/at"), text(order, "/text")))
@@ -196,7 +196,7 @@ fn of_limits(documents: &Documents) -> Vec<Finding> {
     limited.collect()
 }
 
-/// What somebody ordered and is still in force. It raises no alarm, and is forgotten easily.
+/// Orders that are still in force. They raise no alarm and are easily forgotten.
 fn of_orders(documents: &Documents) -> Vec<Finding> {
     let finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
@@ -250,7 +250,7 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
     let what = if text(crash, "/fatal") == "false" { "met a bug and went on" } else { "went down" };
     let often = if times > 1 { format!(", {times} times") } else { String::new() };
     let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
-    // Above the bug stands what reports it.
+    // Skip the frames of the panic machinery.
     let frames =
         frames.skip_while(|frame| !frame.contains("core::panicking::")).skip_while(|frame| frame.contains(": core::"));
     let frames: Vec<String> = frames.take(FRAMES_MAX).map(|frame| cut(frame.to_owned(), FRAME_BYTES_MAX)).collect();
@@ -287,7 +287,7 @@ fn memory(of: &Value, used: &str, free: &str) -> Option<String> {
     Some(format!("Shortly before, it used {} of memory, and its machine had {} free.", mib(of, used)?, mib(of, free)?))
 }
 
-/// Data and machines that were lost: the cluster heals that in seconds, and the cause stays.
+/// Lost data and machines. The cluster recovers from these in seconds, but the cause remains.
 fn of_losses(documents: &Documents) -> Vec<Finding> {
     let data = entries(documents, "recovery_begun").take(PAST_MAX).map(|entry| {
         let ended = entries(documents, "recovery_ended").find(|end| end.get("cause") == entry.get("id"));
@@ -305,7 +305,7 @@ fn of_losses(documents: &Documents) -> Vec<Finding> {
         evidence: order_of(documents, entry).into_iter().collect(),
         ..Finding::default()
     });
-    // Damage that a machine mends from its own second copy is in no timeline.
+    // Damage that a machine repairs from its own second copy is not in the timeline.
     let is_damage =
         |line: &&Value| text(line, "/target") == "ringfort::node::open" && text(line, "/message").contains("damaged");
     let mended = list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_MAX).map(|line| Finding {
@@ -317,7 +317,7 @@ fn of_losses(documents: &Documents) -> Vec<Finding> {
     data.chain(mended).chain(machines).collect()
 }
 
-/// The last of each kind and machine, without those that only repeat that a machine was gone.
+/// The last cleared alarm of each code and machine, without those that only repeat that a machine was gone.
 fn over(documents: &Documents) -> Vec<String> {
     let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
     let vanished = entries(documents, "alarm_cleared").map(key).filter(|(code, _)| code == "member_vanished");

@@ -18,11 +18,11 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
-/// For the audit, and for the disk: either may be what the bundle is to explain.
+/// The timeout for the audit log and for the disk. Either may be the fault that the bundle is meant to explain.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A JSON list of [`Step`].
 const FILE: &str = "bundles/unaudited.json";
-/// In that file, and shown: more than a year of support cases.
+/// Steps kept in that file and shown: more than a year of support cases.
 const STEPS_MAX: usize = 100;
 
 /// Somebody made, fetched or sent a bundle.
@@ -30,13 +30,13 @@ const STEPS_MAX: usize = 100;
 pub struct Step {
     pub at: String,
     pub by: String,
-    /// None through the control socket.
+    /// Null for the control socket.
     pub from: Option<IpAddr>,
     pub what: String,
 }
 
 impl Bundles {
-    /// The newest first.
+    /// Newest first.
     pub async fn history(&self) -> Vec<Step> {
         let path = self.disk.dir().join(FILE);
         let reading = worker::block("reading who got bundles", move || Ok(read(&path)));
@@ -55,7 +55,7 @@ impl Bundles {
         newest(steps)
     }
 
-    /// Notes that somebody fetches a whole bundle, or one of its files.
+    /// Records the download of a whole bundle, or of one of its files.
     pub async fn note_download(self: &Arc<Self>, caller: &Caller, id: &str, file: Option<&str>) {
         let what = match file {
             Some(file) => format!("reads diagnostics bundle {id}, file {file}"),
@@ -64,7 +64,7 @@ impl Bundles {
         self.note_bundle(caller, what).await;
     }
 
-    /// `what`: a verb, then `diagnostics bundle`.
+    /// `what` is a verb followed by `diagnostics bundle`.
     pub(crate) async fn note_bundle(self: &Arc<Self>, caller: &Caller, what: String) {
         let noted =
             tokio::time::timeout(PATIENCE, self.control.order_in_words(caller, what.clone(), Command::Note)).await;
@@ -83,7 +83,7 @@ impl Bundles {
     }
 }
 
-/// The last steps, the newest first. Reads of single files get half of the places at most, so they hide no download.
+/// The last steps, newest first. Reads of single files fill at most half of the list, so they cannot hide a download.
 fn newest(steps: Vec<Step>) -> Vec<Step> {
     let mut places_for_reads = 0..STEPS_MAX / 2;
     let has_place = |step: &Step| !step.what.starts_with("reads ") || places_for_reads.next().is_some();

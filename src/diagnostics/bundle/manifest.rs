@@ -8,22 +8,20 @@ use crate::bundle::documents::{Documents, items, text};
 use crate::bundle::{FileView, report};
 use ringfort_base::{checksum, codec, time};
 
-/// Sources of documents.
+/// A source of documents, like the next two.
 pub const ALL: &str = "all machines";
-/// See [`ALL`].
 pub const HERE: &str = "the machine that made the bundle";
-/// See [`ALL`].
 pub const DISK: &str = "the disk of the machine that made the bundle";
 
 /// How a document was collected.
 pub struct Origin {
     pub source: &'static str,
     pub took_ms: u64,
-    /// Why there is none.
+    /// Why the collector failed.
     pub failed: Option<String>,
 }
 
-/// In the order of their paths. A file whose collector failed has no bytes and no hash.
+/// The files in path order. A file whose collector failed has no bytes and no hash.
 pub fn files(
     documents: &Documents,
     origins: &BTreeMap<&'static str, Origin>,
@@ -36,7 +34,7 @@ pub fn files(
         let path = format!("data/{name}.json");
         let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose().map_err(|error| error.to_string())?;
-        // The report says itself who is silent.
+        // The report names silent machines itself.
         gaps.extend(failed.clone().or_else(|| older(document?)).map(|why| format!("{path}: {why}")));
         files.push(file(path, bytes.unwrap_or_default(), source, *took_ms, failed.clone().or_else(|| cut(document?))));
     }
@@ -65,7 +63,7 @@ fn file(
     (FileView { path, bytes: bytes.len(), sha256, source, took_ms, missing }, bytes)
 }
 
-/// What a document says that it lacks.
+/// The gaps that a document reports in itself.
 fn cut(document: &Value) -> Option<String> {
     let unanswered = document.get("unanswered").and_then(Value::as_object).into_iter().flatten();
     let unanswered = unanswered.map(|(node, why)| format!("node {node}: {}", text(why, "")));

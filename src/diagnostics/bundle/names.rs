@@ -1,5 +1,5 @@
-//! Names and addresses of the customer, and the pseudonyms in their place. The same name has the same pseudonym in every bundle
-//! of a cluster; what it stands for is told only to its maker and to admins.
+//! Replaces the customer's names and addresses with pseudonyms. A name has the same pseudonym in every bundle of a
+//! cluster. Only the bundle's maker and admins learn what it stands for.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,15 +10,14 @@ use ringfort_base::checksum::HmacKey;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::State;
 
-/// A shorter name is a word of the texts, too.
+/// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
-/// What stands before a name in a sentence, also of one that is gone.
+/// Text that precedes a name in a sentence. It also finds the names of removed things.
 const NAMED: [&str; 10] =
     ["fleet `", "sink `", "source `", "user `", "task `", "token `", "bucket `", "node `", "machine `", "`, in `"];
-/// In the audit, what stands before the buckets and key prefixes of a limited token. They end the sentence.
+/// In the audit log, the text before the buckets and key prefixes of a limited token. They end the sentence.
 const AREAS: &str = ", only in `";
 
-/// What becomes of names.
 pub enum Names {
     Shown,
     Hidden(Box<Hidden>),
@@ -27,14 +26,14 @@ pub enum Names {
 /// The names of one cluster.
 pub struct Hidden {
     key: HmacKey,
-    /// All that are known, to be found in texts.
+    /// Finds all known names in a text.
     finder: Option<AhoCorasick>,
     known: Vec<String>,
     table: BTreeMap<String, String>,
 }
 
 impl Names {
-    /// Hides what the cluster knows by name.
+    /// Hides every name that the cluster knows.
     pub fn hidden(state: &State) -> Self {
         let members = state.members.values().flat_map(|member| {
             let host =
@@ -64,7 +63,7 @@ impl Names {
         Self::Hidden(Box::new(Hidden { key, finder, known, table: BTreeMap::new() }))
     }
 
-    /// A text without the names in it.
+    /// The text with pseudonyms for the names in it, if names are hidden.
     pub fn show(&mut self, text: &str) -> String {
         let Self::Hidden(hidden) = self else { return text.to_owned() };
         let text = &hidden.without_private(text);
@@ -75,7 +74,7 @@ impl Names {
         format!("{}{AREAS}{}`", hidden.without_names(before), areas.join("`, `"))
     }
 
-    /// In place of something that is a name as a whole.
+    /// The pseudonym for a value that is entirely a name, if names are hidden.
     pub fn replace(&mut self, name: &str) -> String {
         match self {
             Self::Shown => name.to_owned(),
@@ -130,7 +129,7 @@ impl Hidden {
         self.without_addresses(&shown)
     }
 
-    /// What a sentence calls a name is one, also where nobody has it any more.
+    /// Hides whatever a sentence quotes as a name, even if that name is no longer in use.
     fn without_quoted(&mut self, mut text: String) -> String {
         for before in NAMED {
             let mut from = 0;
@@ -150,7 +149,7 @@ impl Hidden {
         text
     }
 
-    /// Of IPv4 and IPv6, but for those that every machine has.
+    /// Hides IPv4 and IPv6 addresses, except loopback and unspecified ones.
     fn without_addresses(&mut self, text: &str) -> String {
         let is_of_one = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
         let mut shown = String::with_capacity(text.len());
@@ -161,7 +160,7 @@ impl Hidden {
             let (word, behind) = word.split_at(end);
             shown.push_str(before);
             let is_letter = |c: char| c.is_alphanumeric() || c == '_';
-            // Paths of modules have colons, too.
+            // Module paths contain colons too.
             let is_part = shown.ends_with(is_letter) || behind.starts_with(is_letter);
             shown.push_str(&if is_part { word.to_owned() } else { self.without_address(word) });
             rest = behind;
@@ -169,7 +168,7 @@ impl Hidden {
         shown + rest
     }
 
-    /// The word may have a port behind the address, or the end of a sentence.
+    /// A port or the end of a sentence may follow the address in `word`.
     fn without_address(&mut self, word: &str) -> String {
         let ends = word.char_indices().filter(|(_, c)| matches!(c, ':' | '.')).map(|(at, _)| at).chain([word.len()]);
         for end in ends.collect::<Vec<_>>().into_iter().rev() {

@@ -1,5 +1,5 @@
-//! The page of a bundle that a person reads first: in any browser, without a network and without our software. What is wrong
-//! comes first, in the order of causes. It is drawn from the same documents as are beside it, so that it can tell nothing more.
+//! Renders the HTML report of a bundle, which opens in any browser without a network or our software. Problems come
+//! first, ordered by cause. The report uses only the documents beside it, so it cannot reveal more than they do.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,9 +12,8 @@ use crate::bundle::findings::Findings;
 use ringfort_base::time;
 use ringfort_cluster::members::state_for_people;
 
-/// Units of a chart.
+/// The size of a chart, in SVG units.
 const WIDTH: f64 = 600.0;
-/// See [`WIDTH`].
 const HEIGHT: f64 = 60.0;
 
 #[derive(Template)]
@@ -55,7 +54,7 @@ struct Line {
     text: String,
 }
 
-/// Draws it; `missing` is what the collectors left out.
+/// `missing` lists what the collectors left out.
 pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms: u64) -> Result<String, askama::Error> {
     missing.extend(gaps(documents));
     let mut tables = vec![
@@ -109,7 +108,7 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
     for machine in list(documents, "machines", "/machines") {
         tables.push(inside(machine));
     }
-    // What came last is what somebody asks about.
+    // Newest first, because people ask about the latest change.
     tables.iter_mut().filter(|table| table.id == "timeline").for_each(|table| table.rows.reverse());
     tables.retain(|table| !table.rows.is_empty());
     let made = time::rfc3339(now_ms);
@@ -154,7 +153,7 @@ fn of_use(documents: &Documents) -> [Table; 3] {
     ]
 }
 
-/// What machines did not tell.
+/// The data that is missing because machines did not answer.
 fn gaps(documents: &Documents) -> Vec<String> {
     let log = list(documents, "log", "/silent").iter().map(|machine| {
         let until = Some(text(machine, "/box_until")).filter(|until| !until.is_empty());
@@ -199,7 +198,7 @@ fn table(
     Table { id, title: title.to_owned(), head: columns.iter().map(|(head, _)| *head).collect(), rows }
 }
 
-/// A machine from within: what is not as it comes is what somebody chose.
+/// The internal state of a machine. Of the configuration it shows only values that differ from the default.
 fn inside(machine: &Value) -> Table {
     let name = text(machine, "/name");
     let mut rows = Vec::new();
@@ -267,7 +266,7 @@ fn charts(documents: &Documents) -> Vec<Chart> {
     charts
 }
 
-/// A figure over some time up to an instant.
+/// A value for the `span_ms` that end at `at_ms`.
 struct Point {
     at_ms: u64,
     span_ms: u64,
@@ -276,13 +275,13 @@ struct Point {
 
 impl Point {
     fn of(point: &Value, at: &str) -> Option<Self> {
-        // A black box has a look every ten seconds, and does not say so.
+        // Black box samples are ten seconds apart and carry no span.
         let span_ms = number(point, "/seconds").unwrap_or(10).max(1).saturating_mul(1000);
         Some(Self { at_ms: time::parse_rfc3339(&text(point, "/at"))?, span_ms, value: point.pointer(at)?.as_f64()? })
     }
 }
 
-/// A line that is broken where a machine told nothing.
+/// An SVG path, with gaps where a machine reported nothing.
 fn path(points: &[Point], top: f64) -> String {
     let first_ms = points.first().map_or(0, |point| point.at_ms);
     let last_ms = points.last().map_or(0, |point| point.at_ms);
@@ -294,7 +293,7 @@ fn path(points: &[Point], top: f64) -> String {
         let x = WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
         let command = if goes_on { 'L' } else { 'M' };
         let y = HEIGHT * (1.0 - point.value / top);
-        // Writing to a String cannot fail. `h0` draws a point that stands alone.
+        // Writing to a String cannot fail. `h0` makes an isolated point visible.
         let _infallible = write!(path, "{command}{x:.1} {y:.1}h0");
         before_ms = Some(point.at_ms);
     }

@@ -13,10 +13,7 @@ pub(super) fn encrypt(key: &VendorKey, plain: &[u8]) -> Result<Vec<u8>, String> 
     sealed.map_err(|error| format!("the bundle could not be encrypted: {error}"))
 }
 
-/// Decrypts with any of the keys in a file of `age-keygen`.
-///
-/// # Errors
-/// For people. It never quotes a key.
+/// Decrypts with any of the keys in a file of `age-keygen`. An error never quotes a key.
 pub fn decrypt(key_file: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
     if key_file.starts_with(b"age-encryption.org") || key_file.starts_with(b"-----BEGIN AGE") {
         return Err("the key file has a passphrase; give `--key <(age --decrypt FILE)`".to_owned());

@@ -15,22 +15,22 @@ use ringfort_proto::cluster::invite;
 use ringfort_proto::control::State;
 use ringfort_proto::log::sink;
 
-/// Bytes of a secret that are looked for: more than chance, less than a line of a PEM file.
+/// Bytes of each piece of a secret to search for: too many for a chance match, fewer than a line of a PEM file.
 const PIECE_BYTES: usize = 12;
-/// Letters behind the beginning of a token that make it one.
+/// The fewest characters after the prefix that make a token.
 const TOKEN_LETTERS_MIN: usize = 40;
 /// All but the unreserved characters of RFC 3986.
 const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// All secrets that are known, in every form.
+/// All known secrets, in every encoding.
 pub struct Secrets {
     forms: Option<AhoCorasick>,
-    /// What each form is of.
+    /// The name of the secret for each pattern in `forms`.
     of: Vec<String>,
 }
 
 impl Secrets {
-    /// Those of a data directory and of the control state, and the password for the mail relay.
+    /// The secrets of a data directory and of the control state, and the password for the mail relay.
     pub fn of(data: &Path, state: &State, password: Option<&str>) -> Self {
         let files = fs::read_dir(data.join("identity")).into_iter().flatten().filter_map(Result::ok);
         let keys =
@@ -82,7 +82,7 @@ impl Secrets {
                 }
             }
         }
-        // Whole, and only a long one: a password may be made of words that every bundle has.
+        // Match only long passwords, and only whole: a password may consist of words that every bundle contains.
         for (name, password) in passwords.into_iter().filter(|(_, password)| password.len() >= PIECE_BYTES) {
             forms.extend(forms_of(password.as_bytes()));
             forms.push(utf8_percent_encode(password, URL_ESCAPED).to_string().into_bytes());
@@ -91,7 +91,7 @@ impl Secrets {
         Self { forms: AhoCorasick::new(forms).ok(), of }
     }
 
-    /// What is in these bytes that must not be, for people.
+    /// The name of the first secret that `bytes` contain.
     pub fn find(&self, bytes: &[u8]) -> Option<String> {
         let found = self.forms.as_ref()?.find(bytes)?;
         self.of.get(found.pattern().as_usize()).cloned()
@@ -119,7 +119,7 @@ fn mask(text: &str, prefix: &str) -> String {
     shown + rest
 }
 
-/// The number in a private key, without what every such file has, or its certificate.
+/// The secret number of a private key, without the parts that every key file or the certificate also has.
 fn private(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
     let body: String = text.lines().filter(|line| !line.starts_with("-----")).collect();
@@ -129,7 +129,7 @@ fn private(pem: &[u8]) -> Option<Vec<u8>> {
     der.get(at + 2..at + 34).map(<[u8]>::to_vec)
 }
 
-/// A piece as it is, in hex, in base64 wherever it begins there, and in both as an address has them.
+/// A piece as raw bytes, as hex, as base64 at each alignment, and URL-encoded.
 fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = piece.iter().map(|byte| format!("{byte:02x}")).collect();
     let escaped: String = piece.iter().map(|byte| format!("%{byte:02X}")).collect();
@@ -141,7 +141,7 @@ fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
         escaped.to_lowercase().into_bytes(),
     ];
     for skipped in 0..3 {
-        // Letters that depend on the neighbours are left out.
+        // Leave out the characters that depend on neighbouring bytes.
         let whole = piece.get(skipped..).unwrap_or_default();
         let whole = whole.get(..whole.len() / 3 * 3).unwrap_or_default();
         let text = codec::base64(whole);

@@ -13,45 +13,44 @@ use ringfort_proto::diagnostics::crash;
 use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 use ringfort_runtime::program::COMMIT;
 
-/// Of Rust: a panic ended the main thread.
+/// Rust's exit status after a panic in the main thread.
 const PANICKED: i32 = 101;
-/// What the supervisor sends to a process that does not turn any more, and what `abort` ends by.
+/// SIGABRT, which `abort` raises and the supervisor sends to a hung process.
 const ABORT: i32 = 6;
-/// What the kernel ends a process by that takes too much memory.
+/// SIGKILL, which the kernel sends to a process that takes too much memory.
 const KILL: i32 = 9;
 
 /// Rules out the first thing that everybody suspects behind signal 9.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
-/// Last lines of the log in a brief report: 16 KiB at the most.
+/// Log lines in a brief report: at most 16 KiB.
 const BRIEF_LINES: usize = 8;
 
-/// All that is known of an end.
+/// Everything known about the end of a process.
 #[derive(Debug)]
 pub struct Findings<'a> {
-    /// How it ended; none while it hangs.
+    /// `None` while the process hangs.
     pub status: Option<ExitStatus>,
-    /// The supervisor ended it, because it did not turn.
+    /// The supervisor killed it because it hung.
     pub bitten: bool,
-    /// What its threads waited for then.
+    /// What its threads were waiting for at that time.
     pub threads: &'a [String],
-    /// The kernel says that it ended it for memory; with the group's limit, where there is one.
+    /// Set if the kernel killed it for memory. Holds the control group's limit, if any.
     pub out_of_memory: Option<Option<u64>>,
     /// The kernel killed no process for memory while it ran.
     pub no_oom_kill: bool,
-    /// It was asked to stop before.
     pub asked_to_stop: bool,
-    /// How large its files may become.
+    /// The limit on the size of its files.
     pub file_limit: Option<u64>,
-    /// The system refused threads in its time; so many are allowed.
+    /// The thread limit, if the system refused threads while it ran.
     pub thread_limit: Option<u64>,
-    /// Bytes of addresses that it might have.
+    /// The limit on its address space, in bytes.
     pub address_limit: Option<u64>,
     pub crash_context: &'a CrashContext,
 }
 
 impl Findings<'_> {
-    /// Which kind of end it was, and why.
+    /// The kind of end, and its reason.
     #[must_use]
     pub fn judge(&self) -> (Kind, String) {
         let (kind, mut reason) = self.cause();
@@ -119,7 +118,7 @@ impl Findings<'_> {
         )
     }
 
-    /// The panic that the process did not get to report itself.
+    /// The panic that the process could not report itself.
     #[must_use]
     pub fn last_words(&self) -> Option<&PanicRecord> {
         self.crash_context.panic.as_ref().filter(|said| said.number > self.crash_context.told)
@@ -132,11 +131,11 @@ impl Findings<'_> {
             None if code == PANICKED => "a panic ended its main thread",
             None => "none of ours: something in it called exit",
         };
-        // Under such a limit its last lines did not come to the deck, which is a file as well.
+        // The limit also kept its last lines out of the crash buffer, which is a file too.
         if let Some(limited) = file_size::failed(self.file_limit).filter(|_| code == i32::from(Exit::Io.code())) {
             return format!("exit status {code}: {means}; {limited}");
         }
-        // Whatever else calls exit has not logged why.
+        // Foreign code that calls exit logs no reason.
         let is_ours = Exit::from_code(code).is_some();
         let last = self.crash_context.log.iter().rev().find(|line| is_ours && line.contains("ERROR"));
         let last = last.map(|line| format!("; its last error: {}", plain(line))).unwrap_or_default();
@@ -144,14 +143,14 @@ impl Findings<'_> {
     }
 }
 
-/// The name of a thread, as [`ringfort_runtime::procfs::threads`] writes it, that waits in the kernel for
-/// what cannot be interrupted.
+/// The name of the thread if it is in an uninterruptible wait. `thread` is a line of
+/// [`ringfort_runtime::procfs::threads`].
 fn waits_for_its_disk(thread: &str) -> Option<&str> {
     let (name, state) = thread.split_once(' ')?.1.split_once(": ")?;
     state.starts_with('D').then_some(name)
 }
 
-/// A line as it would be without a terminal, which shows levels in colours.
+/// Removes terminal colour codes from a line.
 pub(super) fn plain(line: &str) -> String {
     let mut plain = String::new();
     let mut rest = line;
@@ -162,7 +161,7 @@ pub(super) fn plain(line: &str) -> String {
     plain + rest
 }
 
-/// A report with what a deck tells; `None` without entropy for its name.
+/// A report filled from the crash context. `None` if there is no entropy for its id.
 #[must_use]
 pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashContext) -> Option<Report> {
     let at_ms = time::wall_ms();
@@ -180,7 +179,7 @@ pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashCon
     Some(report)
 }
 
-/// Without all that takes much room, for a way that is narrow.
+/// Drops the large parts, for a channel that carries little.
 #[must_use]
 pub fn brief(mut report: Report) -> Report {
     report.log.drain(..report.log.len().saturating_sub(BRIEF_LINES));
@@ -193,7 +192,6 @@ pub fn brief(mut report: Report) -> Report {
     report
 }
 
-/// Adds what a panic said.
 pub fn add_panic(report: &mut Report, said: &PanicRecord) {
     report.thread = Some(said.thread.clone());
     report.task.clone_from(&said.task);
@@ -209,7 +207,7 @@ mod tests {
     use ringfort_base::flight::{CrashContext, PanicRecord};
     use ringfort_proto::diagnostics::crash::Kind;
 
-    /// Nothing is known but its story.
+    /// Findings with nothing but the crash context.
     fn nothing(crash_context: &CrashContext) -> Findings<'_> {
         Findings {
             status: None,

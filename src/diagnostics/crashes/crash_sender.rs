@@ -1,6 +1,6 @@
-//! The crash sender: a short-lived process that gives a crash report to other nodes while its own has no worker. It reads who the
-//! node is and whom to call, and nothing else of the data directory; it does not take the directory's lock. It gets the report
-//! on standard input.
+//! The crash sender is a short-lived process that sends a crash report to other nodes while its node has no worker. It
+//! gets the report on standard input. From the data directory it reads only the node's identity and the peer list, and
+//! it does not take the directory's lock.
 
 use std::io::Read;
 use std::path::Path;
@@ -27,16 +27,14 @@ use ringfort_store::{data_dir, identity};
 
 /// How long the crash sender waits for one peer: a connection, a handshake, one synced file.
 const CRASH_SENDER_TURN: Duration = Duration::from_secs(3);
-/// Bytes of the list of peers that a crash sender reads.
 const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 
-/// Tells a process that it is a crash sender, and of which report, which is its standard input.
+/// The environment variable that makes a process a crash sender. The report is on its standard input.
 pub const CRASH_SENDER: &str = "RINGFORT_COURIER";
 
-/// The file with whom to call.
 const PEERS: &str = "blackbox/peers.json";
 
-/// Whom to call, in this order.
+/// The peers to contact, in order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PeerList {
     peers: Vec<PeerNoted>,
@@ -66,24 +64,23 @@ impl PeerList {
         Self { peers: vec![PeerNoted { node, addresses: vec![address.to_owned()] }] }
     }
 
-    /// Writes it where a crash sender looks.
     pub fn write(&self, data: &Path) -> std::io::Result<()> {
         data_dir::write_whole(&data.join(PEERS), &serde_json::to_vec(self)?)
     }
 }
 
-/// Whether it is written down whom to call.
+/// Whether a peer list with at least one peer is on disk.
 pub(crate) fn knows_peers(data: &Path) -> bool {
     PeerList::read(data).is_ok_and(|list| !list.peers.is_empty())
 }
 
-/// When that was written down, which each worker does soon after its start, and by whom.
+/// When and by which user the peer list was written. Each worker writes it soon after its start.
 pub(crate) fn peers_noted(data: &Path) -> std::io::Result<std::fs::Metadata> {
     std::fs::metadata(data.join(PEERS))
 }
 
 impl CrashReports {
-    /// The same with where they are.
+    /// The peers that take this node's crash reports, with their addresses.
     #[must_use]
     pub(crate) fn peer_list(&self) -> PeerList {
         let state = self.control.state();
@@ -95,8 +92,8 @@ impl CrashReports {
     }
 }
 
-/// Gives the report that it is handed to two peers, or to all that there are. Returns the status to end with: what could not
-/// be delivered is left to the next worker, where the disk has it.
+/// Sends the report on standard input to two peers, or to all if there are fewer, and returns the exit status. The next
+/// worker retries an undelivered report if it is on disk.
 pub async fn run(data: &Path) -> Exit {
     let report = match handed() {
         Ok(report) => report,
@@ -119,7 +116,7 @@ pub async fn run(data: &Path) -> Exit {
     }
 }
 
-/// By hand and not by the disk, which may be what failed.
+/// Reads standard input rather than the disk, which may be what failed.
 fn handed() -> Result<Report, String> {
     let mut bytes = Vec::new();
     let read = std::io::stdin().take(CRASH_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
@@ -127,10 +124,8 @@ fn handed() -> Result<Report, String> {
     Report::parse(&bytes).map_err(|error| error.to_string())
 }
 
-/// Gives a report to two peers, or to all that there are. Returns whether they have it.
-///
-/// # Errors
-/// Where this node cannot say who it is or does not know whom to tell; nobody was told.
+/// Sends a report to two peers, or to all if there are fewer, and returns whether they have it. Fails before sending if
+/// the identity or the peer list is unreadable.
 pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String> {
     let id = &report.id;
     let list = PeerList::read(data).map_err(|error| error.to_string())?;

@@ -1,5 +1,5 @@
-//! Panics of this process: the hook notes each in the crash buffer, logs it, and hands it to the task that reports it. A panic
-//! of a request or a task ends that one only; one that ends the process is reported by the supervisor, from the buffer.
+//! The panic hook records each panic in the crash buffer, logs it, and passes it to the task that reports it. A panic
+//! in a request or a task ends only that one. If a panic ends the process, the supervisor reports it from the buffer.
 
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
@@ -12,7 +12,7 @@ use ringfort_base::{flight, time};
 use ringfort_proto::diagnostics::crash;
 use ringfort_runtime::worker;
 
-/// Reports of a living process' panics that wait to be written: more than that in one instant say the same.
+/// Panics that may wait to be reported. More than that at once are repeats.
 const PANICS_WAITING: usize = 16;
 
 /// Frames of our own that are logged with a panic.
@@ -21,7 +21,7 @@ const FRAMES_LOGGED: usize = 8;
 static QUEUE: OnceLock<mpsc::Sender<PanicRecord>> = OnceLock::new();
 static NUMBER: AtomicU64 = AtomicU64::new(0);
 
-/// Notes every panic from now on. What is returned hears of them; a panic that does not fit is only logged.
+/// Installs the hook and returns a receiver of the panics. A panic that does not fit into the queue is only logged.
 pub fn note_all() -> mpsc::Receiver<PanicRecord> {
     let (queue, heard) = mpsc::channel(PANICS_WAITING);
     let _first_counts = QUEUE.set(queue);
@@ -41,14 +41,14 @@ fn note(panic: &PanicHookInfo<'_>) {
         backtrace: backtrace.to_string(),
     };
     let said = said.bounded();
-    // First of all: this may be the last thing that the process does.
+    // Record it first, because the process may end at any moment.
     flight::note_panic(&said);
-    // One line: those before it are the better part of a report, which has the whole backtrace.
+    // Log only one line, so that the valuable earlier lines stay in the report. The report has the whole backtrace.
     let frames = crash::frames(&said.backtrace).into_iter().filter(|frame| frame.contains("ringfort::"));
     let frames = frames.take(FRAMES_LOGGED).collect::<Vec<_>>().join(" < ");
     tracing::error!(thread = said.thread, task = said.task, frames, "panic: {}", said.message);
     if let Some(queue) = QUEUE.get() {
-        // Full: those before it say the same, and the log has it.
+        // If the queue is full, the earlier panics are alike, and the log has this one.
         let _full = queue.try_send(said);
     }
 }

@@ -1,5 +1,5 @@
-//! A start that is refused before a worker runs: the other nodes get the same error message that the terminal shows. Once for
-//! each reason within a while, as a service manager tries again every few seconds.
+//! Reports a start that is refused before a worker runs. Other nodes get the error message that the terminal shows,
+//! once per reason and period, because a service manager retries every few seconds.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,19 +16,18 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::{data_dir, identity};
 
-/// A start that is refused again for the same reason within this time is not told once more: what starts it does so each few
-/// seconds, and others would hear of nothing else.
+/// A refusal with the same reason is not reported again within this time. Repeats would crowd out all other reports.
 const REFUSAL_AGAIN: Duration = Duration::from_secs(3600);
 
-/// Tells the others, as far as the directory says who this node is and whom to tell, and no other process has it: that one
-/// runs, whatever somebody starts beside it. Returns after [`CRASH_SENDER_BUDGET`] at the latest.
+/// Reports the refusal to peers if the directory has an identity and a peer list. Does nothing if another process holds
+/// the directory, because the node then runs regardless. Returns within [`CRASH_SENDER_BUDGET`].
 pub async fn tell(data: &Path, exit: Exit, sentence: &str) {
     if let Some(report) = report(data, exit, sentence) {
         deliver_report(data, report).await;
     }
 }
 
-/// The same of a worker that ended before it had the directory, and is not started again.
+/// Like [`tell`], for a worker that ended before it held the directory and is not restarted.
 pub async fn deliver_report(data: &Path, report: Report) {
     if report.node.0 == 0 || !may_tell(data) {
         return;
@@ -58,12 +57,13 @@ fn may_tell(data: &Path) -> bool {
         && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
 }
 
-/// Keeps it, where that may be. Returns what is to be sent; nothing, where others were told the same since the node last ran.
+/// Stores the report if possible, and returns what to send. `None` if peers got the same report since the node last
+/// ran.
 fn kept(data: &Path, report: Report) -> Option<Report> {
     let crashes = Crashes::of(data);
     let ran = crash_sender::peers_noted(data).ok()?;
     let ran_ms = u64::try_from(ran.mtime()).unwrap_or(0) * 1000;
-    // A date after now comes from a wrong clock, and says nothing about what was told lately.
+    // A future date comes from a wrong clock, and says nothing about recent reports.
     let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
     let ran_ms = if ran_ms > latest_ms { 0 } else { ran_ms };
     let from_ms = report.at_ms.saturating_sub(time::millis(REFUSAL_AGAIN)).max(ran_ms);
@@ -77,12 +77,12 @@ fn kept(data: &Path, report: Report) -> Option<Report> {
         let waits = crashes.undelivered().contains(&known.id);
         return crashes.read(&known.id).ok().flatten().filter(|_| waits);
     }
-    // What root writes in another user's directory that user could not remove.
+    // The directory's owner could not remove files that root wrote there.
     let is_ours = ran.uid() == rustix::process::geteuid().as_raw();
     if is_ours && crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id)).is_ok() {
         return Some(report);
     }
-    // Where nothing can be noted here, the others know it by its name.
+    // The report cannot be stored here, so derive a stable id by which peers recognise a repeat.
     let again_ms = time::millis(REFUSAL_AGAIN);
     let ran_s = ran.mtime().to_le_bytes();
     let ran_ns = ran.mtime_nsec().to_le_bytes();

@@ -13,51 +13,48 @@ use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report, Short};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::error::NodeError;
 
-/// Reports that are shown at most: those of every node of a large cluster.
+/// Enough for the reports of every node of a large cluster.
 const SHOWN_MAX: usize = 5000;
 
-/// A report in short, and who keeps it.
+/// The summary of a report, and the nodes that store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CrashView {
     #[serde(flatten)]
     pub crash: Short,
-    /// Nodes on which it was found.
     pub kept_on: Vec<NodeId>,
 }
 
-/// A node that said nothing.
+/// A node that did not answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SilentNode {
     pub node: NodeId,
-    /// Why, for people.
     pub reason: &'static str,
 }
 
-/// All that is known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CrashesView {
-    /// Reports, the newest first.
+    /// Newest first.
     pub crashes: Vec<CrashView>,
-    /// Who did not answer: what only these keep is missing.
+    /// Reports that only these nodes store are missing.
     pub unheard: Vec<SilentNode>,
-    /// Files of this node that are no reports any more.
+    /// Report files on this node that cannot be read.
     pub damaged: Vec<String>,
 }
 
-/// Which reports are meant. Everything that is not given fits.
+/// Selects reports. An unset field matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CrashQuery {
     pub kind: Option<Kind>,
-    /// Of the node with this number or name.
+    /// The number or name of a node.
     pub node: Option<String>,
-    /// From then on, wall milliseconds.
+    /// Wall milliseconds.
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
     pub search: Search,
 }
 
 impl CrashQuery {
-    /// Whether it is meant, but for what its report says.
+    /// Whether the summary matches. `search` is not checked here.
     pub(crate) fn takes(&self, crash: &Short) -> bool {
         let at_ms = time::parse_rfc3339(&crash.at).unwrap_or_default();
         self.kind.is_none_or(|kind| crash.kind == kind)
@@ -68,12 +65,10 @@ impl CrashQuery {
 }
 
 impl CrashReports {
-    /// All crash reports that the cluster keeps.
     pub(crate) async fn all(&self) -> CrashesView {
         self.matching(&CrashQuery::default()).await
     }
 
-    /// Those that are meant.
     pub async fn matching(&self, query: &CrashQuery) -> CrashesView {
         let request = match &query.search {
             Search { text: None, regex: None } => DiagnosisRequest::Crashes,
@@ -123,10 +118,7 @@ impl CrashReports {
         CrashesView { crashes: found.into_iter().rev().take(SHOWN_MAX).collect(), unheard, damaged }
     }
 
-    /// A whole report, from whoever keeps it.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`] where nobody who answers does.
+    /// A whole report, from any node that stores it. [`NodeError::NotFound`] if no node that answers has it.
     pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
         let missing = || NodeError::NotFound { what: "crash report", name: id.to_owned() };
         let id = CrashId::parse(id).ok_or_else(missing)?;

@@ -13,10 +13,10 @@ use ringfort_proto::diagnostics::crash::Kind;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::identity;
 
-/// Of the last line, in the reason.
+/// Bytes of the last output line that the reason quotes.
 const LAST_LINE_BYTES: usize = 200;
 
-/// Keeps a report for the next worker to deliver, and returns its reason.
+/// Stores a report for the next worker to deliver, and returns its reason.
 #[must_use]
 pub fn report(data: &Path, release: &str, status: ExitStatus, lived: Duration, output: Vec<String>) -> String {
     let log: Vec<String> = output.iter().map(|line| without_code(&classify::plain(line))).collect();
@@ -38,7 +38,7 @@ pub fn report(data: &Path, release: &str, status: ExitStatus, lived: Duration, o
     reason
 }
 
-/// The code for the first user is on standard error, and may be nowhere else.
+/// The code for the first user must appear only on standard error.
 fn without_code(line: &str) -> String {
     line.split_once(" code=").map_or_else(|| line.to_owned(), |(before, _)| format!("{before} code=(not written)"))
 }

@@ -1,5 +1,5 @@
-//! The doctor of a stopped node: checks its directory without changing it, and on request goes on without what is
-//! lost. For a lone node only: in a cluster a damaged node is refilled by its peers instead.
+//! The doctor of a stopped node checks its directory without changing it, and on request gives up the lost data. That
+//! is for a lone node only: in a cluster, peers refill a damaged node.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -33,13 +33,12 @@ use ringfort_store::partition::record;
 use ringfort_store::partition::record::Record;
 use ringfort_store::{identity, space};
 
-/// What an operator types to go on without what is lost.
+/// What an operator types to give up the lost data.
 pub const CONFIRMATION: &str = "accept loss";
 
-/// Flushing what was salvaged may take this long.
+/// The timeout for flushing salvaged data.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Why the doctor could not work.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     #[error("the node is running")]
@@ -52,17 +51,17 @@ pub fn failed(error: impl std::fmt::Display) -> OfflineError {
     OfflineError::Failed(error.to_string())
 }
 
-/// What an examination comes upon.
+/// The progress of an examination.
 #[derive(Debug)]
 pub enum CheckStep<'a> {
-    /// It goes on with this part.
+    /// The check of this part begins.
     Begins(&'static str),
     /// A group or an object was read.
     Read,
     Done(&'a Check),
 }
 
-/// Who watches an examination; a break ends it before long.
+/// Observes an examination. `Break` ends it soon after.
 pub(crate) type Watch<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
 
 /// Checks a data directory. Changes nothing.
@@ -71,7 +70,7 @@ pub fn examine(data: &Path) -> Result<Examination, OfflineError> {
     Ok(examine_held(dir.path(), &mut |_seen| ControlFlow::Continue(())))
 }
 
-/// The same for whoever holds the lock.
+/// Like [`examine`], for a caller that holds the lock.
 pub fn examine_held(data: &Path, watch: &mut Watch<'_>) -> Examination {
     let mut examining = Examining { watch, checks: Vec::new(), stopped: false };
     let damaged = examining.run(data);
@@ -164,7 +163,7 @@ impl Examining<'_, '_> {
     }
 }
 
-/// Takes the directory's lock; a directory without a node is not made into one.
+/// Takes the directory's lock. Fails on a directory without a node, rather than initialising it.
 pub fn hold(data: &Path) -> Result<DataDir, OfflineError> {
     if !data.join("identity").exists() {
         return Err(OfflineError::Failed(format!("there is no node in {}", data.display())));
@@ -200,7 +199,7 @@ fn check_journal(name: &'static str, report: Result<&Report, &JournalError>) -> 
     }
 }
 
-/// Goes on without what is lost. Returns what was given up, in words. Damaged files are kept under other names.
+/// Gives up the lost data and returns a description of each loss. Damaged files are kept under other names.
 pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
     let dir = hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
@@ -219,12 +218,12 @@ pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
         let aside = free_name(&dir.sub("control"));
         let birth = birth(&identity)?;
         lost.extend(recover::accept_loss(&dir.sub("control"), &aside, identity.node, birth).map_err(failed)?);
-        // They may speak of changes of the layout that are lost, and the node would wait for them.
+        // The marks may refer to layout changes that are lost, and the node would wait for those.
         let forget = |marks: &mut Marks| (marks.adopted, marks.synced) = (0, BTreeMap::new());
         MarksFile::open(&marks).map_err(failed)?.change(forget).map_err(failed)?;
         lost.push(format!("the damaged control journal is kept as {}", aside.display()));
     }
-    // First, so that no interruption leaves lost rows under the old fences.
+    // Do this first, so that an interruption cannot leave lost rows under the old fences.
     if let Err(reason) = end_fences(&dir, identity.node).await {
         lost.push(format!("the fences of registers could not be ended: {reason}"));
     }
@@ -245,7 +244,7 @@ async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {
     Ok(opened.map_err(|error| error.to_string())?.0)
 }
 
-/// A register's row may go back to an earlier fence, which would then be given again.
+/// A register's row may revert to an earlier fence, and a fence would then be issued twice.
 async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
     let group = open_group(dir, me).await?;
     let state = group.state();
@@ -260,12 +259,12 @@ async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
     ended.map_err(|error| error.to_string())
 }
 
-/// The control journal is whole again: the audit goes on, and says why some of it may be missing.
+/// Records in the audit log why some of its entries may be missing. The control journal must be whole again.
 async fn tell_audit(dir: &DataDir, me: NodeId, given_up: usize) -> Result<(), String> {
     let group = open_group(dir, me).await?;
     let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: time::wall_ms() };
     let what = format!("accepts the loss of damaged data with `ringfort doctor`: {given_up} findings");
-    // What was lost may have been anything, also who gets in.
+    // The loss may include changes of access rights.
     let order = Command::Ordered { by, what, command: Box::new(Command::NoteAccess) };
     let told = group.propose(order).await.map(|_noted| ()).map_err(|error| error.to_string());
     group.close();
@@ -277,13 +276,13 @@ fn birth(identity: &Identity) -> Result<Birth, OfflineError> {
     Ok(Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag })
 }
 
-/// A name beside a directory that is not taken.
+/// An unused name beside `dir`.
 pub(crate) fn free_name(dir: &Path) -> std::path::PathBuf {
     let name = |n: u32| dir.with_extension(format!("lost-{n}"));
     (1..).map(name).find(|path| !path.exists()).unwrap_or_else(|| name(0))
 }
 
-/// Puts every whole group into the index, then begins a new journal of the next generation.
+/// Applies every intact group to the index, then begins a new journal of the next generation.
 pub fn rebuild_journal(dir: &DataDir, identity: &Identity) -> Result<Vec<String>, OfflineError> {
     let journal = dir.sub("journal");
     let salvaged = journal_salvage::read(&Arc::new(FsDisk::new(journal.clone()))).map_err(failed)?;
@@ -306,14 +305,14 @@ pub fn rebuild_journal(dir: &DataDir, identity: &Identity) -> Result<Vec<String>
     let (log, _) = recovery::open(Arc::new(FsDisk::new(journal.clone())), SIZES, Some(birth), &mut |_, _| Ok(()))
         .map_err(failed)?;
     log.close().map_err(failed)?;
-    // A new journal begins in an empty directory.
+    // Only after the journal is open, because a new journal needs an empty directory.
     MarksFile::carry_over(&aside, &journal).map_err(failed)?;
     let mut lost: Vec<String> = salvaged.missing.iter().map(|group| format!("journal group {group}")).collect();
     lost.push(format!("{objects} objects were read from the damaged journal, which is kept as {}", aside.display()));
     Ok(lost)
 }
 
-/// Removes objects that answer `corrupt`: their keys are absent then.
+/// Removes the objects that answer `corrupt`, so that their keys are absent.
 fn remove_damaged(dir: &DataDir) -> Result<Vec<String>, OfflineError> {
     let mut bad = Vec::new();
     salvage::walk(&dir.sub("index"), &mut |key, bytes| {

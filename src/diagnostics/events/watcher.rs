@@ -30,10 +30,10 @@ use ringfort_runtime::cluster::status::drain_of;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::stopping::Stopping;
 
-/// How often a node looks for what nobody tells it of, such as its own alarms.
+/// How often a node polls for changes that nothing signals, such as its own alarms.
 const EVENTS_TICK: Duration = Duration::from_secs(1);
 
-/// How long the beginning waits for the disk to say how the life before ended.
+/// How long the start waits for the disk to show how the previous run ended.
 const TIMELINE_LOOK_BACK: Duration = Duration::from_secs(2);
 
 /// Turns changes of the cluster into events.
@@ -69,13 +69,13 @@ impl EventWatcher {
         }
     }
 
-    /// Looks at the cluster whenever something may have changed, until the node stops.
+    /// Checks the cluster whenever something may have changed, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         let mut peer_status_changes = self.cluster.peer_status_changes();
         let mut tick = tokio::time::interval(EVENTS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // Of what is wrong at the beginning the first look tells.
+        // Start without alarms, so that the first check reports those that already exist.
         let mut before = ClusterSnapshot { alarms: BTreeMap::new(), recovering: None, ..self.scene() };
         note_members(&before);
         let mut presence = Presence::default();
@@ -114,7 +114,7 @@ impl EventWatcher {
         }
     }
 
-    /// That this node began, and how its life before ended.
+    /// Records this node's start, and an unclean end of its previous run.
     async fn record_start(&self) {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
@@ -126,7 +126,7 @@ impl EventWatcher {
         self.timeline.record_events(events);
     }
 
-    /// What operators ordered since the last look.
+    /// The orders of operators since the last check.
     fn orders_behind(&self, seen: &mut u64) -> Vec<Event> {
         let state = self.control.state();
         let chain = state.audit_chain(Chain::All);
@@ -154,7 +154,7 @@ impl EventWatcher {
             (*node, MemberSnapshot { name, part: member.state, addresses, status, reason, drained })
         };
         let message::Status { leader, term, .. } = self.control.group.status();
-        // Before what they are about, which otherwise could be told of after its alarm.
+        // Read the alarms before the state that they are about. Otherwise a cause could be recorded after its alarm.
         let alarms = self.alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), seen(alarm))).collect();
         ClusterSnapshot {
             members: state.members.iter().map(member).collect(),
@@ -174,7 +174,7 @@ fn seen(alarm: Alarm) -> AlarmSnapshot {
     AlarmSnapshot { since_ms, cause, to_do }
 }
 
-/// For whoever looks at how this process ended.
+/// Records the members in the crash buffer.
 fn note_members(scene: &ClusterSnapshot) {
     let line = |(node, seen): (&NodeId, &MemberSnapshot)| {
         format!("node {node} ({}) {:?}: {}", seen.name, seen.status, seen.reason)
@@ -182,7 +182,6 @@ fn note_members(scene: &ClusterSnapshot) {
     flight::note_members(&scene.members.iter().map(line).collect::<Vec<_>>());
 }
 
-/// For whoever watches the log of this machine.
 fn log_members(presence: &mut Presence, scene: &ClusterSnapshot) {
     for (machine, change) in presence.look(scene) {
         match change {

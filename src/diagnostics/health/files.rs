@@ -27,7 +27,7 @@ impl DiskMonitor {
             health.taken = taken;
             self.store.set_adrift(health.keeps_nothing());
             drop(health);
-            // What the index has proven, the next start needs no segment for.
+            // The next start needs no journal segment for what the index has proven durable.
             self.store.progress().settle();
         }
     }

@@ -1,4 +1,5 @@
-//! What this node sees of each other one. One view says that a link is bad; the views of all nodes together say whose fault it is.
+//! This node's view of each peer. One view shows that a link is bad, and the views of all nodes together show which end
+//! is at fault.
 
 use std::cell::LazyCell;
 use std::net::SocketAddr;
@@ -10,7 +11,6 @@ use ringfort_base::time;
 use ringfort_net::half_open;
 use ringfort_net::peer::trouble::Kind;
 
-/// Another node, from here.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeerView {
@@ -18,34 +18,33 @@ pub struct PeerView {
     pub name: String,
     /// As in the list of members.
     pub state: String,
-    /// The median of the last ones.
+    /// The median of the recent round trips.
     pub round_trip_ms: Option<u64>,
-    /// The last pings that it answered,
+    /// Recent pings that it answered.
     pub pings: usize,
-    /// and how many of them took as long as after a lost packet.
+    /// How many of those took as long as after a lost packet.
     pub pings_late: usize,
     /// Connections to it that broke in the last minute.
     pub breaks: usize,
-    /// How the last try to connect failed, where it is not connected.
+    /// How the last attempt to connect failed. Null while it is connected.
     pub connect: Option<Connect>,
-    /// The same for people.
+    /// That failure as text.
     pub detail: Option<String>,
 }
 
-/// How a try to connect failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Connect {
-    /// Its machine answers that nothing listens there.
+    /// Its machine answers that nothing listens on the port.
     Refused,
-    /// Its machine accepts the connection, and nothing is said on it.
+    /// Its machine accepts the connection, but sends nothing.
     Mute,
-    /// Nothing comes back, but its own tries to connect arrive here.
+    /// Nothing comes back, but its own attempts to connect arrive here.
     OneWay,
-    /// Nobody has its address on the network.
+    /// No machine on the network has its address.
     Unreachable,
     Timeout,
-    /// Also what a later release tells apart.
+    /// Also any value that a later release adds.
     #[serde(other)]
     Other,
 }

@@ -16,7 +16,7 @@ use ringfort_proto::diagnostics::flood::Verdict;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::diagnostics::logline::{Level, Record, text};
 
-/// Names of fields that are not written, whatever is in them.
+/// Fields that are never written, whatever they contain.
 const NEVER: [&str; 14] = [
     "authorization",
     "body",
@@ -34,26 +34,23 @@ const NEVER: [&str; 14] = [
     "value",
 ];
 
-/// The one that whoever starts the program has to read: a code for the first user. On standard error only.
+/// The exception: whoever starts the program must read the code for the first user. It goes to standard error only.
 const FOR_THE_STARTER: &str = "code";
 
-/// What stands in its place.
 const NOT_WRITTEN: &str = "(not written)";
 
-/// Hears what is logged.
 pub struct Layer {
     logs: Logs,
 }
 
 impl Layer {
-    /// For this log.
     #[must_use]
     pub fn new(logs: Logs) -> Self {
         Self { logs }
     }
 }
 
-/// What was said of a span when it began.
+/// A span's name and fields as of its creation.
 struct SpanText(String);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Layer {
@@ -120,7 +117,7 @@ struct Words {
 }
 
 impl Words {
-    /// A field's value, and how it is shown.
+    /// `value` goes into the record, and `shown` to standard error.
     fn take(&mut self, field: &Field, value: String, shown: &str) {
         let name = field.name();
         if name == "message" {

@@ -32,19 +32,18 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, Page, ReadFrom, Reader, Want};
 
-/// How long one node looks through a log for one page: with the way there and back less than what a person notices. What it
-/// has not looked through by then is the next page's.
+/// How long a node searches its log for one page. With the round trip, this is less than a person notices. The next
+/// page continues the search.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
-/// What is asked of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogQuery {
-    /// Of one node; of all where none is named.
+    /// `None` means all nodes.
     pub node: Option<NodeId>,
     pub search: Search,
-    /// Only behind this one: the oldest of them first come into a page.
+    /// Only lines after this key, beginning with the oldest.
     pub after: Option<Key>,
-    /// Only before this one: the newest of them come into a page.
+    /// Only lines before this key, beginning with the newest.
     pub before: Option<Key>,
     pub lines_max: usize,
 }
@@ -55,7 +54,6 @@ impl Default for LogQuery {
     }
 }
 
-/// A line as it is shown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LineView {
     pub at: String,
@@ -70,24 +68,22 @@ pub struct LineView {
 pub struct SilentView {
     pub node: NodeId,
     pub name: String,
-    /// Why, for people.
     pub reason: String,
-    /// Who keeps the last lines of it, which are shown in place of its own.
+    /// The node whose copy of its black box supplies the lines instead.
     pub from_box_on: Option<NodeId>,
-    /// The name of that one.
+    /// The name of that node.
     pub from_box_on_name: Option<String>,
-    /// Until when the box has lines.
+    /// The time of the last line in that copy.
     pub box_until: Option<String>,
 }
 
-/// A page of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LogPage {
-    /// The earliest first.
+    /// Oldest first.
     pub lines: Vec<LineView>,
-    /// Where to go on in the direction asked for; null where nothing more fits.
+    /// The key from which to continue in the requested direction, or null if nothing more matches.
     pub next: Option<String>,
-    /// The last line: what comes later is behind it.
+    /// The key of the last line. Later lines come after it.
     pub newest: Option<String>,
     /// Nodes that did not answer.
     pub silent: Vec<SilentView>,
@@ -95,7 +91,7 @@ pub struct LogPage {
     pub damaged: u64,
 }
 
-/// What one node told, with where it was from.
+/// The lines of one node, and where they came from.
 struct NodeLines {
     node: NodeId,
     found: LinesFound,
@@ -135,7 +131,7 @@ impl LogSearch {
 
     /// A page of the log of all nodes, or of one.
     pub async fn page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
-        // What cannot be looked for is refused before anybody is asked.
+        // Reject an invalid search before any node is asked.
         Filter::new(query.search.clone(), query.after, query.before)?;
         let direction = if query.after.is_some() { Direction::Forward } else { Direction::Backward };
         let nodes: Vec<NodeId> = match query.node {
@@ -147,7 +143,7 @@ impl LogSearch {
         Ok(self.page_of(heard, direction, query.lines_max))
     }
 
-    /// Nodes whose log is looked through where none is named.
+    /// The nodes to search if the query names none.
     fn log_nodes(&self) -> Vec<NodeId> {
         let state = self.control.state();
         let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
@@ -158,7 +154,7 @@ impl LogSearch {
         nodes
     }
 
-    /// Lines of one node, from itself, or from whoever has the most recent box of it.
+    /// Lines of one node, from the node itself or else from the most recent copy of its black box.
     async fn lines_of(&self, node: NodeId, query: &LogQuery, direction: Direction, after: Option<Key>) -> NodeLines {
         let lines_max = u32::try_from(query.lines_max).unwrap_or(u32::MAX);
         let search = query.search.clone();
@@ -222,7 +218,7 @@ impl LogSearch {
         LogPage { lines, next: merged.next.map(|next| next.to_string()), newest, silent, damaged }
     }
 
-    /// Looks through a log here.
+    /// Searches a local log.
     pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
         let dir = match request.of {
             Some(node) => self.black_box.box_of(node, logs::LOG_DIR),
@@ -238,12 +234,10 @@ impl LogSearch {
         found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::Lines(Box::new(found)))
     }
 
-    /// Changes what is logged for a time, on one node or on all; the audit has it before. Nodes that did not do so, with
-    /// why. Who asks as the owner of this node is served also while nothing can be written into the audit: that may be just
-    /// what is looked for.
+    /// Changes a log level for a time, on one node or on all, after recording that in the audit log. The local owner
+    /// may do so even while the audit log is unwritable, because that may be the fault under investigation.
     ///
-    /// # Errors
-    /// [`LevelOrderError`]; nothing was changed.
+    /// Returns the nodes that did not comply, with the reason. An error means that nothing was changed.
     pub async fn set_level(
         &self,
         caller: &Caller,
@@ -296,18 +290,15 @@ impl LogSearch {
     }
 }
 
-/// Why a level is not changed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum LevelOrderError {
-    /// It cannot be changed so.
     #[error(transparent)]
     Level(#[from] LevelError),
-    /// It could not be written into the audit.
+    /// The audit log could not be written.
     #[error(transparent)]
     Node(#[from] NodeError),
 }
 
-/// See [`find`].
 const LOOKING: &str = "looking through the log";
 
 pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
@@ -338,12 +329,12 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         Direction::Forward => filter.since(),
         Direction::Backward => filter.until(),
     };
-    // Where it ended before it came to any line, nothing is known yet.
+    // A search that stopped before its first line has covered nothing.
     let reached = (!ended).then_some(if reached == 0 { unseen } else { reached });
     Ok(LinesFound { lines, reached, damaged, last })
 }
 
-/// Who follows the log: how far it has seen that of each node.
+/// Follows the log, with a separate position for each node.
 pub struct Follower {
     query: LogQuery,
     seen: BTreeMap<NodeId, Key>,
@@ -351,14 +342,14 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Goes on behind a line; from now on where none is named.
+    /// Continues after `query.after`, or from now on without it.
     #[must_use]
     pub fn new(query: LogQuery) -> Self {
         let begin = query.after.unwrap_or_else(|| Key::at(Stamp::of_ms(time::wall_ms())));
         Self { query, seen: BTreeMap::new(), begin }
     }
 
-    /// What came since.
+    /// The lines since the last call.
     pub async fn next(&mut self, search: &LogSearch) -> LogPage {
         let nodes = self.query.node.map_or_else(|| search.log_nodes(), |one| vec![one]);
         let asked = nodes.into_iter().map(|of| {
@@ -373,13 +364,13 @@ impl Follower {
             if let (Some(reached), None) = (found.reached, last) {
                 *seen = (*seen).max(Key { stamp: Stamp(reached), node: NodeId(u64::MAX), n: u64::MAX });
             }
-            // The clock was ahead and is right again: new lines come before those that were seen.
+            // The clock was ahead and has been corrected, so new lines sort before those already seen.
             let now_ms = time::wall_ms();
             let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
             if let Some(end) = found.last.filter(|end| is_future(seen) && !is_future(end)) {
                 *seen = Key::at(end.stamp);
             }
-            // Each node's own place is kept: none waits for another.
+            // Each node has its own position, so none waits for another.
             found.reached = None;
         }
         search.page_of(heard, Direction::Forward, usize::MAX)

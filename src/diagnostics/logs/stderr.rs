@@ -13,26 +13,25 @@ use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
-/// Milliseconds that a line of the log waits for who reads standard error: a terminal that draws is back within that.
+/// How long a line waits for the reader of standard error. A terminal that is drawing is ready again within this time.
 const SHOWN_PATIENCE_MS: i64 = 20;
 
-/// Who shows lines.
 #[derive(Debug)]
 pub(super) struct StderrWriter {
     way: Way,
-    /// Lines that were left out since the last one that was shown.
+    /// Lines dropped since the last one that was shown.
     left_out: u64,
-    /// The last line was shown in part only.
+    /// The last line was written only in part.
     torn: bool,
 }
 
 #[derive(Debug)]
 enum Way {
-    /// A file: it takes what it is given, or fails.
+    /// A file, where a write succeeds or fails at once.
     Plain,
-    /// A socket, as that of the journal.
+    /// A socket, such as the journal's.
     Socket,
-    /// A pipe or a terminal, opened once more for this process alone: others that have it too may want to wait.
+    /// A pipe or a terminal, reopened as non-blocking for this process alone. Others that share it may want to block.
     Own(File),
 }
 
@@ -41,7 +40,7 @@ impl StderrWriter {
         Self::on(io::stderr().as_fd(), "/proc/self/fd/2")
     }
 
-    /// `path` leads to the same as `fd`.
+    /// `path` names the same file as `fd`.
     fn on(fd: BorrowedFd<'_>, path: &str) -> Self {
         let kind = rustix::fs::fstat(fd).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or(0);
@@ -54,8 +53,8 @@ impl StderrWriter {
         Self { way, left_out: 0, torn: false }
     }
 
-    /// Shows a line with its end, waiting a moment for who reads slowly, and not at all for who does not. False where it was
-    /// left out; the next one that is shown says how many were.
+    /// Writes a line that includes its newline. Waits briefly for a slow reader, and not at all for a stalled one.
+    /// Returns false if the line was dropped. The next line that is written reports the count.
     pub(super) fn show(&mut self, line: &str) -> bool {
         let mut text = if self.torn { "\n".to_owned() } else { String::new() };
         if self.left_out > 0 {
@@ -75,7 +74,7 @@ impl StderrWriter {
                     self.left_out += 1;
                     return false;
                 }
-                // Nobody can be told where standard error is gone.
+                // Standard error is gone, so there is nowhere to report that.
                 Ok(_) | Err(_) => break,
             }
         }
@@ -94,7 +93,7 @@ impl StderrWriter {
         }
     }
 
-    /// Whether it takes something within a moment.
+    /// Whether standard error becomes writable within [`SHOWN_PATIENCE_MS`].
     fn is_read(&self) -> bool {
         let stderr = io::stderr();
         let fd = match &self.way {

@@ -1,4 +1,4 @@
-//! What this machine has mailed, kept on disk: one that crashes again and again must not write each time.
+//! Records on disk what this machine has mailed, so that a crash loop does not send a mail at each start.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,19 +12,19 @@ use ringfort_proto::diagnostics::crash::{CrashId, Short};
 use ringfort_proto::diagnostics::dates;
 use ringfort_store::data_dir;
 
-/// Mails about alarms in an hour: who reads them has seen enough.
+/// More alarm mails per hour would tell the reader nothing new.
 const MAIL_ALARMS_PER_HOUR: u32 = 6;
 
-/// Beside the mails that wait.
+/// In the directory of the queued mails.
 const FILE: &str = "ledger.json";
 
 /// Stored as JSON; fields are only added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Ledger {
-    /// Hours since 1970,
+    /// Hours since 1970.
     hour: u64,
-    /// and the mails about alarms and crashes in that one.
+    /// Mails about alarms and crashes in that hour.
     count: u32,
     /// Fingerprints of recent crashes that were mailed.
     pub(super) crashes: BTreeSet<String>,
@@ -33,7 +33,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// An empty one where none can be read: a mail too many is better than none. Blocks.
+    /// Returns an empty ledger if the file is unreadable: an extra mail is better than none. Blocks.
     pub(super) fn read(directory: &Path) -> Self {
         fs::read(directory.join(FILE)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
     }
@@ -52,7 +52,7 @@ impl Ledger {
         MAIL_ALARMS_PER_HOUR.saturating_sub(self.count)
     }
 
-    /// Of all reports of this machine, those that may need a mail. Forgets the causes that have no recent report.
+    /// The reports of this machine that may need a mail. Forgets the causes that have no recent report.
     pub(super) fn new_crashes(&mut self, mut all: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent = now_ms.saturating_sub(time::millis(MAIL_KEPT))..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
         // A machine that was off for a week reports an old crash, and that is still news.

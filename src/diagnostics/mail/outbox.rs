@@ -1,4 +1,4 @@
-//! Keeps mails on disk until the relay takes them, decides when to try again, and knows why mail does not go.
+//! Keeps mails on disk until the relay accepts them, schedules retries, and tracks why mail fails.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,19 +23,20 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
-/// How long a mail that the relay did not take is left alone the first time: a relay restarts within that.
+/// The first wait after the relay did not accept a mail. A relay restarts within this time.
 const RETRY_FIRST: Duration = Duration::from_secs(10);
-/// The wait doubles up to this: megabytes are not offered every minute for days, and greylisting is over by then.
+/// The wait doubles up to this. It outlasts greylisting, and avoids offering megabytes every minute for days.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// Between two tries of a login that was refused. Directories lock an account after a few failures in half an hour.
+/// The wait after a refused login. Directories lock an account after a few failures in half an hour.
 const LOGIN_RETRY: Duration = Duration::from_secs(3600);
-/// Between two logins without a mail. Otherwise a changed password would show only when an alarm cannot go.
+/// How often the login is checked without a mail. Otherwise a changed password would show only when an alarm mail
+/// fails.
 const LOGIN_CHECK_EVERY: Duration = Duration::from_secs(120);
-/// A relay that is not reached for so long is an alarm.
+/// A relay that is unreachable for this long raises an alarm.
 const UNREACHED_ALARM: Duration = Duration::from_secs(60);
-/// The same for a mail that it puts off: longer than greylisting.
+/// A mail that is deferred for this long raises an alarm. It is longer than greylisting.
 const LATER_ALARM: Duration = Duration::from_secs(20 * 60);
-/// How long a mail that was given up is an alarm.
+/// How long the alarm about an abandoned mail lasts.
 const GIVEN_UP_ALARM: Duration = Duration::from_secs(24 * 3600);
 
 pub struct Outbox {
@@ -44,15 +45,15 @@ pub struct Outbox {
     /// Mails that were queued since the start.
     queued: AtomicU32,
     troubles: Mutex<Troubles>,
-    /// Tells that a mail may be able to go.
+    /// Signals that a mail may be ready to send.
     pub(super) wake: Notify,
 }
 
 #[derive(Default)]
 struct Troubles {
-    /// The settings and the password under which they arose. Others deserve a new try at once.
+    /// The settings and password under which the failures occurred. A change of either allows a retry at once.
     under: Option<(MailOptions, Option<String>)>,
-    /// Why no mail goes.
+    /// A failure that blocks all mail.
     blocked: Option<Wait>,
     waits: BTreeMap<PathBuf, Wait>,
     given_up: Option<(Instant, String)>,
@@ -80,7 +81,7 @@ impl Wait {
 }
 
 impl Troubles {
-    /// Notes how a talk with the relay ended. Returns a failure that concerns only the one mail.
+    /// Records the result of a session with the relay. Returns the failure if it concerns only that mail.
     fn note(&mut self, result: Result<(), Failure>) -> Option<Failure> {
         let before = self.blocked.take();
         match result {
@@ -108,9 +109,10 @@ impl Outbox {
         }
     }
 
-    /// One file for each person, with who that is in its first line: what one cannot be given must not come twice to others.
+    /// Writes one file per recipient, with the address in its first line. A retry for one then sends no duplicate to
+    /// the others.
     pub(super) async fn queue(&self, options: &MailOptions, mail: Vec<u8>) -> Result<(), NodeError> {
-        // In the order in which they were written.
+        // File names sort in the order of writing.
         let prefix = format!("{:016x}-{:08x}", time::wall_ms(), self.queued.fetch_add(1, Ordering::Relaxed));
         let directory = self.directory.clone();
         let people = options.to.clone();
@@ -126,7 +128,7 @@ impl Outbox {
         .await
     }
 
-    /// Sends what is due. If `checks_login`, it also logs in now and then without a mail.
+    /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a mail.
     pub(super) async fn send(&self, options: &MailOptions, trusted: Time, checks_login: bool) {
         let directory = self.directory.clone();
         let given = options.clone();
@@ -173,7 +175,6 @@ impl Outbox {
         }
     }
 
-    /// No relay is set any more.
     pub(super) fn forget_troubles(&self) {
         *self.troubles.lock() = Troubles::default();
     }
@@ -196,13 +197,13 @@ impl Outbox {
         Ok(format!("the relay took a mail for {}", options.to.join(", ")))
     }
 
-    /// Why the relay refuses the login, while that pauses the queue.
+    /// The reason for the refused login, while that pauses the queue.
     pub(super) fn paused_because(&self) -> Option<String> {
         let troubles = self.troubles.lock();
         troubles.blocked.as_ref().filter(|wait| wait.failure.kind == Kind::Login).map(|wait| wait.failure.why.clone())
     }
 
-    /// What is wrong with mail, also if it may still pass.
+    /// The current problem with mail, even if it may be transient.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         self.trouble_older_than(Duration::ZERO, Duration::ZERO)
@@ -240,7 +241,7 @@ fn send_file(relay: &mut Relay, path: &Path) -> Result<(), Failure> {
     match relay.send(&to, text.get(1..).unwrap_or_default()) {
         Err(failure) if failure.kind != Kind::Never => Err(failure),
         last => {
-            // At once, before `QUIT`: a node that ends in between would send it again.
+            // Remove it before `QUIT`, because a node that ends in between would send it again.
             let _gone = fs::remove_file(path);
             last.map_err(|failure| Failure {
                 why: format!("it was for {}, and {}", private(&to), failure.why),

@@ -9,7 +9,7 @@ use ringfort_base::time;
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::diagnostics::dates;
 
-/// The oldest first. A jump of the clock makes no mail old. Blocks.
+/// Oldest first. A jump of the clock does not age a mail. Blocks.
 pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
     let mut paths: Vec<PathBuf> =

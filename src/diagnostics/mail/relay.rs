@@ -1,4 +1,4 @@
-//! The talk with the site's relay: TLS, login, its size limit, one mail. Each step has its own time limit.
+//! The SMTP session with the site's relay: TLS, login, size limit and one mail. Each step has its own timeout.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -16,19 +16,19 @@ use ringfort_net::{resolve, roots};
 use ringfort_runtime::settings::mail::{MailOptions, place};
 use ringfort_runtime::worker;
 
-/// For each answer before the mail itself. Giving up there is safe, and alarms wait behind a relay that stalls.
+/// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay delays alarms.
 pub(super) const COMMAND_PATIENCE: Duration = Duration::from_secs(30);
-/// For the answer to a whole mail: who gives up early sends it twice (RFC 5321 §4.5.3.2.6).
+/// The timeout for the reply to a whole mail. Giving up early sends it twice (RFC 5321 §4.5.3.2.6).
 const MAIL_PATIENCE: Duration = Duration::from_secs(600);
 /// Nothing depends on the answer to `QUIT`.
 const QUIT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Why a mail did not go, by what helps.
+/// Why a mail failed, classified by how to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// No mail can go now.
+    /// No mail can be sent now.
     Unreached,
-    /// No mail can go, and each further try may lock the account.
+    /// No mail can be sent, and each further attempt may lock the account.
     Login,
     /// A 4xx for this mail.
     Later,
@@ -55,7 +55,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Connects, and does `work` on a thread that may wait.
+    /// Connects, and runs `work` on a blocking thread.
     pub async fn with<T: Send + 'static>(
         options: &MailOptions,
         patience: Duration,
@@ -79,13 +79,13 @@ impl Relay {
         worker::block("sending a mail", talking).await.map_err(|error| Kind::Unreached.because(error))?
     }
 
-    /// What the relay says after this word of its greeting.
+    /// The parameters of the extension `word` in the relay's EHLO reply.
     fn offers(&mut self, word: &str) -> Option<String> {
         let answer = self.connection.command(Ehlo::new(ClientId::Domain(self.options.host.clone()))).ok()?;
         answer.message().find_map(|line| Some(line.to_ascii_uppercase().strip_prefix(word)?.trim().to_owned()))
     }
 
-    /// Bytes of the largest mail that it takes, where it says so (RFC 1870).
+    /// The largest mail that the relay accepts, in bytes, if it announces that (RFC 1870).
     pub(super) fn size_limit(&mut self) -> Option<usize> {
         self.offers("SIZE ")?.parse().ok().filter(|limit| *limit > 0)
     }
@@ -113,7 +113,7 @@ impl Relay {
         })
     }
 
-    /// Logs in, and gives it a mail for one person.
+    /// Logs in and sends a mail to one recipient.
     pub(super) fn send(&mut self, to: &str, mail: &[u8]) -> Result<(), Failure> {
         self.begin(&[to.to_owned()], !mail.is_ascii())?;
         self.connection.command(Data).map_err(|error| refused(&error))?;
@@ -121,7 +121,7 @@ impl Relay {
         self.connection.message(mail).map(drop).map_err(|error| refused(&error))
     }
 
-    /// Asks whether it would take a mail for these people.
+    /// Checks whether the relay would accept a mail for these recipients.
     pub(crate) fn try_recipients(&mut self, to: &[String]) -> Result<(), Failure> {
         self.begin(to, false)
     }
@@ -166,7 +166,7 @@ struct Way<'w> {
 impl Way<'_> {
     fn connect(&self) -> Result<SmtpConnection, String> {
         let MailOptions { user, authorities, .. } = self.options;
-        // Nobody listens on loopback, and a local Postfix offers a certificate that nothing vouches for.
+        // Nobody can eavesdrop on loopback, and a local Postfix offers a certificate that no authority has signed.
         let is_local = self.address.ip().is_loopback() && user.is_empty() && !self.is_wrapped;
         if is_local && authorities.is_none() {
             return self.greet(None).map_err(|error| self.explained(&error));
@@ -223,7 +223,7 @@ impl Way<'_> {
     }
 }
 
-/// lettre reports a failed handshake as a network error, with rustls's words in it.
+/// lettre reports a failed handshake as a network error that contains rustls's message.
 fn is_of_certificate(error: &Error) -> bool {
     error.to_string().contains("certificate")
 }
@@ -247,7 +247,7 @@ fn io_kind(error: &Error) -> Option<ErrorKind> {
     std::error::Error::source(error)?.downcast_ref::<std::io::Error>().map(std::io::Error::kind)
 }
 
-/// The system calls a time limit that ran out "resource temporarily unavailable".
+/// Rewords a timeout, which the system calls "resource temporarily unavailable".
 fn said(error: &Error) -> String {
     match std::error::Error::source(error) {
         _ if io_kind(error) == Some(ErrorKind::WouldBlock) => "it did not answer in time".to_owned(),

@@ -1,4 +1,4 @@
-//! Who may go on alone, and who may not.
+//! Tests of which node may continue alone.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ fn id(index: u64) -> Option<Id> {
     Some(Id { term: 2, node: 1, index })
 }
 
-/// Node 1 with entry 5, one of these voters.
+/// The state of node 1, whose last entry is 5, in a group of these voters.
 fn known(voters: &[u64]) -> Known {
     let mut state = State::default();
     let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
@@ -34,7 +34,7 @@ fn silent() -> PeerAnswer {
 fn a_survivor_goes_on_without_the_voters_that_are_silent() {
     let three = known(&[1, 2, 3]);
     assert_eq!(verdict(&three, &[(2, silent()), (3, silent())]), Ok(vec![2, 3]));
-    // A learner that is there or silent is not given up: it could not have gone on.
+    // A learner is never given up, up or silent, because it could not have continued alone.
     assert_eq!(verdict(&three, &[(2, silent()), (3, silent()), (9, silent())]), Ok(vec![2, 3]));
     assert_eq!(verdict(&three, &[(2, silent()), (3, silent()), (9, PeerAnswer::Here(id(4)))]), Ok(vec![2, 3]));
     let five = known(&[1, 2, 3, 4, 5]);

@@ -15,10 +15,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 impl Rescue {
-    /// Makes one.
-    ///
-    /// # Errors
-    /// Where a secret would be in it, or names are to be hidden: only the control state has them all.
+    /// Fails if the bundle would contain a secret, or if names are to be hidden: only the control state knows them all.
     pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         if options.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
@@ -33,7 +30,7 @@ impl Rescue {
         }
         let lines_max = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let log = self.log_page(LogQuery { lines_max, ..LogQuery::default() }).await;
-        // A disk that does not answer is what the rest may explain.
+        // Continue without the log: the other parts may explain why the disk does not answer.
         let log = log
             .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
             .map_err(|error| error.to_string());
@@ -57,17 +54,14 @@ impl Rescue {
         Ok(bundle)
     }
 
-    /// The last one.
-    ///
-    /// # Errors
-    /// Where it is another one, or none was made.
+    /// Only the last bundle is kept.
     pub fn bundle(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
         let missing = || NodeError::NotFound { what: "bundle", name: id.to_owned() };
         self.0.bundle.lock().clone().filter(|bundle| bundle.view.id == id).ok_or_else(missing)
     }
 }
 
-/// What is wrong, as an alarm has it.
+/// The problem, in the shape of an alarm.
 fn problem(seen: &Overview) -> Value {
     let reason = seen.last.as_ref().map_or("", |last| last.reason.as_str());
     let steps = seen.steps.iter().map(|step| format!("{} {}", step.words, step.command).trim().to_owned());

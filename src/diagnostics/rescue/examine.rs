@@ -17,23 +17,20 @@ use ringfort_base::time;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
-/// What is known of an examination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExaminingView {
     pub running: bool,
-    /// What is read now, or was read last.
+    /// The part that is being read, or was read last.
     pub part: &'static str,
-    /// Groups and objects that were read.
+    /// Groups and objects read so far.
     pub read: u64,
-    /// How long it took so far.
+    /// The duration so far.
     pub seconds: u64,
-    /// What was found so far.
     pub checks: Vec<Check>,
-    /// Keys that are damaged, by name.
     pub damaged: Vec<DamagedKey>,
 }
 
-/// The examination of a process; one at a time, and the last one is remembered.
+/// Runs one examination at a time, and remembers the last.
 #[derive(Default)]
 pub(super) struct Examining(Option<Arc<Progress>>);
 
@@ -71,7 +68,7 @@ impl Progress {
 
     fn run(&self, data: &Path) {
         let found = match data_dir::lock(data) {
-            // Held to the end, so that nobody changes it meanwhile.
+            // Hold the lock to the end, so that the directory cannot change.
             Ok(_held) => offline::examine_held(data, &mut |seen| self.note(&seen)),
             Err(error) => {
                 Examination { checks: vec![Check::warn("directory", error.to_string())], damaged: Vec::new() }
@@ -83,7 +80,7 @@ impl Progress {
 }
 
 impl Examining {
-    /// Begins, where none goes on.
+    /// Does nothing if one is running.
     pub(super) fn begin(&mut self, data: &Path) {
         if self.view().is_some_and(|view| view.running) {
             return;
@@ -106,7 +103,7 @@ impl Examining {
         });
     }
 
-    /// Has it end before long; whether one went on.
+    /// Asks the examination to stop. Returns whether one was running.
     pub(super) fn stop(&self) -> bool {
         let Some(progress) = &self.0 else { return false };
         progress.stop.store(true, Ordering::Relaxed);

@@ -30,23 +30,21 @@ use ringfort_store::log_file::read::{Everything, ReadFrom, Want};
 use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, slots, space};
 
-/// Lines of the log on the first page and at a terminal.
+/// Log lines on the first page and at a terminal.
 const RESCUE_LOG_LINES: usize = 20;
-/// Lines that are read to find those: more than a worker logs of one refusal in a short life under load.
+/// Lines that are read to find those. It exceeds what a worker logs about one refusal in a short run under load.
 const RESCUE_LOG_LINES_READ: usize = 4096;
-/// Free bytes below which a disk counts as full for a node that does not come up, where that is less than a twentieth of it: a
-/// start writes a segment of the journal and some tables.
+/// Free bytes that a start needs, capped at a twentieth of the disk. A start writes a journal segment and some tables.
 const RESCUE_ROOM_BYTES: u64 = 64 * 1024 * 1024;
-/// So much more room than there was is worth a try: it is what somebody made.
+/// This much additional space is worth a new start, because somebody must have freed it.
 const RESCUE_ROOM_GAIN_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Reports in one view: those of a loop, and some of before.
+/// Reports in one view: those of a crash loop, and a few earlier ones.
 const CRASHES_SHOWN: usize = 10;
 
-/// The check who else has the directory.
+/// The name of the check whether another process holds the directory.
 pub(super) const LOCK: &str = "lock";
 
-/// Where a node is.
 #[derive(Debug, Clone)]
 pub struct DataLocation {
     pub data: PathBuf,
@@ -54,92 +52,85 @@ pub struct DataLocation {
     pub reserve: u64,
 }
 
-/// How a node stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
     Well,
-    /// It failed at too many starts in a row; its rescue console is served.
+    /// It failed at too many starts in a row, and its rescue console is running.
     Rescue,
-    /// Nothing of it answers: it is stopped, or between two starts.
+    /// It is stopped, or between two starts.
     Stopped,
 }
 
-/// The end that was last, for people.
+/// The last unclean end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LastView {
-    /// Its report, where one could be kept.
+    /// The id of its report, if one could be stored.
     pub id: Option<String>,
     pub kind: Kind,
     pub reason: String,
     pub at: String,
 }
 
-/// One thing to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StepView {
     pub words: &'static str,
-    /// A command; empty where there is none.
+    /// Empty if the step has no command.
     pub command: String,
 }
 
-/// A node that runs.
+/// The view of a running node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Well {
-    /// [`State::Well`].
+    /// Always [`State::Well`].
     pub state: State,
     pub node: NodeId,
     pub name: String,
     pub release: &'static str,
 }
 
-/// Everything in one view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Overview {
     pub state: State,
-    /// Its number, where that can be read.
+    /// Null if the identity is unreadable.
     pub node: Option<NodeId>,
-    /// Its name; empty where that cannot be read.
+    /// Empty if the identity is unreadable.
     pub name: String,
-    /// Of the software that tells this.
+    /// The release of the program that reports this.
     pub release: &'static str,
     /// The release that this machine can go back to.
     pub way_back: Option<String>,
     /// The commit that was built.
     pub build: &'static str,
-    /// Ends in a row, each soon after its start; 0 where nobody counts.
+    /// Consecutive ends, each soon after its start. 0 outside the rescue console.
     pub ends: u32,
     /// When the first of them was.
     pub since: Option<String>,
     /// When a worker is tried again.
     pub next_try: Option<String>,
-    /// The last end.
     pub last: Option<LastView>,
-    /// What it means, in a sentence.
+    /// What the last end means, in a sentence.
     pub means: &'static str,
     /// What to do, in this order.
     pub steps: Vec<StepView>,
-    /// What a first look at the disk shows.
+    /// Quick checks of the disk.
     pub checks: Vec<Check>,
-    /// Crash reports of this node, the newest first.
+    /// Crash reports of this node, newest first.
     pub crashes: Vec<Short>,
     /// The last lines of its log.
     pub log: Vec<String>,
-    /// Operators who can sign in; none where that cannot be read.
+    /// How many operators can sign in. Null if that is unreadable.
     pub operators: Option<usize>,
 }
 
 impl DataLocation {
-    /// A node that nobody answers for, from its files.
+    /// The overview of a stopped node, from its files.
     #[must_use]
     pub fn stopped(&self) -> Overview {
         self.overview(None)
     }
 
-    /// Makes the previous release the one that starts next, and returns it.
-    ///
-    /// # Errors
-    /// There is no way back, or it cannot be written down.
+    /// Makes the previous release the one that starts next, and returns it. Fails if there is no way back.
     pub fn go_back(&self) -> Result<String, NodeError> {
         let chosen = slots::fall_back(&self.data, "an operator took this machine back");
         let closed = "this machine has no previous release to go back to; nothing was changed";
@@ -159,7 +150,7 @@ impl DataLocation {
         let cause = Cause::judge(last.as_ref(), self.lacks_room());
         let id = last.as_ref().and_then(|last| last.id.as_deref()).unwrap_or("ID");
         let name = who.map(|who| who.name).unwrap_or_default();
-        // As whole words: no name of ours has them in capitals.
+        // Replace only whole words. No name of ours has these in capitals.
         let filled = |command: &str| {
             let word = |word| match word {
                 "ID" => id,
@@ -201,7 +192,7 @@ impl DataLocation {
         reports
     }
 
-    /// Those of all that are kept here, of others too, that are meant.
+    /// The matching reports stored here, including those of other nodes.
     pub(super) fn crashes(&self, query: &CrashQuery) -> Result<CrashesView, NodeError> {
         let failed = |source| NodeError::Io { doing: "looking through crash reports", source };
         let filter = Filter::new(&query.search).map_err(|error| failed(io::Error::other(error)))?;
@@ -223,12 +214,12 @@ impl DataLocation {
         space::look(&self.data).is_ok_and(|space| space.is_short(self.room_needed(space)))
     }
 
-    /// Bytes that a start needs free.
+    /// Free bytes that a start needs.
     fn room_needed(&self, space: Space) -> u64 {
         self.reserve.max(RESCUE_ROOM_BYTES.min(space.total / 20))
     }
 
-    /// Free bytes with which a start is worth a try; none where it does not fail for want of room.
+    /// The free bytes at which a start is worth trying. `None` if the disk is not short of room.
     pub(super) fn room_waited_for(&self) -> Option<u64> {
         let space = space::look(&self.data).ok()?;
         let needed = self.room_needed(space);
@@ -294,7 +285,7 @@ impl DataLocation {
             logs::reader(self.log_dir()).page(ReadFrom::Before(u64::MAX), &want, &Everything).unwrap_or_default();
         let mut seen = BTreeSet::new();
         let is_shown = |record: &Record| {
-            // A refusal names its `problem`, and the note that lines of it were left out names their `place`.
+            // A refusal has the field `problem`, and the note about its dropped lines has `place`.
             let kind = record.fields.get("problem").or_else(|| record.fields.get("place"));
             kind.is_none_or(|kind| seen.insert((record.message.clone(), kind.clone())))
         };
@@ -308,7 +299,6 @@ impl DataLocation {
         self.data.join(blackbox::DIR).join(logs::LOG_DIR)
     }
 
-    /// A page of this node's log.
     pub(super) fn log(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
         let direction = if query.after.is_some() { Direction::Forward } else { Direction::Backward };
         let request = LinesRequest {
@@ -329,7 +319,7 @@ impl DataLocation {
         })?;
         let mut records: Vec<Record> = found.lines.iter().filter_map(|line| Record::parse(&line.0)).collect();
         let damaged = found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
-        // There is more where the log did not end, or the page is full.
+        // More lines exist if the search stopped early or the page is full.
         let more = found.reached.is_some() || records.len() >= query.lines_max;
         let last = records.last().map(|record| record.key().to_string());
         let next = last.filter(|_| more);

@@ -23,15 +23,14 @@ use ringfort_runtime::error::NodeError;
 use ringfort_store::identity::operators;
 use ringfort_store::identity::operators::Operator;
 
-/// Browsers signed in to a rescue console at once; the oldest goes.
+/// Concurrent sessions of a rescue console. Beyond this the oldest is dropped.
 const RESCUE_SESSIONS_MAX: usize = 64;
 
-/// What is kept in memory for those who want in.
 pub(super) struct People {
     identity: PathBuf,
     hasher: Hasher,
     guard: Mutex<Guard>,
-    /// The oldest first.
+    /// Oldest first.
     sessions: Mutex<VecDeque<Known>>,
     began: Instant,
 }
@@ -72,7 +71,6 @@ impl People {
 }
 
 impl Rescue {
-    /// Signs an operator in with a password.
     pub async fn sign_in(
         &self,
         name: &str,
@@ -108,7 +106,7 @@ impl Rescue {
         }
     }
 
-    /// Read at each sign-in: it is rare, and the file may be put right meanwhile.
+    /// Reads the file at each sign-in, because sign-ins are rare and the file may have been repaired meanwhile.
     async fn operator(&self, name: &str) -> Result<Option<Operator>, NodeError> {
         let identity = self.0.people.identity.clone();
         let name = name.to_owned();
@@ -120,7 +118,7 @@ impl Rescue {
         .await
     }
 
-    /// Who a session belongs to; `None` where it has ended.
+    /// The owner of a session, or `None` if it has ended.
     #[must_use]
     pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Option<Caller> {
         let key = checksum::sha256(&[secret.as_bytes()]);
@@ -136,7 +134,6 @@ impl Rescue {
         })
     }
 
-    /// Ends the caller's session.
     pub fn sign_out(&self, caller: &Caller) {
         self.0.people.sessions.lock().retain(|known| Some(known.key) != caller.session);
     }

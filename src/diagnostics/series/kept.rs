@@ -1,6 +1,6 @@
-//! The past of the charts in a file, `blackbox/history`, so that a restart does not empty them. It is written whole now and
-//! then, and at a stop; what cannot be read is left behind, as it is only for people who watch. The same form travels to
-//! other nodes.
+//! Saves the history of the charts in `blackbox/history`, so that a restart does not empty them. The file is rewritten
+//! periodically and at a stop. An unreadable file is ignored, because it only serves display. Samples travel to other
+//! nodes in the same format.
 
 use std::path::Path;
 use std::{fs, io};
@@ -15,25 +15,23 @@ use ringfort_runtime::worker;
 
 /// The file, and the one that is being written.
 const NAMES: (&str, &str) = ("history", "history.next");
-/// Its format.
 const VERSION: u8 = 1;
-/// Told apart from other sealed bytes.
+/// Distinguishes these bytes from other sealed bytes.
 const CONTEXT: &[u8] = b"history";
 
-/// What is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct StoredHistory {
     minutes: Vec<Sample>,
     hours: Vec<Sample>,
 }
 
-/// Samples as they travel to another node.
+/// Encodes samples for another node.
 #[must_use]
 pub fn seal(samples: &[Sample]) -> Vec<u8> {
     codec::seal(VERSION, CONTEXT, &samples)
 }
 
-/// Samples of another node; none where they are not understood.
+/// Decodes samples of another node. Invalid bytes give no samples.
 #[must_use]
 pub fn unseal(bytes: &[u8]) -> Vec<Sample> {
     codec::unseal(VERSION, CONTEXT, bytes).unwrap_or_default()
@@ -44,7 +42,7 @@ impl Series {
         StoredHistory { minutes: self.coarse.iter().copied().collect(), hours: self.hourly.iter().copied().collect() }
     }
 
-    /// Goes on behind what was kept.
+    /// Continues from the stored history.
     pub(super) fn go_on(&mut self, kept: StoredHistory, now_ms: u64) {
         let Some(last) = kept.minutes.last() else { return };
         self.lived_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
@@ -74,7 +72,7 @@ impl Sampler {
     }
 }
 
-/// Not synced: a lost hour of a chart is worth no wait.
+/// Does not sync: a lost hour of a chart is not worth the wait.
 fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::write(dir.join(NAMES.1), bytes)?;
     fs::rename(dir.join(NAMES.1), dir.join(NAMES.0))

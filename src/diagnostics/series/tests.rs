@@ -1,4 +1,4 @@
-//! Rings stay within their size, quantiles within an eighth, forecasts honest.
+//! Tests that rings keep their size, quantiles are within an eighth, and forecasts are right.
 
 use std::time::Duration;
 
@@ -122,7 +122,7 @@ fn a_forecast_says_when_and_when_nobody_can_say() {
         panic!("no forecast");
     };
     assert!(seconds.abs_diff(740 * 60) <= 1 && bytes_per_day.abs_diff(14_400 * MIB) < MIB, "{seconds} {bytes_per_day}");
-    // Yesterday is forgotten: it shrank fast, it has been steady for seven hours.
+    // Old history is ignored: free space shrank fast, but has been steady for seven hours.
     let steady = forecast_of(1000, |minute| (90_000 - 10 * minute.min(560)) * MIB);
     assert_eq!(steady, Forecast::Steady { over_s: 6 * 3600 });
 }

@@ -1,5 +1,5 @@
-//! The marker of a run: a file that is there while a node runs, and is removed when it stops in order or its end was reported.
-//! If it is there at a start, the last run ended together with its supervisor, as in a power loss.
+//! The run marker is a file that exists while a node runs. It is removed after a clean stop, or once the end is
+//! reported. If it exists at a start, the last run ended together with its supervisor, as in a power loss.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -19,9 +19,9 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::identity::Identity;
 use ringfort_store::{data_dir, identity};
 
-/// Bytes of the file: a few numbers.
+/// The file holds only a few numbers.
 const BYTES_MAX: u64 = 4096;
-/// Where it is, in the data directory.
+/// Under the data directory.
 const FILE: &str = "blackbox/running.json";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,12 +35,11 @@ struct Running {
     oom_kills: Option<u64>,
 }
 
-/// The marker of a data directory.
 pub struct Marker {
     path: PathBuf,
-    /// Of which worker it tells, where it is written.
+    /// The pid of the worker that the file names, once it is written.
     of: Option<u32>,
-    /// The last sign of life of the run before, in wall milliseconds.
+    /// The previous run's last sign of life, in wall milliseconds.
     alive_ms: Option<u64>,
 }
 
@@ -52,8 +51,8 @@ impl Marker {
         Self { path, of: None, alive_ms }
     }
 
-    /// Writes it once the worker has the directory. The first time the one of before is looked for: what is returned is the
-    /// report about that run.
+    /// Writes the marker once the worker holds the directory. The first write returns a report about the previous run
+    /// if that left its marker behind.
     pub fn note_holding(&mut self, holds: bool, worker: u32, data: &Path) -> Option<Report> {
         if !holds || self.of == Some(worker) {
             return None;
@@ -81,25 +80,25 @@ impl Marker {
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// The run ended in order, or its end is told.
+    /// Call it when the run ended cleanly or its end is reported.
     pub fn remove(&mut self) {
-        // Only one's own: another process may have the directory.
+        // Remove only this supervisor's marker: another process may hold the directory.
         if self.of.is_some() {
             let _missing = std::fs::remove_file(&self.path);
         }
     }
 }
 
-/// When the node last wrote its figures, which it does every ten seconds, or its timeline. The log does not count: a start that
-/// is refused writes to it, too.
+/// When the node last wrote its figures (every ten seconds) or its timeline. The log does not count, because a refused
+/// start writes to it too.
 fn last_sign_of_life(data: &Path) -> Option<u64> {
     let last_line = |log: &str| logs::reader(data.join(blackbox::DIR).join(log)).tail(1).ok()?.pop();
     [FIGURES_DIR, TIMELINE_DIR].into_iter().filter_map(last_line).map(|line| Stamp(line.mark.stamp).ms()).max()
 }
 
-/// What may have been: nobody saw it.
+/// Reports the possible causes of an end that no process observed.
 fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report> {
-    // A report that is of nobody would be of no use to others.
+    // A report without a node would be useless to peers.
     let Identity { node, name, .. } = identity::read(&data.join("identity")).ok().flatten()?;
     let Running { boot, started, oom_kills, .. } = before;
     let reason = if *boot == procfs::boot() {
@@ -176,7 +175,7 @@ mod tests {
         write_line(data, TIMELINE_DIR, started_ms);
         write_line(data, FIGURES_DIR, alive_ms);
         let mut marker = Marker::of(data);
-        // The new worker writes before its supervisor sees that it has the directory.
+        // The new worker writes before its supervisor sees that it holds the directory.
         write_line(data, TIMELINE_DIR, now_ms);
         let report = marker.note_holding(true, 7, data).unwrap();
         assert_eq!((report.at_ms, report.uptime_ms), (alive_ms, 480_000));

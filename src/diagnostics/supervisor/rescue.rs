@@ -1,6 +1,6 @@
-//! The rescue console as its supervisor sees it: a child in place of a worker that failed at every start. It ends when a worker
-//! is to be tried again: after a while, when an operator says so, or at SIGHUP. One that fails itself is begun again after
-//! the same pauses as a worker; whatever it does, the next try comes.
+//! Supervises the rescue console, a child that replaces a worker that failed at every start. The console ends when a
+//! worker is to be tried again: after a timeout, on an operator's order, or at SIGHUP. A console that fails restarts
+//! with the same pauses as a worker, and cannot prevent the next attempt.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -19,15 +19,14 @@ use ringfort_runtime::program::WORKER_OF;
 use ringfort_store::data_dir;
 use ringfort_store::data_dir::DataDirError;
 
-/// How long a rescue console is served before a worker is tried again: what went away by itself, such as a full disk or a
-/// machine short of memory, is noticed soon, and an operator is not interrupted at every page.
+/// How long the console runs before a worker is tried again. A transient cause, such as a full disk or a shortage of
+/// memory, is noticed soon, and an operator is not interrupted on every page.
 const RESCUE_RETRY: Duration = Duration::from_secs(300);
-/// How long a rescue console may take to end when it is told to: it holds nothing that must be saved.
+/// How long the console may take to stop. It holds nothing that must be saved.
 const RESCUE_STOP: Duration = Duration::from_secs(3);
 
-/// How a rescue console ended.
 enum End {
-    /// A stop was asked for.
+    /// A stop was requested.
     Stopped,
     /// A worker is to be tried.
     Try,
@@ -35,7 +34,7 @@ enum End {
 }
 
 impl Supervisor<'_> {
-    /// Serves the rescue console until a worker is to be tried again. The status to end with, where a stop is asked for.
+    /// Serves the rescue console until a worker is to be tried again. Returns the exit status if a stop is requested.
     pub(super) async fn rescue(&mut self) -> Option<u8> {
         let ends_in_a_row = self.lives.ends();
         tracing::error!(ends_in_a_row, "the worker fails at every start: its rescue console is served in its place");
@@ -100,12 +99,12 @@ impl Supervisor<'_> {
                 }
                 signal = self.signals.next() => {
                     stop(child).await;
-                    // At SIGHUP the configuration may be another one: that is tried.
+                    // The configuration may have changed at SIGHUP, so try a worker.
                     return Ok(if signal == Signal::HUP { End::Try } else { End::Stopped });
                 }
                 _at = tick.tick() => {
                     self.crash_senders.retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
-                    // While somebody looks at the directory, or mends it, no worker could have it.
+                    // No worker could take the directory while somebody examines or repairs it.
                     if time::mono() >= until && !self.is_in_use() {
                         tracing::info!("a worker is tried again");
                         stop(child).await;
@@ -121,11 +120,11 @@ impl Supervisor<'_> {
     }
 }
 
-/// Asks it to end, and ends it where it does not.
+/// Sends SIGTERM, and kills the child if it does not end in time.
 async fn stop(child: &mut Child) {
     let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(pid) = pid {
-        // It may have ended in this instant.
+        // It may have just ended.
         let _ended = rustix::process::kill_process(pid, Signal::TERM);
     }
     if tokio::time::timeout(RESCUE_STOP, child.wait()).await.is_err() {

@@ -5,16 +5,16 @@ use tokio::task::JoinHandle;
 
 use ringfort_runtime::worker;
 
-/// Requests are answered from now on, by a worker or by a rescue console.
+/// Reports that a worker or a rescue console answers requests.
 pub fn is_ready() {
     let _nobody_listens = sd_notify::notify(&[NotifyState::Ready]);
 }
 
-/// Says that this process turns, until it is dropped.
+/// Feeds systemd's watchdog until it is dropped.
 pub struct Beat(JoinHandle<()>);
 
 impl Beat {
-    /// Begins, where systemd waits for it.
+    /// `None` if systemd's watchdog is off.
     #[must_use]
     pub fn begin() -> Option<Self> {
         let every = sd_notify::watchdog_enabled()? / 3;

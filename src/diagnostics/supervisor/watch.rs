@@ -23,30 +23,28 @@ use ringfort_runtime::procfs;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::{data_dir, identity, space};
 
-/// How long a process that was told to abort may take before it is killed.
+/// How long a process may take after SIGABRT before it is killed.
 const ABORT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Of so many looks one goes to what the worker uses: every two seconds.
+/// Ticks between two samples of the worker's resource use: two seconds.
 const VITALS_EVERY: u32 = 8;
 
-/// What an end left behind.
 pub(super) struct LastExit {
-    /// The report that others are still to be given, whether the disk took it or not.
+    /// The report that peers have yet to get, whether or not it reached the disk.
     pub(super) new: Option<Report>,
-    /// Others are told of it.
+    /// The report goes to peers.
     told: bool,
-    /// For people.
     pub(super) end: LastEnd,
     fingerprint: String,
 }
 
 impl LastExit {
-    /// Whether a report tells of the same cause, and that is told already.
+    /// Whether `report` has the same cause, and that cause is already reported.
     pub(super) fn is_of(&self, report: &Report) -> bool {
         self.told && self.fingerprint == report.fingerprint
     }
 
-    /// It ended so once more.
+    /// Records a repeat of the same end.
     pub(super) fn once_more(mut self, report: &Report) -> Self {
         tracing::error!(reason = report.reason, "it ended as before; no further report is kept");
         (self.new, self.end.at_ms) = (None, report.at_ms);
@@ -60,14 +58,14 @@ pub(super) struct WatchedWorker {
     started: Instant,
     dog: Watchdog,
     looks: u32,
-    /// When it was told to abort, because it does not turn.
+    /// When it was sent SIGABRT because it hung.
     bitten: Option<Instant>,
     pid: u32,
-    /// Its control group, and how often somebody was ended in it for memory before.
+    /// Its control group, and that group's earlier count of kills for memory.
     group: Option<(Group, u64)>,
-    /// See [`procfs::oom_kills`]; when it was started.
+    /// [`procfs::oom_kills`] at the worker's start.
     oom_kills: Option<u64>,
-    /// How often the system had refused a thread when it was started.
+    /// The count of refused threads at the worker's start.
     refused: Option<u64>,
     memory: Memory,
     open_files: Option<u64>,
@@ -75,7 +73,7 @@ pub(super) struct WatchedWorker {
     threads: Vec<String>,
     /// The report that was made while it hung.
     hung: Option<Report>,
-    /// Bytes of what was said to it for its log.
+    /// Bytes of the supervisor's log that were passed to the worker.
     said: u64,
 }
 
@@ -105,7 +103,7 @@ impl WatchedWorker {
         }
     }
 
-    /// Starts it with its deck.
+    /// Starts the worker with its crash buffer.
     pub(super) fn start<T>(&mut self, start: impl FnOnce(Option<String>) -> io::Result<T>) -> io::Result<T> {
         self.note_group();
         self.oom_kills = procfs::oom_kills();
@@ -116,7 +114,7 @@ impl WatchedWorker {
         }
     }
 
-    /// The count of before must be of the group that it is in, which somebody may change.
+    /// The earlier count must belong to the current group, and an operator may move the process to another.
     fn note_group(&mut self) {
         let group = Group::own();
         if group.as_ref() != self.group.as_ref().map(|(known, _)| known) {
@@ -132,19 +130,19 @@ impl WatchedWorker {
         self.deck.as_ref().is_some_and(|deck| deck.stage() >= Stage::Holds)
     }
 
-    /// What this process has said goes into the log that the worker keeps, once it does.
+    /// Passes the supervisor's log lines to the worker, once the worker keeps a log.
     pub(super) fn pass_on(&mut self, logs: &Logs) {
         if let Some(deck) = self.deck.as_ref().filter(|deck| deck.is_heard()) {
             self.said = logs.take_waiting().iter().fold(self.said, |said, record| deck.say(said, &record.encode()));
         }
     }
 
-    /// Whether the directory is there and nobody else's.
+    /// Whether the directory exists and no other process holds it.
     pub(super) fn may_write(&self) -> bool {
         self.data.join("crashes").is_dir() && data_dir::lock(&self.data).is_ok()
     }
 
-    /// A look. What is returned is to be sent to it, because it lives and does nothing.
+    /// Checks the worker. Returns the signal to send if it hangs.
     pub(super) fn look(&mut self, pid: u32) -> Option<Signal> {
         self.pid = pid;
         if let Some(since) = self.bitten {
@@ -162,14 +160,15 @@ impl WatchedWorker {
         if !is_dead || procfs::is_stopped(pid) {
             return None;
         }
-        // What each thread waits for explains a deadlock; afterwards nobody can ask.
+        // What each thread waits for explains a deadlock, and cannot be read after the end.
         self.threads = procfs::threads(pid);
         self.bitten = Some(time::mono());
         tracing::error!(pid, "the worker lives but its runtime does not turn; it is ended");
         Some(Signal::ABORT)
     }
 
-    /// The report about one that hangs, once: others are told at once, as it may not end before its disk answers. Asks no disk.
+    /// The report about a hung worker, once. Peers get it at once, because the worker may not end until its disk
+    /// answers. Does not touch the disk.
     pub(super) fn hang(&mut self) -> Option<Report> {
         if self.bitten.is_none() || self.hung.is_some() {
             return None;
@@ -206,7 +205,7 @@ impl WatchedWorker {
         }
     }
 
-    /// How many it may have, where it got no more.
+    /// The thread limit, if the system refused a thread since the start.
     fn threads_refused(&self) -> Option<u64> {
         let before = self.refused?;
         let now = cgroup::thread_limit()?;
@@ -220,12 +219,11 @@ impl WatchedWorker {
         report.threads.clone_from(&self.threads);
     }
 
-    /// How long it has lived.
     pub(super) fn lived(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Writes a report, synced, where that may be.
+    /// Writes and syncs the report if `may_write`.
     pub(super) fn keep(&self, report: Report, may_write: bool) -> LastExit {
         let crashes = Crashes::of(&self.data);
         let id = match may_write.then(|| crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id))) {
@@ -247,12 +245,12 @@ impl WatchedWorker {
         LastExit { new: may_write.then_some(report), told: may_write, end, fingerprint }
     }
 
-    /// The report about its end; `None` without entropy for its name.
+    /// The report about the worker's end. `None` if there is no entropy for its id.
     pub(super) fn report(&self, status: ExitStatus, asked_to_stop: bool) -> Option<Report> {
         let crash_context = self.deck.as_ref().map(CrashBuffer::crash_context).unwrap_or_default();
         let kernel = procfs::kernel_on_memory(self.pid);
         let group = Group::own();
-        // In a group that it came into a moment ago nobody counted before.
+        // There is no earlier count for a group that the process has only just entered.
         let before =
             self.group.as_ref().filter(|(known, _)| Some(known) == group.as_ref()).map_or(0, |(_, before)| *before);
         let killed_more = group.as_ref().is_some_and(|group| group.killed() > before);
@@ -271,7 +269,7 @@ impl WatchedWorker {
         }
         self.add_vitals(&mut report);
         if let Some(hung) = &self.hung {
-            // The same thing, and since then.
+            // It is the same failure, so keep the id and time of the report about the hang.
             (report.id, report.at, report.at_ms) = (hung.id.clone(), hung.at.clone(), hung.at_ms);
         }
         report.disk = space::look(&self.data).ok().map(|space| Disk { free: space.free, total: space.total });

@@ -1,4 +1,4 @@
-//! What the machines' views of each other say together: why one is silent, and which one the bad links have in common.
+//! Combines the machines' views of each other to find why one is silent, and which one the bad links have in common.
 
 use std::collections::BTreeSet;
 
@@ -47,14 +47,14 @@ fn machine(documents: &Documents, node: u64) -> Option<&Value> {
     list(documents, "machines", "/machines").iter().find(|machine| number(machine, "/node") == Some(node))
 }
 
-/// Why a machine stopped answering without a word; none for other alarms, and where the others do not agree.
+/// Why a machine stopped answering without notice. `None` for other alarms, and if the other machines disagree.
 pub(super) fn of_silence(documents: &Documents, alarm: &Value) -> Option<Finding> {
     alarm.get("code").filter(|code| *code == "member_vanished")?;
     let node = number(alarm, "/node")?;
     let links = links(documents);
     let to_it: Vec<&Link> = links.iter().filter(|link| link.to.node == node && link.to.connect.is_some()).collect();
     let is_dark = |link: &Link| matches!(link.to.connect, Some(Connect::Timeout | Connect::Unreachable));
-    // Any answer says more than none.
+    // Any response is more informative than none.
     let telling = to_it.iter().find(|link| !is_dark(link)).or(to_it.first())?;
     if to_it.iter().any(|link| !is_dark(link) && link.to.connect != telling.to.connect) {
         return None;
@@ -124,17 +124,17 @@ pub(super) struct Lossy {
 }
 
 impl Lossy {
-    /// Whether an alarm is one machine's view of it.
+    /// Whether the alarm is one machine's view of these links.
     pub(super) fn explains(&self, alarm: &Value) -> bool {
         ["member_flaps", "link_flaps", "link_slow"].contains(&text(alarm, "/code").as_str())
             && number(alarm, "/node").is_some_and(|node| self.ends.contains(&node))
     }
 }
 
-/// Names the machine that all bad links share. One bad link has two ends, and names nobody.
+/// Names the machine that all bad links share. A single bad link cannot show which end is at fault.
 pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
     let mut links = links(documents);
-    // Pings to a machine that is gone are from before.
+    // Pings to a machine that is gone are stale.
     links.retain(|link| link.to.pings > 0 && (link.to.connect.is_none() || link.to.breaks > 1));
     let bad: Vec<&Link> = links.iter().filter(|link| link.to.pings_late >= PINGS_LATE_MIN).collect();
     let first = bad.first()?;
@@ -159,7 +159,7 @@ pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
     Some(Lossy { finding, ends: pairs.into_iter().flat_map(<[u64; 2]>::from).collect() })
 }
 
-/// A process that waits for its processor answers late too; its own timers tell that from the network.
+/// A process that waits for its processor also answers late. Its own timers distinguish that from a bad network.
 fn of_common(documents: &Documents, node: u64, name: &str, others_are_seen: bool) -> Finding {
     let mut finding = Finding {
         cause: format!("The network connection of {name} loses or delays packets."),

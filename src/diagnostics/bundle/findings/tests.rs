@@ -1,4 +1,4 @@
-//! Findings, from documents that are written by hand.
+//! Tests of the findings, on fixed documents.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ fn of_alarms(alarms: &[Value]) -> Findings {
     Findings::of(&[("alarms", json!({ "alarms": told }))].into())
 }
 
-/// Three machines, of whose links these have late pings.
+/// Three machines, with late pings on the links in `bad`.
 fn of_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
     let machine = |from: u64| {
         let late = |to| if bad.contains(&(from, to)) || bad.contains(&(to, from)) { 20 } else { 4 };
