@@ -16,44 +16,44 @@ use ringfort_runtime::error::NodeError;
 /// Where other nodes reach this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reached {
-    /// There, as the operator says, or because it listens nowhere else; nowhere where it does not listen.
+    /// At the addresses that the operator configured, or at its only listening address. Empty if it does not listen.
     At(Vec<String>),
-    /// At every address that this machine has, by this port.
+    /// At every address of this machine, on this port.
     Anywhere { port: u16 },
 }
 
 impl Reached {
-    /// As `host:port`. None where this machine has no address now that others could use.
+    /// The addresses as `host:port`. Empty if this machine currently has none that others could use.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         match self {
             Self::At(addresses) => addresses.clone(),
             Self::Anywhere { port } => {
                 let mine = interfaces::addresses().into_iter().filter(|ip| !ip.is_loopback());
-                // A machine of many bridges has more than a cluster keeps; which ones others reach only the operator knows.
+                // A machine with many bridges has more addresses than the cluster stores. Only the operator knows which
+                // of them are reachable.
                 mine.map(|ip| SocketAddr::new(ip, *port).to_string()).take(NODE_ADDRESSES_MAX).collect()
             }
         }
     }
 }
 
-/// What the configuration of a node says.
+/// The settings that a node announces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Declaration {
-    /// How it is known where other nodes reach it.
     pub reached: Reached,
-    /// Where that is, as looked at last.
+    /// The latest result of `reached`.
     pub addresses: Vec<String>,
-    /// Where it stands; none: as the cluster knows it.
+    /// `None` keeps the zone that the cluster has.
     pub zone: Option<String>,
-    /// Its share; none: as the cluster knows it.
+    /// `None` keeps the weight that the cluster has.
     pub weight: Option<u32>,
-    /// Who commits plans, in the whole cluster: said once at each start, so that of nodes that differ the last one counts.
+    /// A cluster-wide setting. It is proposed once per start, so if nodes disagree, the last one to start wins.
     pub layout_commit: Option<LayoutCommit>,
 }
 
 impl Membership {
-    /// Tells the cluster what it does not know, again whenever it knows otherwise, until the node stops.
+    /// Proposes the declaration whenever the control state differs from it, until the node stops.
     pub async fn announce(self: Arc<Self>, said: Declaration) {
         let mut moved = self.control.moved();
         let mut said = said;
@@ -88,7 +88,7 @@ impl Membership {
         }
     }
 
-    /// Each for itself: what is refused keeps nothing else from being said.
+    /// Proposes each change separately, so that a refused one does not block the others.
     async fn say_it(&self, said: &mut Declaration) -> Result<(), NodeError> {
         let mut failed = Ok(());
         for change in self.untold(said) {
@@ -106,7 +106,7 @@ impl Membership {
         failed
     }
 
-    /// Who leads may have moved too. Whoever is where it was knows the way to it, and from it.
+    /// The leader may have moved too. Whichever member has its old address can tell the two where the other is.
     fn ask_the_way(&self, said: &Declaration) {
         let me = self.cluster.who.node;
         if self.untold(said).iter().any(|change| matches!(change, Change::Announce { .. })) {
@@ -120,8 +120,8 @@ impl Membership {
         }
     }
 
-    /// Whoever is called and does not call back looks for this node somewhere else: where a copy of it was meanwhile, say, of
-    /// which this node has not heard. What the cluster knows comes by such calls, so nothing else would mend it.
+    /// A peer that does not connect back is dialling another address, perhaps that of a temporary copy of this node.
+    /// Control state arrives over those connections, so nothing else would correct it.
     fn tell_who_does_not_call(&self, said: &Declaration) {
         let word = Notice::IAmHere { addresses: said.addresses.clone() };
         self.reach.one_way().into_iter().for_each(|node| self.cluster.say(node, &word));
@@ -132,12 +132,12 @@ impl Membership {
         said_at.clone_from(&said.addresses);
     }
 
-    /// Where this node says that others reach it.
+    /// The addresses that this node announces.
     pub fn said_at(&self) -> Vec<String> {
         self.said_at.lock().clone()
     }
 
-    /// Where the cluster takes this node to be, and it is no more.
+    /// This node's addresses in the control state that it no longer has.
     pub(crate) fn left(&self) -> Vec<String> {
         let state = self.control.state();
         let said = self.said_at();
@@ -145,7 +145,7 @@ impl Membership {
         known.into_iter().filter(|address| !said.is_empty() && !said.contains(address)).collect()
     }
 
-    /// Where the cluster knows otherwise.
+    /// The changes that would bring the control state in line with `said`.
     fn untold(&self, said: &Declaration) -> Vec<Change> {
         let state = self.control.state();
         let who = &self.cluster.who;
@@ -168,7 +168,8 @@ impl Membership {
 }
 
 impl Declaration {
-    /// Whether this machine has other addresses than before. One that has none for a moment keeps those it had.
+    /// Refreshes the addresses and returns whether they changed. If the machine has none at the moment, the old ones
+    /// stay.
     fn look_again(&mut self) -> bool {
         let now = self.reached.addresses();
         let moved = !now.is_empty() && now != self.addresses;

@@ -41,41 +41,37 @@ use ringfort_store::marks::Marks;
 use ringfort_store::memory::{Known, Loss, Own};
 use ringfort_store::partition::open::DiskStore;
 
-/// How long a node that is asked what it remembers may take: it looks it up in memory.
+/// Timeout for asking a peer what it remembers. The peer answers from memory.
 const DOUBT_ASK: Duration = Duration::from_millis(500);
-/// How long a node that starts waits for the last of those whom it asks what they remember of it, before a majority is enough:
-/// longer than the longest wait between two calls to one that lives.
+/// How long a starting node waits for all peers to answer before a majority is enough. It exceeds the longest redial
+/// wait.
 const DOUBT_PATIENCE: Duration = Duration::from_secs(3);
-/// How often a node that is not certain of itself, or gets back what it lost, looks how far it is.
+/// Check interval while the node is in doubt or refilling.
 const DURABILITY_TICK: Duration = Duration::from_millis(100);
-/// How often what is remembered of the others' journals is noted on disk, where it changed: one small file, and a sync that
-/// no request waits for. What goes back by less than this, together with all who heard more, is not noticed.
+/// How often the peers' journal positions are saved, if they changed. That costs one small file and a sync that no
+/// request waits for. A shorter rollback goes unnoticed if every node that saw more rolls back too.
 const MEMORY_EVERY: Duration = Duration::from_secs(1);
 
-/// How far the two journals were durable as this process, or the first one in doubt, began.
+/// The durable positions of both journals when this process started, or when the first run with the same doubt did.
 #[derive(Debug, Clone, Copy)]
 pub struct Opened {
     pub start: u64,
-    /// The journal of the data.
     pub data: u64,
-    /// That of the control group.
     pub control: u64,
     pub others_vote: bool,
 }
 
-/// What it is not certain of.
 #[derive(Default)]
 struct Doubts {
     data: Option<Doubt>,
     control: Option<Doubt>,
 }
 
-/// Of a loss, for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LossView {
-    /// What happened; none while it still asks.
+    /// `None` while the node is still asking its peers.
     pub why: Option<String>,
-    /// Partitions that are merged anew.
+    /// Partitions refilled so far.
     pub merged: usize,
     pub partitions: usize,
 }
@@ -84,7 +80,7 @@ fn reach(own: Own, opened: u64, group: u64) -> Reach {
     Reach { journal: own.journal, opened, group }
 }
 
-/// Knows whether this node still has all that it acknowledged.
+/// Tracks whether this node still has all that it acknowledged.
 pub struct Durability {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -93,7 +89,7 @@ pub struct Durability {
     opened: Mutex<Opened>,
     doubts: Mutex<Doubts>,
     woken: watch::Sender<()>,
-    /// How far a refill is, as the task saw it last: partitions that are merged, of how many.
+    /// The refill's progress at the last check: merged and total partitions.
     refilled: Mutex<(usize, usize)>,
 }
 
@@ -104,7 +100,7 @@ impl Durability {
         let state = runtime.control.state();
         let memory = &cluster.memory;
         let counts_on_others = !state.layout.shares_with(identity.node).is_empty();
-        // Whoever is just let in has said nothing yet.
+        // A node that has just joined has not acked anything yet.
         let asks_data = identity.born && counts_on_others && memory.read(|known| known.loss.is_none());
         let asks_control = opened.others_vote && memory.read(|known| !known.pledge_broken);
         memory.change(|known| {
@@ -135,9 +131,9 @@ impl Durability {
         })
     }
 
-    /// What this node says of itself.
+    /// The journal positions that this node reports to its peers.
     pub fn durable_positions(&self) -> Option<DurablePositions> {
-        // First how far it is: what becomes durable later is said later.
+        // Read the positions first. What becomes durable afterwards is in a later report.
         let data = self.store.journal().durable_group();
         let control = self.control.group.durable_group();
         let (own_data, own_control) = self.cluster.memory.read(|known| (known.data, known.control));
@@ -151,12 +147,11 @@ impl Durability {
         })
     }
 
-    /// What this node remembers of another.
     pub fn remembered(&self, node: NodeId) -> Response {
         Response::Remembered(self.cluster.memory.read(|known| known.others.of(node)))
     }
 
-    /// Somebody remembers more than this life began with: it was not to be reached while this node asked.
+    /// Handles a peer that remembers more than this run started with. The peer was unreachable when this node asked.
     pub fn hear_loss(&self, from: NodeId, remembered: Remembered) {
         let opened = *self.opened.lock();
         let (data, control) = self.cluster.memory.read(|known| (known.data, known.control));
@@ -179,12 +174,12 @@ impl Durability {
         self.woken.send_replace(());
     }
 
-    /// Whether this node has to merge anew what it owns.
+    /// Whether this node must merge its partitions again.
     pub(crate) fn is_refilling(&self) -> bool {
         !self.cluster.is_whole() && self.cluster.memory.read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
     }
 
-    /// What is wrong with what this node holds, if anything is.
+    /// `None` unless this node's data is in doubt or lost.
     #[must_use]
     pub fn loss(&self) -> Option<LossView> {
         if self.cluster.is_whole() {
@@ -195,7 +190,7 @@ impl Durability {
         Some(LossView { why, merged, partitions })
     }
 
-    /// Finds out how this node stands, makes good what it lost, and notes what it remembers of the others, until it stops.
+    /// Resolves doubts, refills lost data and saves the peers' positions, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut woken = self.woken.subscribe();
         let mut noted = time::mono();
@@ -251,7 +246,7 @@ fn missing(gap: Gap, from: NodeId, reach: Reach) -> Doubt {
 
 struct Checker {
     durability: Arc<Durability>,
-    /// The view counts as fresh where there was contact since.
+    /// The view counts as fresh if there was contact with the leader after this time.
     contact_since: Instant,
     lost_said: Option<Instant>,
     floor_asked: Option<Instant>,
@@ -274,7 +269,7 @@ impl Checker {
         self.make_good().await
     }
 
-    /// Asks those who have not said yet what they remember.
+    /// Asks the peers that have not answered yet what they remember.
     async fn ask(&self) {
         let unheard: Vec<NodeId> = {
             let doubts = self.durability.doubts.lock();
@@ -320,7 +315,7 @@ impl Checker {
     async fn judge_data(&self) -> Result<(), NodeError> {
         let view = self.durability.control.view();
         let mut others = view.state.layout.shares_with(self.durability.cluster.who.node);
-        // Who is gone for ever is not asked: somebody ordered to go on without.
+        // Do not wait for a removed node: an operator decided to go on without it.
         others.retain(|node| view.state.member(*node).is_some());
         let verdict = self.durability.doubts.lock().data.as_ref().map(|doubt| doubt.verdict(&others, now_ms()));
         match verdict {
@@ -328,7 +323,7 @@ impl Checker {
             Some(Verdict::Whole) => {
                 self.durability.change_memory(|known| known.data.doubt = None).await?;
                 let mut doubts = self.durability.doubts.lock();
-                // Somebody may have spoken meanwhile.
+                // A peer may have reported a gap in the meantime.
                 if doubts.data.as_ref().is_some_and(|doubt| doubt.verdict(&others, now_ms()) != Verdict::Whole) {
                     return Ok(());
                 }
@@ -380,7 +375,7 @@ impl Checker {
         Ok(())
     }
 
-    /// A voter that forgot what it promised asks the others for their terms, and is one again once it is caught up.
+    /// A voter that lost its promises asks the others for their terms, and votes again once it has caught up.
     async fn advance_vote_guard(&mut self) -> Result<(), NodeError> {
         if !self.durability.cluster.memory.read(|known| known.pledge_broken) {
             return Ok(());
@@ -412,11 +407,11 @@ impl Checker {
         Ok(())
     }
 
-    /// Gets back what was lost: first the layout has to know of it, then every partition is merged.
+    /// Refills lost data. The layout must record the loss before any partition is merged.
     async fn make_good(&mut self) -> Result<(), NodeError> {
         let Some(loss) = self.durability.cluster.memory.read(|known| known.loss.clone()) else { return Ok(()) };
         if !loss.begun {
-            // What it holds may be older than the floors that it has agreed to.
+            // The remaining data may be older than the floors that this node agreed to.
             let forget = |marks: &mut Marks| {
                 marks.synced.clear();
                 marks.floors.clear();
@@ -480,13 +475,13 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     due
 }
 
-/// What a node that has to merge a partition anew merges; none where it owns nothing of it.
+/// The sources for refilling a partition. `None` if this node does not own it.
 pub(crate) fn refill_of(assignment: &Assignment, view: &View, me: NodeId) -> Option<Sources> {
     let owns = assignment.lists().any(|list| list.owners.contains(&me));
     owns.then(|| assignment.refill(me, &view.state.numbers()))
 }
 
-/// How many partitions are merged, and of how many.
+/// Returns the number of merged partitions and the total.
 fn refilled(durability: &Durability, view: &View) -> (usize, usize) {
     let me = durability.cluster.who.node;
     let done = durability.cluster.marks.read(|marks| marks.synced.clone());

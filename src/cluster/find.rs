@@ -12,25 +12,21 @@ use ringfort_net::peer::guest;
 use ringfort_proto::control::members::is_address;
 use ringfort_runtime::error::NodeError;
 
-/// The port of other nodes where none is given and this one listens to none.
+/// The default peer port, used if neither the address nor this node has one.
 const PORT: u16 = 7400;
 
-/// Who is at an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FoundView {
     pub address: String,
-    /// The member that is there; null where none is.
+    /// The member at that address; null if there is none.
     pub node: Option<NodeId>,
     pub name: Option<String>,
-    /// Why none is.
+    /// Why no member was found.
     pub reason: Option<String>,
 }
 
 impl Membership {
-    /// Looks for members at these addresses (`HOST` or `HOST:PORT`), and calls those there that answer.
-    ///
-    /// # Errors
-    /// [`NodeError::Unsuitable`] where one of them is no address, or there are none or too many.
+    /// Probes these addresses (`HOST` or `HOST:PORT`) and connects to the members that answer.
     pub async fn find_members(&self, addresses: &[String]) -> Result<Vec<FoundView>, NodeError> {
         if addresses.is_empty() || addresses.len() > PEERS_MAX {
             return Err(NodeError::Unsuitable(format!("name 1 to {PEERS_MAX} addresses")));

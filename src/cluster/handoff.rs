@@ -40,45 +40,43 @@ pub mod give;
 pub(crate) mod hinted;
 pub(crate) mod pull;
 
-/// How often a node looks after its partitions, reports and hints when nothing else makes it.
+/// How often partitions, reports and hints are checked while the control state does not change.
 const RING_TICK: Duration = Duration::from_millis(200);
-/// How long what could not be given up is left alone: the disk is full or an object damaged, and stays so for a while.
+/// The wait after dropping partitions failed. The cause, a full disk or a damaged object, lasts a while.
 const FORGET_AGAIN: Duration = Duration::from_secs(5);
-/// How long handoff may be paused: over a weekend. A pause that is forgotten keeps the cluster weak.
+/// The longest pause of handoff: a weekend. A forgotten pause leaves the cluster degraded.
 const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 
-/// How far this node is with the partitions that it is to own.
+/// This node's progress in pulling its new partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// Partitions that it still has to merge.
+    /// Partitions still to merge.
     pub partitions: usize,
-    /// Bytes of objects that came for partitions since the start.
+    /// Bytes of objects received since the start.
     pub bytes: u64,
-    /// How long the rest takes at the pace so far; none before a partition is merged.
+    /// The time left at the pace so far. `None` until a partition is merged.
     pub eta: Option<Duration>,
 }
 
-/// How fast partitions come, while some are to come.
+/// Measures how fast partitions arrive.
 #[derive(Debug, Default)]
 pub struct Pace {
-    /// Since when, and how many there were then, or came to be since.
+    /// The start of the measurement, and the partitions left at that time.
     since: Option<(Instant, usize)>,
     left: usize,
 }
 
 impl Pace {
-    /// So many are left.
     pub fn left(&mut self, left: usize, now: Instant) {
         self.since = match self.since {
             _ if left == 0 => None,
             Some((since, all)) if left <= self.left => Some((since, all)),
-            // More than before: another plan, whose pace is not known.
+            // The count rose, so this is a new plan with an unknown pace.
             Some(_) | None => Some((now, left)),
         };
         self.left = left;
     }
 
-    /// How long the rest takes if it goes on so.
     #[must_use]
     pub fn eta(&self, now: Instant) -> Option<Duration> {
         let (since, all) = self.since?;
@@ -87,21 +85,22 @@ impl Pace {
     }
 }
 
-/// What the task remembers from one look to the next.
+/// The task's state between ticks.
 struct Mover {
     pulls: BTreeMap<PartitionId, Pulling>,
-    /// Partitions that this node was seen to hold: of another list of theirs it needs what differs, even where the others made
-    /// that the present one before it said a word.
+    /// Partitions that this node is known to have held. For a new list it pulls only the differences, even if that list
+    /// became current before this node reported.
     had: BTreeSet<PartitionId>,
     turns: Arc<Turns>,
     telling: BTreeMap<NodeId, JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
     reported: Option<Instant>,
-    /// The layout's version at which everything that can be given up was.
+    /// The layout version for which all unowned partitions were dropped.
     forgotten_at: Option<u64>,
-    /// Ends with the version at which it began, where all went well: what changed meanwhile is looked at again.
+    /// On success returns the layout version that it started with, so that later changes are checked again.
     forgetting: Option<JoinHandle<Option<u64>>>,
-    /// The layout's version for which another actor mints already: in it this node mints nothing for what it gives up.
+    /// The layout version for which the actor was already renewed. In that version this node mints nothing for the keys
+    /// that it drops.
     renewed_for: Arc<Mutex<Option<u64>>>,
     buckets: Option<BTreeSet<BucketId>>,
 }
@@ -115,7 +114,7 @@ pub struct Handoff {
     keys: Keys,
     replica: Arc<Replica>,
     durability: Arc<Durability>,
-    /// Bytes of objects that came to this node since its start.
+    /// Bytes of objects received since the start.
     handed_off: AtomicU64,
     pace: Mutex<Pace>,
 }
@@ -135,7 +134,6 @@ impl Handoff {
         }
     }
 
-    /// How far this node is with the partitions that it is to own.
     #[must_use]
     pub fn progress(&self) -> Progress {
         let view = self.control.view();
@@ -151,16 +149,13 @@ impl Handoff {
         Progress { partitions, bytes: self.handed_off.load(Ordering::Relaxed), eta }
     }
 
-    /// Why partitions on their way wait, where they do. Who knows the time at which that ends is who is asked.
+    /// The pause in force, if any. Each node decides by its own clock whether it has expired.
     #[must_use]
     pub fn pause(&self) -> Option<Pause> {
         self.control.state().pause.clone().filter(|pause| pause.until_ms > time::wall_ms())
     }
 
-    /// Partitions on their way wait on every node, or go on.
-    ///
-    /// # Errors
-    /// [`NodeError`]; also for a pause that is too long.
+    /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than [`HANDOFF_PAUSE_MAX`].
     pub async fn set_pause(&self, caller: &Caller, pause: Option<(String, Duration)>) -> Result<(), NodeError> {
         let since_ms = time::wall_ms();
         let pause = pause.map(|(reason, lasts)| {
@@ -181,7 +176,7 @@ impl Handoff {
         Ok(())
     }
 
-    /// Looks after this node's part in the ring until the node stops.
+    /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         let mut mover = Mover::new();
@@ -236,8 +231,8 @@ impl Mover {
         self.tell(handoff, &view);
     }
 
-    /// Data of buckets that are removed goes; at the first look also that of those that went while this node was down, or
-    /// that a crash in the middle of a removal left.
+    /// Purges the data of removed buckets. The first call also covers buckets removed while this node was down, and
+    /// removals that a crash interrupted.
     fn purge(&mut self, handoff: &Handoff, view: &View) {
         let there: BTreeSet<BucketId> = view.state.buckets.values().map(|bucket| bucket.id).collect();
         match self.buckets.replace(there.clone()) {
@@ -246,7 +241,7 @@ impl Mover {
         }
     }
 
-    /// Begins to merge the partitions that this node is to own, and gives up those that it is not to own any more.
+    /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no longer needed.
     fn pull(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         self.turns.pause(handoff.pause().is_some());
         let numbers = view.state.numbers();
@@ -271,7 +266,7 @@ impl Mover {
                 continue;
             }
             let Some(sources) = wanted else {
-                // What was merged for a list that another plan replaces is here, though it does not count.
+                // Keep a finished pull whose list another plan replaces. It does not count, but its data is here.
                 if assignment.next.is_none() || !ended {
                     self.pulls.remove(&partition);
                 }
@@ -286,7 +281,7 @@ impl Mover {
         handoff.pace.lock().left(left, time::mono());
     }
 
-    /// Tells the cluster how far this node is, until the log shows it.
+    /// Reports this node's progress until the control state shows it.
     fn report(&mut self, handoff: &Arc<Handoff>, view: &View) {
         let me = handoff.cluster.who.node;
         let (adopted, synced) = handoff.cluster.marks.read(|marks| (marks.adopted, marks.synced.clone()));
@@ -312,7 +307,7 @@ impl Mover {
         }));
     }
 
-    /// Gives up what this node has no business with any more.
+    /// Starts dropping the partitions that this node no longer owns.
     async fn forget(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self.forgetting.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
@@ -347,7 +342,7 @@ impl Mover {
         }
     }
 
-    /// Tells those who missed something, one task for each.
+    /// Delivers hints, with one task per node.
     fn tell(&mut self, handoff: &Arc<Handoff>, view: &View) {
         self.telling.retain(|_, task| !task.is_finished());
         for other in handoff.cluster.hints.nodes() {
@@ -361,7 +356,7 @@ impl Mover {
     }
 }
 
-/// Notes durably what this node has adopted and who missed what, where it is not noted yet.
+/// Durably records the adopted layout version and the hint marks, if they changed.
 async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
     let version = view.state.layout.version;
     let missed = handoff.cluster.hints.marked();
@@ -378,8 +373,8 @@ async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
         .await
 }
 
-/// Removes what others own now. Before the first key goes another actor mints, once for a version of the layout. Ends
-/// where that changes: another look goes by the new one.
+/// Drops the keys that this node no longer owns. Before the first one it renews the actor, once per layout version.
+/// Returns early if the version changes, and a later tick starts over.
 async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Option<u64>>) -> Result<(), NodeError> {
     let me = handoff.cluster.who.node;
     let version = view.state.layout.version;
@@ -403,7 +398,7 @@ async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Op
                 if handoff.control.view().state.layout.version != version {
                     return Ok(());
                 }
-                // It may have come to own it again.
+                // This node may own the key again by the time of the update.
                 give_up(handoff, &key, || may_give_up(&handoff.control.view(), me, &key)).await?;
             }
         }
@@ -421,7 +416,7 @@ fn keys_of(handoff: &Handoff, partition: PartitionId, bucket: BucketId) -> Resul
     Ok(keys)
 }
 
-/// Gives up what is at a place, durably, if it still may when its turn comes.
+/// Durably removes a key, if `may` still holds at the time of the update.
 async fn give_up(handoff: &Handoff, key: &IndexKey, may: impl Fn() -> bool) -> Result<(), NodeError> {
     loop {
         let given_up = handoff
@@ -436,8 +431,8 @@ async fn give_up(handoff: &Handoff, key: &IndexKey, may: impl Fn() -> bool) -> R
     }
 }
 
-/// Whether others own a place, by the numbers that its bucket has now. What is of no bucket is not given up: it is removed
-/// where its bucket was.
+/// Whether this node may drop a key, by the current numbers of its bucket. False if the bucket is unknown: the purge of
+/// a removed bucket deletes those keys.
 fn may_give_up(view: &View, me: NodeId, key: &IndexKey) -> bool {
     let bucket = view.bucket(key.bucket());
     bucket.is_some_and(|bucket| view.state.layout.may_forget(me, key.partition(), bucket.numbers))
@@ -462,7 +457,7 @@ mod tests {
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_runtime::cluster::view::View;
 
-    /// All of them adopt and are synced, until nothing is left to do.
+    /// Has all nodes adopt and sync until the layout is at rest.
     fn finish(state: &mut State) {
         let numbers = state.numbers();
         for node in [1, 2, 3, 1, 2, 3] {

@@ -23,7 +23,7 @@ pub struct InviteView {
     pub via: Via,
     pub made: String,
     pub expires: String,
-    /// The node whose place the new machine takes.
+    /// The node that the new machine replaces.
     pub replaces: Option<NodeId>,
 }
 
@@ -38,9 +38,6 @@ impl<'g> Invites<'g> {
     }
 
     /// The invites that can still admit a machine, oldest first.
-    ///
-    /// # Errors
-    /// [`NodeError::NoControl`].
     pub async fn list(&self) -> Result<Vec<InviteView>, NodeError> {
         self.group.catch_up().await?;
         let state = self.group.state();
@@ -60,10 +57,7 @@ impl<'g> Invites<'g> {
         Ok(open.filter_map(view).collect())
     }
 
-    /// Removes an unused invite by its number.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`], or [`NodeError::Unsuitable`] if a machine has joined with it.
+    /// Removes an invite by its number. Refuses if a machine has joined with it.
     pub async fn remove(&self, caller: &Caller, number: &str) -> Result<(), NodeError> {
         let id = number.parse().map_err(|_invalid| NodeError::NotFound { what: "invite", name: number.to_owned() })?;
         self.group.catch_up().await?;

@@ -35,41 +35,37 @@ use ringfort_runtime::error::NodeError;
 use ringfort_store::identity::{Identity, IdentityError};
 use ringfort_store::{data_dir, identity};
 
-/// How long a machine knocks at a cluster that does not answer: an operator may paste the token before the firewall opens.
+/// How long a machine retries while the cluster does not answer. An operator may paste the token before the firewall is
+/// open.
 const JOIN_PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long one seed may take to answer.
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two rounds of knocking.
+/// The pause between rounds over the seeds.
 const KNOCK_REST: Duration = Duration::from_millis(500);
-/// How long a node that has just begun is given to say where it is.
+/// How long a node that has just started may take to announce its address.
 const SEEDS_PATIENCE: Duration = Duration::from_secs(3);
-/// Kept until the node is in: after a lost answer it is known again by it.
+/// Holds the nonce until the node has joined. After a lost response, the cluster recognises the retry by it.
 pub const NONCE_FILE: &str = "knock";
 
-/// Why a machine does not come in.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error("{0}")]
     Refused(String),
-    /// Nobody answered.
     #[error(
         "no node of the cluster could be asked ({0}); nothing was changed; check that TCP {1} can be reached from here \
          and start again with the same token"
     )]
     Unreachable(String, String),
-    /// What was answered is no answer.
     #[error("the answer of {0} is not understood; nothing was changed; is it of another release?")]
     NotUnderstood(String),
-    /// What was given could not be kept.
+    /// The identity could not be stored.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
 
-/// What a machine says of itself when it wants in.
+/// The settings of a machine that wants to join.
 #[derive(Debug, Clone)]
 pub struct Applicant {
-    /// Its name for people.
     pub name: String,
     pub zone: String,
     pub weight: u32,
@@ -78,7 +74,7 @@ pub struct Applicant {
     pub url: Option<String>,
 }
 
-/// Knocks at the seeds until one answers, and keeps what it gives.
+/// Sends the join request to the seeds until one answers, and stores the identity that it issues.
 pub async fn join(
     dir: &Path,
     token: &JoinToken,
@@ -119,7 +115,7 @@ fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     Ok(nonce)
 }
 
-/// It opens nothing more: whoever gets a copy of this directory is not taken for this node by it.
+/// Deletes the nonce, so that nobody with a copy of this directory can use it to be admitted as this node.
 pub fn forget_join_request(dir: &Path) {
     if let Err(error) = std::fs::remove_file(dir.join(NONCE_FILE))
         && error.kind() != std::io::ErrorKind::NotFound
@@ -128,7 +124,7 @@ pub fn forget_join_request(dir: &Path) {
     }
 }
 
-/// The nodes that are where a token leads, each with its address. Whoever does not answer soon is left out.
+/// The nodes at a token's seed addresses. Those that do not answer in time are left out.
 pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
     let ask = |seed: &String| {
         let seed = seed.clone();
@@ -174,33 +170,33 @@ async fn knock_at(seed: &str, token: &JoinToken, knock: &[u8]) -> Result<Admitte
     }
 }
 
-/// Answered while this node is still opening.
+/// The response to a join request while this node is still starting.
 #[must_use]
 pub fn not_yet() -> Vec<u8> {
     JoinResponse::Later("the node is still starting".to_owned()).encode()
 }
 
-/// As many addresses as a token holds: of each node its first, then of each its second.
+/// Picks as many addresses as a token holds: the first of every node, then the second of every node, and so on.
 fn spread(neighbours: &[Neighbour]) -> Vec<String> {
     let nth = |at: usize| neighbours.iter().filter_map(move |neighbour| neighbour.addresses.get(at).cloned());
     (0..NODE_ADDRESSES_MAX).flat_map(nth).take(NODE_ADDRESSES_MAX).collect()
 }
 
-/// An invite as it is shown, once.
+/// A new invite. Its token is shown only once.
 pub struct Invitation {
     pub id: u64,
     pub token: String,
-    /// Wall milliseconds after which it opens nothing.
+    /// Wall clock time.
     pub expires_ms: u64,
-    /// Where a machine will knock.
+    /// The addresses that the new machine will contact.
     pub seeds: Vec<String>,
-    /// The line for the new machine, which then serves devices as this one does.
+    /// The command for the new machine, which makes it serve devices as this one does.
     pub command: String,
-    /// Who will reach it there, as a sentence.
+    /// A sentence on whether devices can reach the new machine.
     pub devices: String,
 }
 
-/// The line for a new machine that is to listen there, and who reaches it then.
+/// Returns the `command` and `devices` of an [`Invitation`].
 fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
     let words: String = match listen {
         [one] if one.to_string() == listen::EVERYWHERE => String::new(),
@@ -216,7 +212,8 @@ fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
     } else {
         format!("devices and browsers reach the new machine at TCP {}", ports.join(", "))
     };
-    // Several on one machine are no services. A new machine gets its program as this one did: by package or download.
+    // Loopback nodes share one machine and are not installed as services. A new machine gets its program as this one
+    // did: by package or download.
     let install = if is_packaged { "ringfort install" } else { "./ringfort install" };
     let command = if listen.is_empty() { "ringfort run" } else { install };
     (format!("{command} --join {token}{words}"), devices)
@@ -244,7 +241,7 @@ impl Joins {
         }
     }
 
-    /// Who is in the cluster, and where.
+    /// The members and their addresses.
     #[must_use]
     pub(crate) fn neighbours(&self) -> Vec<Neighbour> {
         let state = self.control.state();
@@ -252,7 +249,7 @@ impl Joins {
         there.map(|(id, member)| Neighbour { node: *id, addresses: member.addresses.clone() }).collect()
     }
 
-    /// Where nodes of this cluster are reached. One that has just begun says so in a moment.
+    /// The seed addresses for a token. Waits briefly if no node has announced one yet.
     async fn seeds(&self) -> Vec<String> {
         let deadline = time::mono() + SEEDS_PATIENCE;
         let mut moved = self.control.moved();
@@ -266,10 +263,8 @@ impl Joins {
         }
     }
 
-    /// Makes an invite for one machine, perhaps one that takes the places of another.
-    ///
-    /// # Errors
-    /// [`NodeError`]; also where the control group could not do without the other.
+    /// Creates an invite for one machine, which may replace a node. Refuses if the control group cannot do without that
+    /// node.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -299,13 +294,12 @@ impl Joins {
         Ok(Invitation { id, token, expires_ms, seeds, command, devices })
     }
 
-    /// The cluster's invites.
     #[must_use]
     pub fn invites(&self) -> Invites<'_> {
         Invites::new(&self.control.group)
     }
 
-    /// Answers a knock.
+    /// Answers a join request.
     pub async fn let_in(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
         let welcome = match JoinRequest::decode(bytes) {
             Ok(knock) => self.admit(from, knock).await,

@@ -20,24 +20,23 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 
-/// How long a process that ends itself speaks with its peers before.
+/// How long an exiting process waits for its message to go out.
 const LAST_WORDS: Duration = Duration::from_millis(150);
-/// Bytes of such last words.
 const LAST_WORDS_BYTES_MAX: usize = 512;
 
-/// How much earlier than the last sign of life last words may come: those travel on different lanes. Less than any restart
-/// takes, so that they are not taken for those of the next life.
+/// Last words may arrive this much before the last gossip, because they use different lanes. It is shorter than any
+/// restart, so they are not attributed to the next run.
 const ORDER_SLACK_MS: u64 = 300;
 
 static SPEAKER: OnceLock<Arc<Ends>> = OnceLock::new();
 
-/// From now on this node is the one that speaks.
+/// Registers the node that [`last_words`] speaks for. Only the first call counts.
 pub fn speaks(ends: &Arc<Ends>) {
     let _first_counts = SPEAKER.set(ends.clone());
 }
 
-/// Tells all peers why this process ends. Returns after [`LAST_WORDS`], whatever happens meanwhile: it says so on a thread of
-/// its own, which may hang at a lock without keeping anybody from ending the process.
+/// Tells all peers why this process exits, and returns within [`LAST_WORDS`]. It sends from its own thread, which can
+/// hang on a lock without blocking the exit.
 pub fn last_words(reason: &str) {
     let (Some(ends), reason) = (SPEAKER.get(), cut(reason.to_owned(), LAST_WORDS_BYTES_MAX)) else { return };
     let (never, silent) = mpsc::sync_channel::<()>(1);
@@ -47,7 +46,7 @@ pub fn last_words(reason: &str) {
         let is_heard = !blackbox_peers.is_empty();
         blackbox_peers.into_iter().for_each(|peer| ends.cluster.say(peer, &word));
         if is_heard {
-            // What was said is written by the runtime meanwhile.
+            // Make the caller wait its full time, while the runtime writes the messages.
             thread::park();
         }
         drop(never);
@@ -59,18 +58,18 @@ pub fn last_words(reason: &str) {
 
 #[derive(Debug, Clone, Default)]
 struct End {
-    /// On this node's steady clock: signs of life from later on are of another life.
+    /// On this node's steady clock. Later gossip belongs to another run.
     until_ms: u64,
-    /// When it was heard, on the same clock.
+    /// When this node learned of the exit, on the same clock.
     heard_ms: u64,
-    /// When it was, by the wall clock of the machine that ended; none: the node said it itself.
+    /// The time of the exit from a crash report, by that machine's wall clock. `None` for last words.
     reported_ms: Option<u64>,
     text: String,
-    /// It serves its rescue console from then on.
+    /// The node serves its rescue console after the exit.
     rescue: bool,
 }
 
-/// Knows how other nodes ended.
+/// Records how other nodes exited.
 pub struct Ends {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -82,7 +81,6 @@ impl Ends {
         Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), known: Mutex::default() }
     }
 
-    /// Another node says why it ends.
     pub fn hear_last_words(&self, from: NodeId, reason: String) {
         if self.control.state().member(from).is_none() {
             return;
@@ -93,8 +91,8 @@ impl Ends {
         self.note(from, ORDER_SLACK_MS, End { text, ..End::default() });
     }
 
-    /// A report came about an end. Returns what is to be told of it, as half a sentence behind the node's name: where it only
-    /// supposes, and the node itself had said why, that. Nothing, where an earlier report said it.
+    /// Records a crash report, and returns a phrase to follow the node's name. If the report only guesses the cause and
+    /// the node sent last words, returns those. `None` if an earlier report covered this exit.
     pub fn note_end(&self, report: &Report) -> Option<String> {
         let Report { node, at_ms, rescue, .. } = *report;
         match self.end_known(report) {
@@ -109,8 +107,8 @@ impl Ends {
         }
     }
 
-    /// What is known of the end of a run, if its report only supposes how it was. Clocks differ between machines: times of two
-    /// are not compared, but how long ago each was. A report that was long on its way makes a short run too short for that.
+    /// The known exit of the run, if its report only guesses the cause. Clocks differ between machines, so this
+    /// compares ages instead of times. A report that was delayed for long can fail to match a short run.
     fn end_known(&self, report: &Report) -> Option<End> {
         let since_ms = report.since_ms?;
         let began_ago_ms = report.id.made_ms().saturating_sub(since_ms);
@@ -121,7 +119,7 @@ impl Ends {
         self.known.lock().get(&report.node).filter(is_of_that_run).cloned()
     }
 
-    /// How a node that is down ended, where it said so itself or a report did.
+    /// How a node that is down exited, according to its last words or a crash report.
     pub fn end_told(&self, node: NodeId, seen: &PeerState) -> Option<String> {
         self.end_of(node, seen).map(|end| end.text)
     }
@@ -132,12 +130,12 @@ impl Ends {
     }
 
     fn end_of(&self, node: NodeId, seen: &PeerState) -> Option<End> {
-        // Who said that it restarts and ended by a failure since does not come back by itself.
+        // `Leaving` counts too: a node that announced a restart and then failed does not come back by itself.
         let said_ms = seen.said_ms.filter(|_| matches!(seen.status, Status::Down | Status::Leaving))?;
         self.known.lock().get(&node).filter(|end| end.until_ms >= said_ms).cloned()
     }
 
-    /// Why a node is down, as half a sentence behind its name.
+    /// Why a node is down, as a phrase to follow its name.
     pub(crate) fn why_down(&self, node: NodeId, seen: &PeerState) -> String {
         if let Some(end) = self.end_told(node, seen) {
             return end;
@@ -154,8 +152,8 @@ impl Ends {
         self.known.lock().insert(node, End { until_ms: heard_ms + slack_ms, heard_ms, ..end });
     }
 
-    /// Who keeps what this node has to leave behind: the nodes after it in the committed layout, those of other zones first,
-    /// then all others.
+    /// The peers that keep this node's black box, in order of preference: owners first, among them those in other
+    /// zones, then by id.
     #[must_use]
     pub fn blackbox_peers(&self) -> Vec<NodeId> {
         let state = self.control.state();
@@ -164,7 +162,7 @@ impl Ends {
         let own = zone(me);
         let mut others: Vec<NodeId> = state.members.keys().copied().filter(|node| *node != me).collect();
         others.retain(|node| state.member(*node).is_some());
-        // After this one, around the ring of numbers; who has no part in the layout comes last.
+        // Ids count upwards from this node's and wrap around.
         let owns =
             |node: NodeId| state.layout.assignments().any(|(_, assignment)| assignment.now.owners.contains(&node));
         others.sort_by_key(|node| (!owns(*node), zone(*node) == own, *node < me, *node));
@@ -172,12 +170,12 @@ impl Ends {
     }
 }
 
-/// The reason, and when the last news came of who is down.
+/// The reason, with the time of the last news from the node.
 fn down_in_words(reason: Reason, heard: Option<&str>) -> String {
     let words = reason.in_words();
     let Some(at) = heard else { return words.to_owned() };
     match reason {
-        // It did say a word.
+        // The node announced its stop, so it did not vanish.
         Reason::Restarts | Reason::RestartedNot | Reason::Stops | Reason::Stopped => {
             format!("{words}; the last news of it came at {at}")
         }

@@ -14,24 +14,24 @@ use ringfort_net::peer::{LaneState, LinkView};
 use ringfort_net::wire::Lane;
 use ringfort_proto::cluster::member::view::Link;
 
-/// Connections to a machine that break off at times that are closer are of one break: each lane has its own.
+/// Reconnects closer together than this count as one break, because each lane reconnects separately.
 const BREAKS_APART: Duration = Duration::from_secs(1);
 
-/// Links that are broken now.
+/// The state of the links to the peers.
 #[derive(Debug, Default)]
 pub struct Reach {
     broken: Mutex<BTreeMap<NodeId, Broken>>,
-    /// Nodes that this one is connected to and that are not connected to it.
+    /// Peers that this node connects to but that do not connect back.
     one_way: Mutex<BTreeSet<NodeId>>,
     breaks: Mutex<BTreeMap<NodeId, Breaks>>,
 }
 
-/// How often connections to a node were made anew of late, each a break of the one before.
+/// The recent reconnects to one peer.
 #[derive(Debug, Default)]
 struct Breaks {
-    /// Of each lane that stands, since when.
+    /// When each lane last came up.
     up: BTreeMap<Lane, Instant>,
-    /// When there were such breaks; those of one moment are one.
+    /// The times of the breaks. Simultaneous ones count once.
     at: VecDeque<Instant>,
 }
 
@@ -59,11 +59,11 @@ impl Breaks {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Broken {
-    /// What a try to connect said last.
+    /// The last dial failure.
     why: Option<Trouble>,
-    /// Some lanes stand all the same.
+    /// Some lanes are still up.
     some_pass: bool,
-    /// All lanes were accepted and stayed silent, and since then no try was answered in another way.
+    /// On all lanes TCP connected but the peer stayed silent, and every dial since has timed out.
     was_mute: bool,
 }
 
@@ -72,12 +72,11 @@ impl Reach {
         self.broken.lock()
     }
 
-    /// Nodes that this one calls and that do not call it.
     pub(crate) fn one_way(&self) -> BTreeSet<NodeId> {
         self.one_way.lock().clone()
     }
 
-    /// How often connections to a node broke off and were made anew within [`FLAPS_WINDOW`].
+    /// How often the link to a node broke and reconnected within [`FLAPS_WINDOW`].
     pub fn breaks(&self, node: NodeId) -> usize {
         let mut breaks = self.breaks.lock();
         breaks.get_mut(&node).map_or(0, |breaks| {
@@ -96,7 +95,7 @@ impl Reach {
         }
     }
 
-    /// Notes how it is with the link to a node.
+    /// Records and classifies the state of a link.
     pub fn note(&self, view: &LinkView) -> Link {
         self.note_way(view);
         let mut breaks = self.breaks.lock();
@@ -116,7 +115,8 @@ impl Reach {
         let mut broken = self.broken();
         let before = broken.get(&view.node).is_some_and(|before| before.was_mute);
         let was_mute = all_say(&[Kind::Mute]) || before && all_say(&[Kind::Mute, Kind::NoAnswer]);
-        // These very tries fill the queue of a frozen process. Its kernel then drops further ones, as if the machine were off.
+        // These dials fill the accept queue of a frozen process. Its kernel then drops further ones, as if the machine
+        // were off.
         if let Some(why) = why.as_mut().filter(|why| was_mute && why.kind == Kind::NoAnswer) {
             why.kind = Kind::Mute;
             why.text += "; before, it took connections and said nothing, so its queue of them is likely full";
@@ -125,12 +125,12 @@ impl Reach {
         Link::Broken
     }
 
-    /// What the last try to reach a node said; none where a part of the links to it stands.
+    /// The last dial failure. `None` if any lane is up.
     pub fn trouble(&self, node: NodeId) -> Option<Trouble> {
         self.broken().get(&node).filter(|broken| !broken.some_pass)?.why.clone()
     }
 
-    /// Why a node is not reached, as a sentence that begins with a blank; empty where nothing is known.
+    /// Why a node is unreachable, as a sentence with a leading space. Empty if the cause is unknown.
     pub fn why(&self, node: NodeId) -> String {
         let Some(Broken { why, some_pass, .. }) = self.broken().get(&node).cloned() else { return String::new() };
         if let Some(Trouble { text, .. }) = why.as_ref().filter(|why| why.kind == Kind::Here) {

@@ -17,53 +17,49 @@ use ringfort_proto::message::{Holding, Request, Response, ResponseFrame, Why, Wi
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
 use ringfort_runtime::error::NodeError;
 
-/// How long the owners of a key may take to say what they hold, all of them together: somebody waits for it at a terminal,
-/// and is to have the whole answer within two seconds.
+/// The time for all owners to answer. An operator waits at a terminal and should have the result within two seconds.
 const WHERE_BUDGET: Duration = Duration::from_millis(1500);
 
-/// Where a key is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KeyLocation {
-    /// The first 64 bits of the SHA-256 over the bucket's number and the key: the first eight are the partition.
+    /// The first 64 bits of the SHA-256 of the bucket's number and the key. The first eight bits are the partition.
     pub hash: String,
     pub partition: PartitionId,
-    /// Since which version of the layout this partition's rules are what they are.
+    /// The layout version in which this partition's rules last changed.
     pub epoch: u64,
-    /// `settled`, `both` while new owners are written to, `read_next` while they are read as well.
+    /// `settled`; `both` while writes also go to the new owners; `read_next` once reads have moved to them.
     pub phase: &'static str,
-    /// In order of preference, those who come behind those who are.
+    /// In order of preference, current owners before future ones.
     pub owners: Vec<OwnerView>,
 }
 
-/// One owner, and what it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OwnerView {
     pub node: NodeId,
     pub name: String,
-    /// In which lists: `now`, `next`.
+    /// The lists that it is in: `now`, `next`.
     pub lists: Vec<&'static str>,
-    /// Whether it is synced in all of them: only then it counts in reads.
+    /// Whether it is synced in all of those lists. Only then does it count in reads.
     pub synced: bool,
     pub holds: Option<Held>,
-    /// Why that is not known.
+    /// Why `holds` is null.
     pub why: Option<&'static str>,
-    /// Whether this node still has to tell it of a write of this key, or of its partition, that it missed.
+    /// Whether this node has an undelivered hint for that owner, for this key or its partition.
     pub hint_pending: bool,
 }
 
-/// What is held, in short.
+/// A summary of one copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Held {
-    /// A digest of the causal context and the values' writes; null where nothing is held. Those who show the same hold the
-    /// same.
+    /// A digest of the causal context and the values' writes; null if there is no copy. Equal digests mean equal
+    /// copies.
     pub context: Option<String>,
     /// Bytes of the values.
     pub size: u64,
-    /// How many values can be read: 0 of a key that was deleted or has expired, several where siblings are.
+    /// Readable values: 0 for a deleted or expired key, several for siblings.
     pub values: u32,
 }
 
-/// How far a partition's transition has come.
 #[must_use]
 pub fn phase_of(assignment: &Assignment) -> &'static str {
     match &assignment.next {
@@ -74,10 +70,6 @@ pub fn phase_of(assignment: &Assignment) -> &'static str {
 }
 
 impl Ring {
-    /// Where a key is and what each owner holds of it.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`].
     pub async fn key_location(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
         let view = self.control.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
@@ -97,12 +89,12 @@ impl Ring {
 
     async fn owner_view(&self, view: &View, numbers: BucketNumbers, owner: NodeId, key: &IndexKey) -> OwnerView {
         let assignment = view.assignment(key.partition());
-        // A list may be longer than what the bucket counts.
+        // A list may be longer than the bucket's `n`.
         let counted: Vec<bool> = assignment.writes(numbers).map(|quorum| quorum.owners.contains(&owner)).collect();
         let lists = assignment.lists().zip(["now", "next"]).zip(counted).filter(|(_, counted)| *counted);
         let lists: Vec<_> = lists.map(|((list, name), _)| (name, list.is_synced(owner))).collect();
         let held = if owner == self.cluster.who.node {
-            // A node that is behind its own word does not know yet what it owns.
+            // A node that is not serving yet may not know what it owns.
             if self.cluster.is_serving() { in_words(self.replica.holding(key)) } else { Err(NOT_READY) }
         } else {
             self.ask_what_is_held(view, owner, key).await

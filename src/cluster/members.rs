@@ -38,10 +38,9 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::{Runtime, worker};
 
-/// Changes in how another node is seen that are remembered for each: the story of one bad night.
+/// Status changes kept per peer: enough for one bad night.
 const TURNS_KEPT: usize = 16;
 
-/// A node as people see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberView {
     pub id: NodeId,
@@ -50,11 +49,11 @@ pub struct MemberView {
     pub weight: u32,
     /// `up`, `suspect`, `down`, `leaving` or `gone`.
     pub state: &'static str,
-    /// How far its part in the cluster goes: `joining`, `member`, `leaving`, `removed`.
+    /// `joining`, `member`, `leaving` or `removed`.
     pub part: MemberState,
     /// `yes`, `draining`, `recovering` or `no`.
     pub serving: &'static str,
-    /// First light: whether it is reached by its lanes.
+    /// Whether this node's lanes reach it: `good`, `broken` or `unknown`.
     pub link: &'static str,
     pub release: String,
     /// When this node noticed that state, so never before this node's own start. Gossip carries no uptime.
@@ -67,40 +66,37 @@ pub struct MemberView {
     pub loopback_only: bool,
     /// Whether it votes in the control group.
     pub voter: bool,
-    /// Devices are asked to go elsewhere.
+    /// Set while devices are sent to other nodes.
     pub drain: Option<DrainView>,
-    /// What it said of how it does; null where it never did.
+    /// Its own report of its load; null if it never sent one.
     pub figures: Option<FiguresView>,
-    /// It owns nothing before there is a third machine, as `reason` says.
+    /// It owns nothing until a third machine joins. `reason` says so.
     #[serde(skip)]
     pub waits: bool,
 }
 
-/// How a node does, as it says itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct FiguresView {
-    /// Per cent of its machine's processors that are in use.
+    /// Processor use of its machine, in percent.
     pub load: u8,
-    /// Requests a second that it answered in the last minute.
+    /// Averaged over the last minute.
     pub requests_per_s: u32,
-    /// Free bytes of its disk.
+    /// In bytes.
     pub disk_free: u64,
-    /// All bytes of its disk.
+    /// In bytes.
     pub disk_total: u64,
-    /// Bytes that it stores.
+    /// In bytes.
     pub stored: u64,
 }
 
-/// Why devices are asked to go elsewhere, and how long.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DrainView {
-    /// For people.
     pub reason: String,
-    /// When it ends by itself.
+    /// When the drain ends; null if it has no time limit.
     pub until: Option<String>,
 }
 
-/// Knows which nodes are up, and where they are.
+/// Tracks which nodes are up, and their addresses.
 pub struct Membership {
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) authority: Arc<Authority>,
@@ -111,7 +107,7 @@ pub struct Membership {
     pub(crate) durability: Arc<Durability>,
     pub(crate) ends: Arc<Ends>,
     pub reach: Reach,
-    /// How each other node's status changed, the latest last.
+    /// The status changes of each peer, oldest first.
     pub(crate) past: Mutex<BTreeMap<NodeId, VecDeque<Turn>>>,
     /// Ids that two machines use, and when that was last seen.
     pub(crate) twins: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
@@ -139,9 +135,9 @@ impl Membership {
         }
     }
 
-    /// Keeps the membership until the node stops.
+    /// Runs the failure detector until the node closes.
     pub async fn run(self: Arc<Self>, way: Way) {
-        // Nobody is met; a task that is over would look as if it had failed.
+        // There are no peers. Wait anyway, because a finished task would look as if it had failed.
         let Way { peers: Some(peers), gossip, .. } = way else { return self.closing.begun().await };
         let start = self.cluster.marks.read(|marks| marks.starts);
         let setup = Setup {
@@ -163,7 +159,7 @@ impl Membership {
         gossiper.run(gossip).await;
     }
 
-    /// How a node came to be as it is seen, latest first, as far as this node saw it.
+    /// The status changes of a node that this node saw, latest first.
     #[must_use]
     pub fn past_of(&self, node: NodeId) -> Vec<PastView> {
         let past = self.past.lock();
@@ -177,14 +173,14 @@ impl Membership {
             .collect()
     }
 
-    /// How often it was suspected of late.
+    /// How often a node was suspected within [`FLAPS_WINDOW`].
     pub fn doubts(&self, node: NodeId) -> usize {
         let since_ms = time::wall_ms().saturating_sub(time::millis(FLAPS_WINDOW));
         let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at_ms >= since_ms;
         self.past.lock().get(&node).into_iter().flatten().filter(is_doubt).count()
     }
 
-    /// All nodes that are not removed, in order.
+    /// All nodes that are not removed, sorted by id.
     #[must_use]
     pub fn list(&self) -> Vec<MemberView> {
         let state = self.control.state();
@@ -243,7 +239,7 @@ impl Membership {
         }
     }
 
-    /// Why a second node stays as it came: two owners would survive no more than one.
+    /// The reason to show for a second node that owns nothing yet: two owners would survive no more failures than one.
     fn waits_beside(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
         let owner = state.only_owner_beside(node)?;
@@ -276,22 +272,22 @@ impl Subsystem for Membership {
     }
 }
 
-/// How a node was seen, from some instant on.
+/// A past status of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PastView {
     /// `up`, `suspect`, `down`, `leaving` or `gone`.
     pub state: &'static str,
-    /// Why, as half a sentence behind its name.
+    /// A phrase to follow the node's name.
     pub reason: &'static str,
     pub since: String,
 }
 
-/// The same as kept.
+/// The stored form of a [`PastView`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Turn {
     status: Status,
     reason: Reason,
-    /// Wall milliseconds.
+    /// Wall clock time.
     at_ms: u64,
 }
 
@@ -305,8 +301,8 @@ fn status_in_words(status: Status) -> &'static str {
     }
 }
 
-/// A `state` of the API as people read it. There `leaving` means that the machine announced its stop, but people take the word
-/// for a machine that is taken out of the cluster.
+/// Translates an API `state` for display. In the API `leaving` means that the machine announced its stop, but people
+/// read it as leaving the cluster.
 #[must_use]
 pub fn state_for_people(state: &str) -> &str {
     match state {
@@ -315,11 +311,11 @@ pub fn state_for_people(state: &str) -> &str {
     }
 }
 
-/// What another one says of it, as long as it is there: of one that is not it was true once.
+/// The peer's own report while it is up or suspect. Otherwise the report is stale.
 fn serving_of(seen: &PeerState) -> Serving {
     match seen.status {
         Status::Up | Status::Suspect => seen.news.as_ref().map_or(Serving::No, |news| news.serving),
-        // Who leaves says goodbye when it has stopped to serve.
+        // A node announces its stop only after it has stopped serving.
         Status::Down | Status::Leaving | Status::Gone => Serving::No,
     }
 }
@@ -337,10 +333,10 @@ struct Gossiper {
     membership: Arc<Membership>,
     peers: Peers,
     detector: Detector,
-    /// As it was last gathered.
+    /// The news last gathered.
     news: News,
     links: BTreeMap<NodeId, Link>,
-    /// When this task was last seen to run.
+    /// The time of the last tick.
     beat: Instant,
     chores: Option<tokio::task::JoinHandle<()>>,
     stopping: bool,
@@ -387,12 +383,12 @@ impl Gossiper {
 
     fn send(&mut self) {
         while let Some(Effect::Send { to, bytes }) = self.detector.poll_effect() {
-            // What is lost is said again.
+            // Gossip repeats whatever is lost.
             let _lost = self.peers.send(to, Lane::Gossip, &message::stamp(self.membership.cluster.stamp(), &bytes));
         }
     }
 
-    /// Those who are admitted are let in, called and watched; no others.
+    /// Admits, dials and monitors the current members.
     fn follow(&mut self) {
         let state = self.membership.control.view().state.clone();
         let me = self.membership.cluster.who.node;
@@ -410,12 +406,12 @@ impl Gossiper {
         self.look_at_links();
     }
 
-    /// Whoever is not heard of yet may be the one from whom the newer state comes.
+    /// Forgets only nodes that are known to be gone. An unknown node may be the one that brings newer state.
     fn let_go(&mut self) {
         let state = self.membership.control.view().state.clone();
         for gone in self.peers.known().into_iter().filter(|id| state.is_gone(*id)) {
             self.detector.forget(gone, now_ms());
-            // As long as it votes it may be the one from whom this node hears that others do.
+            // While it votes, it may be the node that delivers the new set of voters.
             if !self.membership.control.group.votes(gone) {
                 self.peers.forget(gone);
             }
@@ -432,7 +428,7 @@ impl Gossiper {
     }
 
     fn every_tick(&mut self) {
-        // Who votes is no part of the state that is followed.
+        // A change of voters does not trigger `follow`.
         self.let_go();
         self.peers.left(self.membership.left());
         let now = time::mono();
@@ -454,21 +450,22 @@ impl Gossiper {
             durable_positions: self.membership.durability.durable_positions(),
             wall_ms: figures.wall_ms,
             alarms: self.membership.cluster.own_alarms(),
-            // Whom it sees changes sooner than the rest, and the others compare it with what they see.
+            // Recompute this digest, because it changes faster than the rest and peers compare it with their own.
             digests: figures.digests.map(|digests| Digests {
                 members: digest_of_members(&view.state, &self.membership.cluster.live()),
                 ..digests
             }),
         };
         if news != self.news {
-            // Others count the clock on from the arrival of each change, and the figures may be seconds old.
+            // Send a fresh time: peers extrapolate the clock from the message's arrival, and the figures may be seconds
+            // old.
             self.detector.tell(News { wall_ms: time::wall_ms(), ..news.clone() }, now_ms());
             self.news = news;
         }
         self.do_chores();
     }
 
-    /// What takes its time: who votes.
+    /// Reconciles the voters in a separate task, because that is slow.
     fn do_chores(&mut self) {
         if self.stopping
             || spare::skips_voter_changes()
@@ -491,14 +488,14 @@ impl Gossiper {
         }));
     }
 
-    /// Shows what is seen, where it changed.
+    /// Publishes the detector's view.
     fn show(&mut self) {
         let peer_status: PeerStatuses = self.detector.view().map(|(node, seen)| (node, seen.clone())).collect();
         self.remember(&peer_status);
         self.membership.cluster.publish_peer_status(peer_status);
     }
 
-    /// Notes who is seen differently now.
+    /// Records status changes.
     fn remember(&self, peer_status: &PeerStatuses) {
         let shown = self.membership.cluster.peer_status();
         let mut past = self.membership.past.lock();

@@ -1,4 +1,4 @@
-//! Finds members that have moved, by what they and others say of their addresses.
+//! Finds members that have moved, from the addresses that they and others report.
 
 use crate::members::Membership;
 use ringfort_base::id::NodeId;
@@ -7,7 +7,7 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::message::Notice;
 
 impl Membership {
-    /// Looks for a member there too, besides where the cluster says that it is. Nobody is let in by this.
+    /// Dials a member at these addresses as well as at those in the control state. This admits no new node.
     pub fn look_for(&self, node: NodeId, said: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node).filter(|_| node != self.cluster.who.node) else { return };
@@ -21,12 +21,13 @@ impl Membership {
         }
     }
 
-    /// A node does not reach who leads: it is looked for where it says, and told where the others are.
+    /// Handles a node that cannot reach the leader: dials it at its reported addresses, and sends it those of the
+    /// others.
     pub fn hear_where(&self, from: NodeId, addresses: Vec<String>) {
         self.look_for(from, addresses);
         let state = self.control.state();
         let there = state.members.iter().filter(|(node, _)| state.member(**node).is_some());
-        // Where this node reaches one says more than what the cluster knew before all of them moved.
+        // A connected address goes first, because the control state may date from before all nodes moved.
         let reached = |node| self.cluster.wire().and_then(|wire| wire.reaches_at(node));
         let places = |(node, member): (&NodeId, &Member)| {
             (*node, reached(*node).into_iter().chain(member.addresses.iter().cloned()).collect())

@@ -17,13 +17,12 @@ use ringfort_proto::message::Vouched;
 use ringfort_runtime::cluster::view::{NotAnswered, Waiting, Wire};
 use ringfort_runtime::cluster::{Cluster, view};
 
-/// How long an alarm stands after the second of two machines with one number was last heard: it tries far more often.
+/// How long the alarm lasts after a duplicate node was last seen. The duplicate redials far more often.
 const TWIN_ALARM: Duration = Duration::from_secs(120);
-/// What came by the lane for gossip.
 pub type GossipMessage = (NodeId, Vec<u8>);
 
 impl Membership {
-    /// There are two of a node. False where that is known.
+    /// Records a duplicate node. Returns false if it is already known.
     pub fn note_twin(&self, twin: DuplicateNode) -> bool {
         let node = match &twin {
             DuplicateNode::Refused { node, .. } => *node,
@@ -34,7 +33,7 @@ impl Membership {
         before.is_none_or(|(seen, _)| seen.elapsed() > TWIN_ALARM)
     }
 
-    /// Nodes of which there are two, as seen lately.
+    /// The duplicate nodes seen within [`TWIN_ALARM`].
     pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
         let twins = self.twins.lock();
         let lately = twins.iter().filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
@@ -42,9 +41,9 @@ impl Membership {
     }
 }
 
-/// The lanes as the node and the control group see them.
+/// Adapts the peer transport for the node and the control group.
 pub struct Lanes {
-    /// None where this node listens to no others.
+    /// `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
     /// Learns from each answer of the control group how far the sender's journals are durable. Set once the node is open.
     pub cluster: OnceLock<Arc<Cluster>>,
@@ -80,7 +79,7 @@ impl Wire for Lanes {
 
     fn say(&self, to: NodeId, body: Vec<u8>) {
         if let Some(peers) = &self.peers {
-            // Whoever waits for it asks again.
+            // A node that waits for the message asks again.
             let _lost = peers.send(to, wire::Lane::Requests, &body);
         }
     }
@@ -137,9 +136,9 @@ impl RaftLane for Lanes {
     }
 }
 
-/// The way of this node's process to others, with what has to be told once it is there.
+/// The peer transport and its incoming gossip, for [`Membership::run`].
 pub struct Way {
-    /// None where it listens to no others.
+    /// `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
     pub gossip: mpsc::Receiver<GossipMessage>,
 }

@@ -22,67 +22,60 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
-/// How long one is away before another machine takes its place without a further word: a restart takes less.
+/// How long a node must be down before it can be replaced without confirmation. A restart takes less.
 const REPLACED_AFTER: Duration = Duration::from_secs(600);
 
-/// How often an order to go is judged again that another one outran: operators are few.
+/// Attempts at a departure that races with another. Few are needed, because operators are few.
 const DEPARTURE_TRIES: usize = 5;
-/// How long this node may need to hear of the other one.
+/// How long this node waits to apply the competing departure.
 const DEPARTURE_PATIENCE: Duration = Duration::from_secs(2);
 
-/// What is staged, if anything.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlansView {
-    /// Who commits plans for joins, leaves and removals: `auto`, `manual`.
+    /// How plans for joins, leaves and removals are committed: `auto` or `manual`.
     pub commit: LayoutCommit,
-    /// Removed nodes that are still in a list; a commit may accept what is lost with them.
+    /// Removed nodes that are still in a list. A commit may accept the loss of their data.
     pub removed: Vec<NodeId>,
     /// The plan that waits for an operator.
     pub plan: Option<PlanView>,
 }
 
-/// A staged plan, and what it would bring.
+/// A staged plan and its effects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlanView {
-    /// Its number: a commit names it.
+    /// The number that a commit must name.
     pub version: u64,
-    /// What it means for each node.
     pub nodes: Vec<PlannedNode>,
-    /// What has to be copied at least.
+    /// The least that has to be copied.
     pub moves: Vec<Move>,
-    /// About so many bytes, from what each node says that it stores; null where one did not say.
+    /// An estimate from the size that each node reports; null if one has not reported.
     pub bytes: Option<u64>,
-    /// At least so many seconds, at the most that a node takes in.
+    /// A lower bound, from the highest rate at which a node pulls.
     pub seconds: Option<u64>,
-    /// What may be lost as it is.
+    /// The failures survived before, during and after the plan.
     pub before: Margins,
     pub during: Margins,
-    /// And when the plan is done.
     pub after: Margins,
 }
 
-/// Partitions within whose first three owners a node is.
+/// Counts the partitions in which a node is among the first three owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlannedNode {
     pub id: NodeId,
     pub name: String,
     pub before: usize,
-    /// When the plan is done.
     pub after: usize,
-    /// Those that are new to it.
     pub gains: usize,
-    /// Those that it gives away.
     pub loses: usize,
 }
 
-/// A partition that a node gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Move {
     pub partition: PartitionId,
     pub to: NodeId,
 }
 
-/// How many may be lost with every read and write still answered; null: not even now everything is.
+/// How many may fail with every read and write still answered; null if some fail already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Margins {
     pub machines: Option<usize>,
@@ -99,37 +92,35 @@ impl From<Survives> for Margins {
     }
 }
 
-/// What an operator says to the removal of a node.
+/// The operator's confirmations for removing a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Removal {
-    /// Goes on where acked writes may be lost with it.
+    /// Proceeds even if acked writes may be lost.
     pub accept_loss: bool,
-    /// It never comes back, though it was there a moment ago.
+    /// The node will never return, although it was up recently.
     pub gone_for_good: bool,
 }
 
-/// A node whose part in the cluster was changed.
+/// A node whose membership was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartView {
     pub id: NodeId,
     pub name: String,
-    /// How far its part goes now.
     pub part: MemberState,
-    /// Why, for people.
     pub reason: String,
-    /// The plan that waits for a commit, where plans do.
+    /// The number of the staged plan; null if none waits for a commit.
     pub plan: Option<u64>,
 }
 
 impl Ring {
-    /// What a change of machines would bring about. None where nobody would own anything.
+    /// The outcome of a hypothetical change of machines. `None` if no owner would remain.
     #[must_use]
     pub fn what_if(&self, change: &what_if::Change) -> Option<what_if::Outcome> {
         let state = self.control.state();
         what_if::attempt(&state.layout, &self.cluster.live(), &state.user_numbers(), change)
     }
 
-    /// Nodes that own something, with their zone and share.
+    /// The nodes in the layout, with name, zone and weight.
     #[must_use]
     pub fn owners_with_shares(&self) -> Vec<(NodeId, String, Candidate)> {
         let state = self.control.state();
@@ -137,7 +128,6 @@ impl Ring {
         state.layout.nodes.iter().map(|(node, seen)| (*node, name(node), seen.clone())).collect()
     }
 
-    /// What is staged.
     #[must_use]
     pub fn plans(&self) -> PlansView {
         let state = self.control.state();
@@ -172,7 +162,7 @@ impl Ring {
         })
     }
 
-    /// Bytes of one replica of one partition, on average over those who hold some; none where one did not say.
+    /// The average bytes of one replica of one partition. `None` if an owner has not reported its size.
     fn partition_bytes(&self, state: &State) -> Option<u64> {
         let mut bytes = 0_u64;
         let mut replicas = 0_u64;
@@ -188,22 +178,19 @@ impl Ring {
         bytes.checked_div(replicas)
     }
 
-    /// Stages a plan for all who are in, also for a second node.
+    /// Stages a plan for all members, even if there are only two.
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
         self.control.order(caller, Command::Cluster(Change::StagePlan)).await?;
         Ok(self.plans())
     }
 
-    /// Drops what is staged; nothing staged is no error.
+    /// Drops the staged plan, if there is one.
     pub async fn clear_plan(&self, caller: &Caller) -> Result<(), NodeError> {
         self.control.order(caller, Command::Cluster(Change::ClearPlan)).await?;
         Ok(())
     }
 
-    /// Begins what is staged under this number. Returns the layout's version.
-    ///
-    /// # Errors
-    /// [`NodeError`]; also where something else is staged by now.
+    /// Commits the staged plan and returns the layout's version. Fails if `version` is not the staged one.
     pub async fn commit_plan(
         &self,
         caller: &Caller,
@@ -214,20 +201,14 @@ impl Ring {
         Ok(self.control.state().layout.version)
     }
 
-    /// A node that is up gives away what it owns and goes.
-    ///
-    /// # Errors
-    /// [`NodeError`]; also where too few voters would be left that are up.
+    /// Has a running node hand off its partitions and leave. Refuses if too few live voters would remain.
     pub async fn leave(&self, caller: &Caller, which: &str) -> Result<PartView, NodeError> {
         let node = self.control.node_named(which)?;
         self.depart(caller, node, Part::Leave { node }).await
     }
 
-    /// A node that is gone for good is struck off.
-    ///
-    /// # Errors
-    /// [`NodeError`]; also where it may come back, where too few voters would be left that are up, or where acked writes
-    /// would be lost.
+    /// Removes a node that is gone for good. Refuses if it may return, if too few live voters would remain, or if acked
+    /// writes would be lost.
     pub async fn remove(&self, caller: &Caller, which: &str, removal: Removal) -> Result<PartView, NodeError> {
         let node = self.control.node_named(which)?;
         let Removal { accept_loss, gone_for_good } = removal;
@@ -237,7 +218,7 @@ impl Ring {
         self.depart(caller, node, Part::Remove { node, accept_loss }).await
     }
 
-    /// Why a node may still come back, as this one sees it; none where it was away for long.
+    /// Why a node may still return, in this node's view. `None` if it has been down for long.
     #[must_use]
     pub fn may_return(&self, node: NodeId) -> Option<MayReturn> {
         if node == self.cluster.who.node {
@@ -247,11 +228,12 @@ impl Ring {
         self.cluster.peer_status().get(&node).map_or(not_looked, |seen| seen.may_return(now_ms()))
     }
 
-    /// Whoever is removed is refused for ever: a machine that only restarts would be lost by it.
+    /// Removal is permanent, so it must not hit a machine that is only restarting.
     async fn check_gone(&self, node: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
         match self.may_return(node) {
             None => Ok(()),
-            // Nobody would tell it, and it would go on with what it owns: that is what leaving is for.
+            // It would not learn of its removal and would keep serving its partitions. A running node should leave
+            // instead.
             Some(MayReturn::IsUp) => Err(NodeError::StillUp(node)),
             Some(_) if gone_for_good => Ok(()),
             Some(MayReturn::TooEarly { .. }) if self.is_long_silent(node).await => Ok(()),
@@ -259,15 +241,15 @@ impl Ring {
         }
     }
 
-    /// Whether the newest line in its black boxes is old: these tell it also to a node that has just started.
+    /// Whether the newest line in its black boxes is old. This works even if this node has only just started.
     async fn is_long_silent(&self, node: NodeId) -> bool {
         let newest = (self.last_logged)(node).await;
-        // RFC 3339 of one zone and one length sorts as time does.
+        // RFC 3339 strings of the same zone and length sort by time.
         newest.is_some_and(|newest| newest < time::rfc3339(time::wall_ms().saturating_sub(time::millis(GONE_AFTER))))
     }
 
-    /// One that restarts, or was there a moment ago, would come back only to be emptied. One that is up, or stays away, may be
-    /// replaced: others get all that it has before it goes.
+    /// Refuses a node that is restarting or was up recently, because it would return only to be emptied. A node that is
+    /// up or has been down for long may be replaced: others get all its data before it goes.
     pub(crate) fn check_replaceable(&self, old: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
         match self.may_return(old) {
             Some(why) if !gone_for_good && is_expected(why) => Err(NodeError::MayReturn { node: old, why }),
@@ -275,10 +257,8 @@ impl Ring {
         }
     }
 
-    /// A node that owns nothing yet takes the places of another, which goes.
-    ///
-    /// # Errors
-    /// [`NodeError`]; also where it may come back and nobody said otherwise, or where too few voters would be left that are up.
+    /// Replaces a node with one that owns nothing yet. Refuses if too few live voters would remain, or if the old node
+    /// may return and `gone_for_good` is not set.
     pub async fn replace(
         &self,
         caller: &Caller,
@@ -291,8 +271,8 @@ impl Ring {
         self.depart(caller, old, Part::Replace { old, new }).await
     }
 
-    /// Judged by what this node sees, and again where another node was told to go meanwhile: two that go at once may each
-    /// leave enough voters, and together too few.
+    /// Checks the voters in this node's view, and again if another departure was ordered meanwhile. Two departures may
+    /// each leave enough voters, but too few together.
     async fn depart(&self, caller: &Caller, node: NodeId, part: Part) -> Result<PartView, NodeError> {
         for _try in 0..DEPARTURE_TRIES {
             let seen = Some(self.control.state().partings);
@@ -309,7 +289,7 @@ impl Ring {
         Err(NodeError::Control(Refused::Outrun))
     }
 
-    /// Devices are asked to go to other nodes, or to come back; the node keeps what it owns and takes part in all else.
+    /// Starts or ends sending a node's devices to other nodes. The node keeps its partitions and all other duties.
     pub async fn divert(
         &self,
         caller: &Caller,
@@ -323,8 +303,8 @@ impl Ring {
         self.part_of(node)
     }
 
-    /// Whoever goes takes its vote along, and the others have to be able to go on at once. Nobody talks to a removed one
-    /// any more, so that it is as good as down, also while it is still among the voters.
+    /// Checks that the other voters can continue at once without `node`. A removed node counts as down even while it is
+    /// still a voter, because no node talks to it.
     pub(crate) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.control.state();
         let live = self.cluster.live().into_iter().filter(|node| state.member(*node).is_some()).collect();
@@ -345,7 +325,7 @@ impl Ring {
     }
 }
 
-/// Whether a machine that is not up is about to come back, as far as anybody can tell.
+/// Whether a machine that is down is likely to return soon.
 #[must_use]
 pub fn is_expected(why: MayReturn) -> bool {
     match why {
@@ -355,7 +335,7 @@ pub fn is_expected(why: MayReturn) -> bool {
     }
 }
 
-/// Removed nodes in some list that were not given up yet.
+/// Removed nodes that are still in a list and whose loss has not been accepted.
 fn removed(state: &State) -> Vec<NodeId> {
     let listed: BTreeSet<NodeId> = state
         .layout

@@ -1,5 +1,4 @@
-//! Where devices should go: the nodes that serve, as this node knows them. [`ringfort_proto::cluster::redirect`] puts them in
-//! order.
+//! Lists the serving nodes for devices. [`ringfort_proto::cluster::redirect`] orders them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,21 +17,19 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_runtime::cluster::status::drain_of;
 
-/// A node as a device sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DeviceNode {
     pub id: NodeId,
     pub url: String,
     pub zone: String,
-    /// Whether that is where the device is.
+    /// Whether the node is in the device's zone.
     pub near: bool,
-    /// How busy it says that it is, in per cent, to the next lower quarter.
+    /// Its reported load in percent, rounded down to a multiple of 25.
     pub load: u8,
 }
 
 impl Membership {
-    /// The nodes that serve, in the order in which the device at this address had better try them. It is taken to be where
-    /// this node is, unless it says another zone.
+    /// The serving nodes, in the order in which this device should try them. `zone` defaults to this node's.
     #[must_use]
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
         let state = self.control.state();
@@ -52,13 +49,13 @@ impl Membership {
         redirect::order(&mut candidates, &zone, device.map_or_else(String::new, |ip| ip.to_string()).as_bytes());
         let shown = |Candidate { node, url, zone: stands, load }: Candidate| {
             let near = stands == zone;
-            // In the steps by which they are ordered: else the list would be another one every few seconds.
+            // Round to the steps used for ordering, or the list would change every few seconds.
             DeviceNode { id: node, url, zone: stands, near, load: load / LOAD_STEP * LOAD_STEP }
         };
         candidates.into_iter().map(shown).collect()
     }
 
-    /// None where this node does not serve.
+    /// `None` if this node does not serve.
     fn own_load(&self) -> Option<u8> {
         (!self.cluster.sends_away() && self.cluster.is_serving()).then(|| self.cluster.own_load().load)
     }
@@ -69,8 +66,8 @@ fn there(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
     state.members.iter().filter(stays).map(|(node, member)| (*node, member))
 }
 
-/// Whether devices that reach this node reach another one under its address. One of loopback is another one on each machine,
-/// so it is good only where both are on the same: there other nodes reach them at the same host.
+/// Whether this node's devices can reach another node at `url`. A loopback URL works only if both nodes are on one
+/// machine, which a common peer host indicates.
 fn is_reached(url: &str, addresses: &[String], mine: &[String]) -> bool {
     !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(mine))
 }
@@ -79,13 +76,13 @@ fn hosts(addresses: &[String]) -> BTreeSet<&str> {
     addresses.iter().filter_map(|address| Some(address.rsplit_once(':')?.0)).collect()
 }
 
-/// What it says of itself, where it is there and serves.
+/// The peer's reported load, if it is up and serving.
 fn load_of(seen: &PeerState) -> Option<u8> {
     let news = seen.news.as_ref().filter(|_| seen.status == Status::Up)?;
     (news.serving == Serving::Yes).then_some(news.load)
 }
 
-/// Whoever is drained is known to be by the control state before it says so itself.
+/// Takes the drain from the control state, which has it before the node's gossip does.
 fn candidate(node: NodeId, member: &Member, load: u8) -> Option<Candidate> {
     let url = member.url.clone().filter(|_| drain_of(member).is_none())?;
     Some(Candidate { node, url, zone: member.zone.clone(), load })
@@ -105,7 +102,7 @@ mod tests {
         assert!(!is_reached("http://127.0.0.1:7480", &there, &[]));
         assert!(is_reached("https://10.0.0.2:7480", &there, &here));
         assert!(is_reached("https://b.example:7480", &there, &here));
-        // Several on one machine, as `dev` starts them.
+        // Several nodes on one machine, as `dev` starts them.
         assert!(is_reached("http://127.0.0.1:7481", &at("127.0.0.1:7490"), &at("127.0.0.1:7489")));
         assert!(is_reached("http://127.0.0.1:7481", &at("[fd00::1]:7401"), &at("[fd00::1]:7400")));
     }

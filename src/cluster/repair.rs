@@ -48,20 +48,19 @@ pub mod view;
 /// Finds the tombstones of a partition that a second site has yet to get. Blocks.
 pub type FindUnsent = Box<dyn Fn(PartitionId) -> Unsent + Send + Sync>;
 
-/// What was done since the start.
+/// Totals since the start.
 #[derive(Debug, Default)]
 pub struct Counts {
-    /// Partitions compared with another owner, by their roots.
+    /// Comparisons of a partition's root with another owner's.
     pub compared: AtomicU64,
     pub differing: AtomicU64,
     /// Keys that another owner's copy changed here.
     pub brought: AtomicU64,
     /// Keys that another owner merged from here.
     pub sent: AtomicU64,
-    /// Bytes of objects that moved for it.
+    /// Bytes of objects moved in both directions.
     pub bytes: AtomicU64,
     pub surveyed: AtomicU64,
-    /// Bytes read for that.
     pub surveyed_bytes: AtomicU64,
     pub purged: AtomicU64,
 }
@@ -70,7 +69,7 @@ fn count(counter: &AtomicU64, more: usize) {
     counter.fetch_add(more as u64, Ordering::Relaxed);
 }
 
-/// The buckets of which two nodes hold the same, once all is well.
+/// The buckets of a partition that both nodes own, and so should hold identically.
 fn shared_buckets(view: &View, one: NodeId, other: NodeId, partition: PartitionId) -> BTreeSet<BucketId> {
     let assignment = view.assignment(partition);
     let shared = view.state.buckets.values().filter(|bucket| assignment.shares(one, other, bucket.numbers));
@@ -86,14 +85,13 @@ pub struct Repair {
     store: Arc<DiskStore>,
     keys: Keys,
     handoff: Arc<Handoff>,
-    /// What was found in each partition; bounded by their number and that of buckets: 16 bytes for each that has data there.
+    /// The latest survey of each partition. It takes a few words for each bucket that has data there.
     surveys: Mutex<BTreeMap<PartitionId, Survey>>,
     ledger: Mutex<Ledger>,
-    /// When roots are asked for next, on the steady clock.
+    /// The time of the next round, on the steady clock.
     next_round_ms: AtomicU64,
-    /// The digests of the control state, as they were made last.
+    /// Cached digests of the control state.
     digested: Mutex<Option<Digested>>,
-    /// For people.
     pub counts: Counts,
     unsent: FindUnsent,
 }
@@ -117,8 +115,8 @@ impl Repair {
         }
     }
 
-    /// What this node holds of a partition, of the buckets that another one owns there as well; none before it was looked
-    /// through, and where this node is no source of it itself.
+    /// The root over the buckets of a partition that `other` also owns. `None` before the first survey, or if this node
+    /// may not be a source of the partition.
     fn root(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Root> {
         if !self.handoff.may_give(view, partition) {
             return None;
@@ -131,7 +129,7 @@ impl Repair {
         Some(Root { sum: survey.sum_of(counts), settled: survey.as_of >= self.store.changed(partition) })
     }
 
-    /// Compares what this node holds with what the other owners do, until the node stops.
+    /// Compares partitions with their other owners until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut rounds = Rounds { under_way: Vec::new(), turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)) };
         loop {
@@ -180,7 +178,6 @@ impl Subsystem for Repair {
     }
 }
 
-/// Comparisons, round after round.
 struct Rounds {
     under_way: Vec<JoinHandle<()>>,
     turns: Arc<Semaphore>,
@@ -226,7 +223,7 @@ impl Rounds {
     }
 }
 
-/// What another node holds of partitions, where it says so.
+/// Asks a node for its roots of these partitions, and returns those that it has.
 async fn ask_roots(
     repair: &Repair,
     view: &View,
@@ -254,7 +251,7 @@ async fn ask_roots(
     (other, partitions.into_iter().zip(roots).filter_map(|(partition, root)| Some((partition, root?))).collect())
 }
 
-/// A comparison has ended.
+/// Records the end of a comparison.
 fn note(repair: &Repair, other: NodeId, partition: PartitionId, ended: Option<Ended>) {
     repair.ledger.lock().ended(other, partition, ended, now_ms());
     let Some(ended) = ended.filter(|ended| ended.differing > 0) else { return };

@@ -48,10 +48,8 @@ impl Restarts {
         }
     }
 
-    /// Returns when the machine has begun to stop.
-    ///
-    /// # Errors
-    /// The restart would stop requests or disturb an update, or the machine would not start again.
+    /// Returns when the machine has begun to stop. Refuses if the restart would fail requests or disturb an update, or
+    /// if the machine would not start again.
     pub async fn order(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
@@ -100,8 +98,7 @@ impl Restarts {
         Ok(())
     }
 
-    /// # Errors
-    /// Why this machine would not start again.
+    /// Restarts this machine, unless its configuration would keep it from starting again.
     pub async fn here(&self) -> Result<(), String> {
         match self.configuration.reload(Reload::Check).await {
             Ok(_) => {}

@@ -22,7 +22,8 @@ use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
-/// Within so many of a list a node counts as an owner here: the default of buckets, as in a plan's preview.
+/// A node counts as an owner if it is among this many at the front of a list. It is the default `n` of buckets, as in a
+/// plan's preview.
 const COUNTED: usize = 3;
 
 /// Finds the time of the newest log line that other nodes keep of a node, in RFC 3339.
@@ -33,112 +34,103 @@ pub type FindLastLogged = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String
 pub struct RingView {
     /// Rises with every change of a rule.
     pub version: u64,
-    /// The version in which it was last decided who is to own what.
+    /// The version in which the owners were last planned.
     pub planned: u64,
     /// Whether no partition is in a transition.
     pub at_rest: bool,
-    /// How many partitions are in which phase.
     pub phases: Phases,
     pub nodes: Vec<ShareView>,
     /// All 256.
     pub partitions: Vec<PartitionView>,
-    /// What this node has still to merge.
     pub handoff: HandoffView,
-    /// How many partitions stand how, for buckets that promise to read what was acked; null where there is none.
+    /// Partition health for buckets that promise to read what was acked; null if there is no such bucket.
     pub strict: Option<HealthCounts>,
-    /// The same for the weak ones.
+    /// The same for weak buckets.
     pub weak: Option<HealthCounts>,
-    /// What is on its way, by who gets it.
+    /// Pending transfers, by receiving node.
     pub transfers: Vec<TransferView>,
-    /// Why it waits, where it does.
+    /// Set while handoff is paused.
     pub pause: Option<PauseView>,
 }
 
-/// How many partitions stand how.
+/// Numbers of partitions by health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct HealthCounts {
-    /// Every owner is there, with all of its data.
+    /// Every owner is up and has all of its data.
     pub whole: usize,
     /// Every request is answered, by fewer than N owners.
     pub below: usize,
-    /// Some requests are not answered.
+    /// Some requests fail.
     pub lost: usize,
 }
 
-/// What comes to one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TransferView {
     pub to: NodeId,
     pub name: String,
-    /// Whether it is there to take it.
     pub up: bool,
-    /// Partitions that it has still to merge.
+    /// Partitions still to merge.
     pub partitions: usize,
-    /// Bytes of objects that came to it since it started; null where it did not say.
+    /// Bytes of objects received since it started; null if it has not reported.
     pub bytes: Option<u64>,
-    /// Bytes a second, over the last few.
+    /// Averaged over the last few seconds.
     pub bytes_per_s: Option<u64>,
-    /// Seconds until it is done, by the pace so far.
+    /// Seconds left at the pace so far.
     pub eta_s: Option<u64>,
 }
 
-/// Copies of partitions, over all of them.
+/// Copies, summed over all partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copies {
-    /// Copies that there should be.
     pub wanted: usize,
-    /// Those that are on machines that are up and have all of the data.
+    /// Copies that are synced and on a node that is up.
     pub there: usize,
-    /// Of each partition.
+    /// Copies wanted per partition.
     pub each: usize,
 }
 
-/// Why partitions on their way wait.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PauseView {
-    /// For people.
     pub reason: String,
     pub since: String,
-    /// When it ends by itself.
+    /// When the pause expires.
     pub until: String,
 }
 
-/// Partitions by phase.
+/// Numbers of partitions by phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Phases {
     pub settled: usize,
-    /// Old and new owners are written to, old ones are read.
+    /// Writes go to the old and the new owners, reads to the old.
     pub both: usize,
-    /// Old and new owners are written to, new ones are read.
+    /// Writes go to the old and the new owners, reads to the new.
     pub read_next: usize,
 }
 
-/// A node's part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ShareView {
     pub id: NodeId,
     pub name: String,
     pub zone: String,
-    /// Partitions within whose first three owners it is.
+    /// Partitions in which it is among the first three owners.
     pub owns: usize,
     /// Partitions that it is to own and does not yet.
     pub comes: usize,
-    /// The highest version that it has noted durably; null before its first report.
+    /// The highest layout version that it has durably adopted; null before its first report.
     pub adopted: Option<u64>,
 }
 
-/// A partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartitionView {
-    /// From 0.
+    /// Counts from 0.
     pub id: PartitionId,
     /// The version in which its rules last changed.
     pub epoch: u64,
     /// `settled`, `both`, `read_next`.
     pub phase: &'static str,
-    /// `whole`, `below`, `lost`: for buckets that promise to read what was acked; null where there is none.
+    /// `whole`, `below` or `lost`, for buckets that promise to read what was acked; null if there is no such bucket.
     pub strict: Option<&'static str>,
-    /// The same for the weak ones.
+    /// The same for weak buckets.
     pub weak: Option<&'static str>,
     pub now: ListView,
     pub next: Option<ListView>,
@@ -148,25 +140,25 @@ pub struct PartitionView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ListView {
     pub owners: Vec<NodeId>,
-    /// Who of them counts in reads.
+    /// The owners that count in reads.
     pub synced: Vec<NodeId>,
-    /// Whether lost ones were struck from it, so that everything needs all who are left.
+    /// Whether lost owners were struck from the list. Every request then needs all remaining owners.
     pub struck: bool,
 }
 
-/// What this node has still to merge.
+/// What this node still has to merge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HandoffView {
-    /// The node that says this.
+    /// The reporting node.
     pub node: NodeId,
     pub partitions: usize,
-    /// Bytes of objects that came since it started.
+    /// Bytes of objects received since it started.
     pub bytes: u64,
-    /// Seconds until it is done, by the pace so far; null where nothing is to be done, or none is done yet.
+    /// Seconds left at the pace so far; null if nothing is left or no partition is done yet.
     pub eta_s: Option<u64>,
 }
 
-/// Shows who owns what, and carries out the orders that change it.
+/// Shows the layout, and carries out the orders that change it.
 pub struct Ring {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
@@ -187,7 +179,7 @@ impl Ring {
         Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), keys, replica, handoff, last_logged }
     }
 
-    /// In how many partitions no other machine that is up has all of the data that this one has.
+    /// The number of the node's partitions that have no synced copy on another live node.
     #[must_use]
     pub fn lost_with(&self, node: NodeId) -> usize {
         let state = self.control.state();
@@ -203,7 +195,6 @@ impl Ring {
         its.filter(|(_, assignment)| !elsewhere(assignment)).count()
     }
 
-    /// How many copies of the data there are, of those that there should be.
     #[must_use]
     pub fn copies(&self) -> Copies {
         let state = self.control.state();
@@ -218,7 +209,6 @@ impl Ring {
         copies
     }
 
-    /// Who owns what.
     #[must_use]
     pub fn view(&self) -> RingView {
         let view = self.control.view();
@@ -272,7 +262,7 @@ impl Ring {
         RingView { version, planned, at_rest, phases, nodes, partitions, handoff, strict, weak, transfers, pause }
     }
 
-    /// What each node has still to merge: how much is seen from the layout, how fast it comes it says itself.
+    /// What each node still has to merge. The layout gives the amount, and the node reports the rate.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
         let numbers = view.state.user_numbers();
         let live = self.cluster.live();

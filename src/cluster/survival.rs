@@ -12,26 +12,24 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_runtime::cluster::status::is_synced;
 
-/// The loss of how many machines this cluster survives, and why not more.
+/// How many machine failures this cluster survives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Survives {
     pub machines: u32,
-    /// Why not more, in words.
+    /// Why it does not survive more.
     pub reason: String,
-    /// What to do to survive more, in words.
+    /// What to do to survive more.
     pub next: String,
-    /// Where in the console that is done.
+    /// The console page for that step.
     pub page: String,
 }
 
-/// What to do next, and where.
 struct Step {
     text: String,
     page: String,
 }
 
 impl Ring {
-    /// The loss of how many machines this cluster survives.
     #[must_use]
     pub fn survives(&self) -> Survives {
         let state = self.control.state();
@@ -66,7 +64,7 @@ impl Ring {
         Survives { machines: u32::try_from(machines).unwrap_or(u32::MAX), reason, next: text, page }
     }
 
-    /// What an operator does next to survive more: the first of these that is so.
+    /// The operator's next step to survive more: the first case below that applies.
     fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> Step {
         let there = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
         let down: Vec<_> = state.members.iter().filter(there).filter(|(id, _)| !live.contains(id)).collect();
@@ -98,7 +96,7 @@ impl Ring {
     }
 }
 
-/// Why a cluster with one owner of data survives nothing.
+/// Why a cluster with a single owner survives no failure.
 fn of_one_owner(state: &State) -> String {
     let machines = state.members.values().filter(|member| member.state != MemberState::Removed).count();
     match machines {

@@ -11,11 +11,11 @@ use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// Where others have purged what this node knows nothing of, as their floor tells, what it holds goes, once, durably. Not what
-/// nobody else may have: a deleted value may come back where a bucket lets one owner ack alone, but no acked one is given up.
+/// If a source's floor shows a purge that this node missed, durably drops the local keys of the partition, once. It
+/// keeps buckets whose acked writes may exist only here. So if one owner can ack alone, a deleted value may come back,
+/// but no acked value is lost.
 ///
-/// # Errors
-/// Of the store; it is to be called again before anything is merged.
+/// After an error, call it again before merging anything.
 pub(super) async fn begin(
     handoff: &Arc<Handoff>,
     view: &View,
@@ -45,7 +45,7 @@ pub(super) async fn begin(
     noted.await
 }
 
-/// Everything that is here of a partition's buckets, whole or damaged.
+/// The keys of these buckets in a partition, including damaged ones.
 fn keys_in(
     handoff: &Handoff,
     partition: PartitionId,

@@ -18,10 +18,10 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
-/// Bytes of objects in one page of a partition on its way: with everything around it, within a frame.
+/// Object bytes per page. With its overhead, a page fits in one frame.
 const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
 
-/// What is walked for a page: these buckets of a partition, behind this place.
+/// The range to scan: these buckets of a partition, after this key.
 pub(crate) struct Walk {
     pub partition: PartitionId,
     pub buckets: BTreeSet<BucketId>,
@@ -35,7 +35,7 @@ impl Handoff {
         view.assignment(partition).may_give(self.cluster.who.node, adopted)
     }
 
-    /// A page of the objects that a node is to have, or of their digests.
+    /// A page of the objects that `to` should have, or of their digests if `whole` is false.
     pub async fn page(
         self: &Arc<Self>,
         view: &View,
@@ -92,7 +92,7 @@ impl Handoff {
         Ok(Response::Digests { digests, more })
     }
 
-    /// Certain objects of a partition.
+    /// The objects of these keys, up to one page.
     pub fn these(&self, view: &View, partition: PartitionId, keys: &[WireKey]) -> Response {
         if !self.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
@@ -116,7 +116,7 @@ impl Handoff {
 }
 
 impl Walk {
-    /// Visits the objects in order until `visit` breaks; whether it did, so that more are there.
+    /// Visits the objects in order. Returns true if `visit` broke, which means that more remain.
     pub(crate) fn visit(
         &self,
         store: &DiskStore,

@@ -18,21 +18,21 @@ use ringfort_runtime::cluster::hints::Due;
 use ringfort_runtime::cluster::view::Lane;
 use ringfort_runtime::worker;
 
-/// After a delivery of which something was not taken: it will hardly be taken a moment later.
+/// The wait after a partial delivery. An immediate retry would hardly succeed.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// What became of a delivery. In order: the worst of several counts.
+/// Ordered from best to worst, so that `max` combines results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Delivery {
     All,
-    /// Not all of it was taken, and the node is there: others may be taken.
+    /// The node answers but did not accept everything. Other keys may still succeed.
     Some,
     /// The node does not answer.
     Silent,
 }
 
-/// Tells a node all that it missed, or up to where it is silent again. What it does not take waits, and keeps nothing
-/// else from it.
+/// Delivers a node's hints until none is left or the node stops answering. Rejected hints are queued again at the end,
+/// so they do not block the others.
 pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
     let hints = &handoff.cluster.hints;
     let mut left = Vec::new();
@@ -68,13 +68,13 @@ pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
     }
 }
 
-/// What was not taken.
+/// A hint that was not delivered.
 enum Left {
     Key(IndexKey),
     Whole(PartitionId),
 }
 
-/// With those that were not taken.
+/// Also returns the keys that were not delivered.
 async fn tell_keys(handoff: &Handoff, to: NodeId, keys: Vec<IndexKey>) -> (Delivery, Vec<IndexKey>) {
     let told = join_all(keys.iter().map(|key| send_key(handoff, to, key))).await;
     let worst = told.iter().map(|(told, _)| *told).max().unwrap_or(Delivery::All);
@@ -82,7 +82,7 @@ async fn tell_keys(handoff: &Handoff, to: NodeId, keys: Vec<IndexKey>) -> (Deliv
     (worst, left)
 }
 
-/// Has a node merge what is durable here; with the bytes that were sent.
+/// Has a node merge the durable version of a key. Also returns the bytes sent.
 pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, key: &IndexKey) -> (Delivery, u64) {
     let view = handoff.control.view();
     let Some(known) = view.bucket(key.bucket()) else { return (Delivery::All, 0) };
@@ -91,12 +91,12 @@ pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, key: &IndexKey) -> (
     }
     let store = &handoff.store;
     let floor = handoff.store.floor(key.partition());
-    // What is damaged or given up here is not ours to tell.
+    // There is nothing to send for a key that is damaged or was dropped here.
     let Ok(Some(object)) = store.read(key) else {
         let is_on_its_way = store.newest(key).is_ok_and(|newest| newest.is_some());
         return (if is_on_its_way { Delivery::Some } else { Delivery::All }, 0);
     };
-    // What was missed may be on its way to the disk still.
+    // The missed write may not be durable here yet.
     let all_of_it = store.newest(key).is_ok_and(|newest| newest.as_ref() == Some(&object));
     let sealed = Sealed::of(key, &object);
     let bytes = sealed.len() as u64;
@@ -114,7 +114,7 @@ pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, key: &IndexKey) -> (
     (told, bytes)
 }
 
-/// Brings whatever differs in a partition to a node.
+/// Sends a node every key of a partition that differs.
 async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> Delivery {
     let Some(theirs) = digests_of(handoff, to, partition).await else { return Delivery::Silent };
     let mut after = None;
@@ -145,7 +145,8 @@ async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> 
     }
 }
 
-/// What a node holds of a partition, in short; nothing where it may not say yet: then all is told.
+/// A node's digests of a partition. Empty if it refuses, so that every key is sent. `None` if it gives no usable
+/// answer.
 async fn digests_of(handoff: &Handoff, to: NodeId, partition: PartitionId) -> Option<BTreeMap<IndexKey, u64>> {
     let mut all = BTreeMap::new();
     let mut after = None;

@@ -19,16 +19,15 @@ use ringfort_runtime::cluster::view::{Lane, View, now_ms};
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Pending, StoreError};
 
-/// A partition on its way here.
+/// A running pull.
 pub(super) struct Pulling {
-    /// From whom, and for which lists.
     pub(super) sources: Sources,
     task: JoinHandle<Here>,
-    /// Dropped, it ends the pull behind the page that is on its way.
+    /// Dropping it ends the pull after the current page.
     _goes_on: watch::Sender<()>,
 }
 
-/// Turns to merge: few at a time, none while handoff is paused.
+/// Limits the concurrent pulls, and stops them while handoff is paused.
 pub(super) struct Turns {
     free: Semaphore,
     paused: watch::Sender<bool>,
@@ -39,14 +38,14 @@ impl Turns {
         Self { free: Semaphore::new(HANDOFFS_AT_ONCE), paused: watch::Sender::new(false) }
     }
 
-    /// Whoever merges rests behind the page that is on its way, or goes on.
+    /// A pull pauses after its current page.
     pub(super) fn pause(&self, pause: bool) {
         self.paused.send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
     }
 }
 
 impl Pulling {
-    /// Begins to merge a partition, once it is its turn; behind the pull before it, whose last page is on its way still.
+    /// Starts a pull. It waits for `before` to finish its last page, and then for a turn.
     pub(super) fn begin(
         transfer: Transfer,
         sources: Sources,
@@ -58,7 +57,7 @@ impl Pulling {
         let wanted = sources.clone();
         let before = before.map(|before| before.task);
         let task = worker::spawn("merging a partition", async move {
-            // One that failed brought nothing that is known of.
+            // If it failed, assume that it brought nothing.
             let brought = match before {
                 Some(before) => before.await.unwrap_or(Here::Nothing),
                 None => Here::Nothing,
@@ -69,17 +68,16 @@ impl Pulling {
         Self { sources, task, _goes_on: goes_on }
     }
 
-    /// Whether it goes on no more.
     pub(super) fn has_ended(&self) -> bool {
         self.task.is_finished()
     }
 }
 
-/// When objects were read that another node sends.
+/// The sender's state when it read the objects.
 #[derive(Clone, Copy)]
 struct Read {
     steady_ms: u64,
-    /// Its floor of the partition.
+    /// The sender's floor of the partition.
     floor: u64,
 }
 
@@ -89,7 +87,7 @@ impl Read {
     }
 }
 
-/// Brings objects of one partition from other nodes, under one view.
+/// Fetches objects of one partition from other nodes, under one view.
 pub(crate) struct Transfer {
     handoff: Arc<Handoff>,
     view: Arc<View>,
@@ -101,8 +99,8 @@ impl Transfer {
         Self { handoff: handoff.clone(), view: Arc::clone(view), partition }
     }
 
-    /// Merges the partition from enough of its owners, then notes that it is synced. Begun anew when the partition changes: what was
-    /// brought then is not brought again. Ends early with the sender of `until`.
+    /// Merges the partition from enough of its owners, then marks it synced. Ends early when the sender of `until` is
+    /// dropped. If the assignment changes, a new pull starts and skips what this one fetched.
     async fn merge_in_turn(
         mut self,
         sources: Sources,
@@ -129,22 +127,21 @@ impl Transfer {
             }
             if turn.is_none() {
                 turn = tokio::select! {
-                    // Never closed.
+                    // The semaphore is never closed.
                     turn = turns.free.acquire() => turn.ok(),
                     _ended = until.changed() => return pull.here(),
                 };
-                // Not before: what is asked for is given its time from here on.
+                // Only after the wait, so that the request's timeout starts here.
                 pull.handle_timeout(now_ms());
             }
             match pull.poll_effect() {
                 Some(effect) => self.perform(&mut pull, effect, &until).await,
                 None => {
                     if pull.rests() {
-                        // Too few of its sources are there: nobody waits for them but this partition.
+                        // Too few sources are up. Release the turn so that other partitions need not wait.
                         turn = None;
                     }
                     let rest = pull.poll_timeout().saturating_sub(now_ms()).min(PAGE_MS);
-                    // Whichever comes first.
                     let _over = tokio::time::timeout(Duration::from_millis(rest), until.changed()).await;
                     if turn.is_some() {
                         pull.handle_timeout(now_ms());
@@ -214,8 +211,8 @@ impl Transfer {
         self.handoff.handed_off.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Brings certain objects, in as many answers as it takes; each is durable before the next is asked for, so that no
-    /// more than one is in memory. Returns how many bytes came; none where not all of them did.
+    /// Fetches these keys in as many pages as needed. Each page is durable before the next is requested, so only one is
+    /// in memory. Returns the bytes received, or `None` if the fetch is incomplete.
     pub async fn fetch(&self, from: NodeId, keys: &[IndexKey], until: &watch::Receiver<()>) -> Option<u64> {
         let mut left = keys;
         let mut bytes = 0;
@@ -235,20 +232,20 @@ impl Transfer {
         }
     }
 
-    /// None at once where nothing came back from it a moment ago: each partition would wait for it anew.
+    /// Fails at once if the node was recently silent. Otherwise every partition would wait for its own timeout.
     async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
         if self.handoff.cluster.is_silent(from) {
             return None;
         }
         let body = self.handoff.keys.question(&self.view, self.partition, PAGE_MS, request);
         let answer = self.handoff.cluster.ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS)).await.ok()?;
-        // Before anything is minted on what is not here any more.
+        // Raise the purge stamp before anything is minted for a purged key.
         self.handoff.store.raise_purged(self.partition, answer.purged);
         Some(answer)
     }
 
-    /// A page of a source. What this node held before it lost something may be deleted and purged by now, and then it goes
-    /// before anything of the page is looked at or stored.
+    /// Requests a page. During a refill, local keys may have been deleted and purged elsewhere. They are dropped before
+    /// the page is compared or stored.
     async fn ask_page(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
         let answer = self.ask(from, request).await?;
         if self.handoff.durability.is_refilling()
@@ -261,8 +258,7 @@ impl Transfer {
         Some(answer)
     }
 
-    /// Merges what came; returns how many bytes when all of it is durable. Not faster than handoff may be. None where that
-    /// cannot be.
+    /// Merges the objects durably, within the rate limit of handoff. Returns their bytes, or `None` on failure.
     async fn store(&self, objects: &[(WireKey, Sealed)], read: Read, until: &watch::Receiver<()>) -> Option<u64> {
         let began = time::mono();
         let mut bytes = 0_u64;
@@ -279,8 +275,8 @@ impl Transfer {
         Some(bytes)
     }
 
-    /// None: it could not be; otherwise what to wait for. Where too much is under way here, it waits until that is past:
-    /// the page need not come again for it.
+    /// Returns the write to wait for, if any. The outer `None` is a failure. Retries while the store is busy, so that
+    /// the page need not be fetched again.
     async fn merge(
         &self,
         key: &WireKey,
@@ -289,7 +285,7 @@ impl Transfer {
         until: &watch::Receiver<()>,
     ) -> Option<Option<Pending>> {
         let key = key.get().filter(|key| key.partition() == self.partition)?;
-        // Of a bucket that is gone by now nothing is needed.
+        // The bucket was removed.
         let Some(known) = self.handoff.control.view().bucket(key.bucket()) else { return Some(None) };
         let mut object = object.open(&key).ok()?;
         object.rebase(read.steady_ms, now_ms());

@@ -15,7 +15,7 @@ use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// A page of fingerprints; with its last place where more may follow.
+/// A page of fingerprints, with its last key if more may follow.
 pub(super) type Page = (Vec<(IndexKey, u64)>, Option<IndexKey>);
 
 impl Repair {
@@ -58,7 +58,8 @@ impl Repair {
         }
     }
 
-    /// What is newest at these places. What is not durable yet is no more than a reason to wait.
+    /// The fingerprints of the newest versions of these keys. A version that is not durable yet can only make the
+    /// comparison wait.
     pub fn tell_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
         if !self.handoff.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
@@ -77,8 +78,8 @@ impl Repair {
         self.handoff.may_give(view, partition).then_some(Walk { partition, buckets, after })
     }
 
-    /// The tree of what this node and another one both own of a partition, as it is now; none where it cannot be read, or
-    /// this node is no source of it.
+    /// The current tree over the buckets of a partition that both nodes own. `None` if it cannot be read, or if this
+    /// node may not be a source of the partition.
     pub(super) async fn tree_of(self: &Arc<Self>, view: &View, other: NodeId, partition: PartitionId) -> Option<Tree> {
         let walk = self.walk(view, other, partition, None)?;
         let this = self.clone();
@@ -94,7 +95,7 @@ impl Repair {
         tree.await.ok()
     }
 
-    /// The fingerprints in some leaves behind a place: up to `until` where that is given, else a page of them.
+    /// The fingerprints in `leaves` after the key `after`: up to `until` if that is given, otherwise one page.
     pub(super) async fn page_of_leaves(
         self: &Arc<Self>,
         view: &View,

@@ -1,4 +1,4 @@
-//! One partition compared with one other owner: the driver of `proto::cluster::exchange::Compare`.
+//! Compares one partition with one other owner by driving `proto::cluster::exchange::Compare`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +19,12 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Request, Response, WireKey};
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, now_ms};
 
-/// How often something is asked: a lost message should not begin a comparison anew.
+/// Attempts per request, so that one lost message does not restart a comparison.
 const TRIES: usize = 3;
 
-/// A comparison under way.
 pub(super) struct Comparing {
     repair: Arc<Repair>,
-    /// As long as the partition's epoch is that of this view, the other one answers.
+    /// The peer answers only while the partition's epoch matches this view.
     view: Arc<View>,
     other: NodeId,
     partition: PartitionId,
@@ -47,7 +46,7 @@ impl Comparing {
         let mut core = Compare::begin(now_ms());
         while !core.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = core.poll_effect() {
-                // Few at work at a time; those that rest between two looks hold nobody up. Never closed.
+                // Take a turn per step, so that a waiting comparison blocks no other. The semaphore is never closed.
                 let _turn = self.turns.acquire().await;
                 self.perform(&mut core, effect).await;
             } else {
@@ -106,7 +105,7 @@ impl Comparing {
         Some(mine.differing(&Tree::of(&theirs)?))
     }
 
-    /// The same range of both; its last place where more may follow.
+    /// Both nodes' fingerprints of the same range, and its last key if more may follow.
     async fn digests(
         &self,
         leaves: Leaves,
@@ -116,7 +115,7 @@ impl Comparing {
         let request = Request::PageOfLeaves { partition, leaves, after: after.as_ref().map(WireKey::from) };
         let Response::Digests { digests, more } = self.ask(request).await? else { return None };
         let theirs = self.read(digests)?;
-        // In order and behind what was asked for: else it would never end.
+        // The keys must ascend from `after`, or paging might never end.
         let first = after.iter().chain(theirs.iter().map(|(key, _)| key));
         if !first.clone().zip(first.skip(1)).all(|(one, next)| one < next) {
             return None;
@@ -152,11 +151,11 @@ impl Comparing {
         Some(now)
     }
 
-    /// Merges what the other one holds; how many of these places are something else now.
+    /// Merges the peer's copies of these keys. Returns how many changed here.
     async fn bring(&self, keys: &[IndexKey]) -> Option<usize> {
         let counts = &self.repair.counts;
         let here = |key: &IndexKey| self.repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
-        // Nobody ends it but the node's own end.
+        // Nothing cancels this fetch.
         let (_goes_on, until) = watch::channel(());
         let transfer = Transfer::new(&self.repair.handoff, &self.view, self.partition);
         let mut changed = 0;
@@ -171,7 +170,7 @@ impl Comparing {
         Some(changed)
     }
 
-    /// Has the other one merge what is here and not there.
+    /// Has the peer merge the keys that still differ.
     async fn send(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
         let repair = &self.repair;
         let counts = &self.repair.counts;

@@ -18,44 +18,43 @@ use ringfort_proto::diagnostics::agree;
 use ringfort_proto::diagnostics::agree::{Judged, NodeClaim, Part, Verdict};
 use ringfort_runtime::cluster::view::{View, now_ms};
 
-/// What a node says of what it holds, and how that stands to what the others say. Where it is silent, what it said last; null
-/// where it never did.
+/// A node's reported digests, and how they compare with the others'. A silent node shows its last report, and the
+/// values are null if it never sent one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,
     pub verdict: Verdict,
-    /// In what it differs: from most of the nodes with which it can be compared, and of data from another owner.
+    /// The parts in which it differs from most comparable nodes, or, for data, from another owner.
     pub differs_in: Vec<Part>,
     /// Control commands that another node has applied and this one has not.
     pub behind: u64,
-    /// Seconds since it said something new.
+    /// Seconds since its report last changed.
     pub said_s: Option<u64>,
     /// The last control command that it has applied.
     pub applied: Option<u64>,
-    /// The last one that is in its digests: those of the same one can be compared.
+    /// The last command that its digests cover. Digests are comparable if this is equal.
     pub digested: Option<u64>,
     /// A digest of the control state.
     pub control: Option<String>,
-    /// The version of who owns what.
     pub layout_version: Option<u64>,
-    /// A digest of who owns what.
+    /// A digest of the layout.
     pub layout: Option<String>,
-    /// A digest of who was admitted and is seen as there.
+    /// A digest of the members and of which it sees as up.
     pub members: Option<String>,
-    /// A digest of all that it holds as an owner: the same on nodes that own the same partitions.
+    /// A digest of all the data that it owns. Equal on nodes that own the same partitions.
     pub data: Option<String>,
-    /// Pairs of a partition and another owner that are not the same.
+    /// Pairs of a partition and another owner that differ.
     pub differing: Option<u32>,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Partitions that it owns and has not looked through since the last write to them.
+    /// Its partitions that were written to since their last scan.
     pub unsettled: Option<u32>,
-    /// Seconds until nothing of it differs, as it reckons.
+    /// Its estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
 }
 
-/// Digests that are made anew only where the state is another one.
+/// Digests that are cached until the state changes.
 #[derive(Debug)]
 pub(super) struct Digested {
     state: Arc<State>,
@@ -63,7 +62,6 @@ pub(super) struct Digested {
     layout: u64,
 }
 
-/// What is known of a node beside its name.
 struct NodeDigests {
     is_there: bool,
     said_s: Option<u64>,
@@ -73,7 +71,6 @@ struct NodeDigests {
     digests: Digests,
 }
 
-/// As a digest is shown.
 pub(super) fn in_hex(digest: u64) -> String {
     format!("{digest:016x}")
 }
@@ -83,7 +80,6 @@ fn narrow(count: usize) -> u32 {
 }
 
 impl Repair {
-    /// What this node holds, in short.
     pub fn digests_now(&self) -> Digests {
         self.digests_of(&self.partitions_compared())
     }
@@ -117,8 +113,8 @@ impl Repair {
         (control, layout)
     }
 
-    /// Seconds until nothing differs between this node and the other owners; none where nothing does, or one of those is not
-    /// there.
+    /// Estimated seconds until this node's differences are repaired. `None` if there are none, or if a differing owner
+    /// is down.
     pub(super) fn heals_s(&self) -> Option<u64> {
         let now = now_ms();
         let differing: Vec<(PartitionId, NodeId, u64)> = self
@@ -145,7 +141,7 @@ impl Repair {
         Some(backlog.heals_in_ms(now, next_round_ms).div_ceil(1000))
     }
 
-    /// Every node, by what it says of itself; `mine` is what this one does now.
+    /// Compares the reports of all nodes. `mine` is this node's.
     pub(super) fn nodes_compared(&self, mine: Digests) -> Vec<NodeConvergence> {
         let state = self.control.state();
         let rows: Vec<(NodeId, &str, Option<NodeDigests>)> =
@@ -181,7 +177,7 @@ impl Repair {
     }
 }
 
-/// Those who are not removed, in order, with their names.
+/// The members that are not removed, sorted by id, with their names.
 fn admitted(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
     let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
     there.map(|(id, member)| (*id, member.name.as_str()))

@@ -21,33 +21,32 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::journal::writer::Sequence;
 
-/// How often one is looked through that is written to all the time.
+/// Scan interval for a partition under constant writes.
 const SURVEY_BUSY: Duration = Duration::from_secs(10);
-/// How often one that nobody writes to is read as a whole, so that damage on its disk is found before it is on two.
+/// Scan interval for an idle partition, so that damage on one disk is found before a second copy is damaged.
 const SURVEY_AGAIN: Duration = Duration::from_secs(24 * 3600);
-/// How long one that cannot be read to its end is left alone: damage does not pass by itself.
+/// The wait after a failed scan. Damage does not go away by itself.
 const SURVEY_FAILED: Duration = Duration::from_secs(60);
-/// Bytes surveyed a second when there is no other owner to compare with: nobody waits for it.
+/// The scan rate if there is no other owner. No comparison waits for the scan then.
 const SURVEY_BYTES_PER_SECOND_ALONE: u64 = 4 * 1024 * 1024;
-/// Bytes read at a time, between two rests.
+/// Bytes read between two pauses.
 const SURVEY_PAGE_BYTES: u64 = 1024 * 1024;
 
-/// What was found in a partition.
+/// The result of scanning a partition.
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// Everything up to this record is in it.
+    /// The scan covers all records up to this one.
     pub(super) as_of: Sequence,
     pub(super) at: Instant,
-    /// By bucket, sorted.
+    /// Sorted by bucket.
     buckets: Vec<OfBucket>,
     pub(super) keys: u64,
-    /// Their bytes, about.
+    /// Approximate.
     pub(super) bytes: u64,
-    /// From when on some of them may go (`proto::cluster::purge`), by the steady clock.
+    /// The earliest time at which a tombstone may be purged (`proto::cluster::purge`), on the steady clock.
     pub(super) tombstones_from_ms: Option<u64>,
 }
 
-/// One bucket in a partition.
 #[derive(Debug, Clone, Copy)]
 struct OfBucket {
     bucket: BucketId,
@@ -61,7 +60,7 @@ impl Survey {
         Self { as_of, at: time::mono(), buckets: Vec::new(), keys: 0, bytes: 0, tombstones_from_ms: None }
     }
 
-    /// In order: objects of a bucket follow each other.
+    /// Objects must arrive in key order, so that those of a bucket are adjacent.
     fn add(&mut self, view: &View, key: &IndexKey, object: &Object, time: Time) -> u64 {
         let entry = merkle::entry(key.as_bytes(), object.fingerprint());
         let size = size_of_live(object);
@@ -83,13 +82,12 @@ impl Survey {
         bytes
     }
 
-    /// The root of some buckets together.
+    /// The combined root of the selected buckets.
     pub(super) fn sum_of(&self, counts: impl Fn(BucketId) -> bool) -> u64 {
         let counted = self.buckets.iter().filter(|one| counts(one.bucket));
         counted.fold(0, |sum, one| sum.wrapping_add(one.sum))
     }
 
-    /// What each bucket holds.
     pub(super) fn sizes(&self) -> impl Iterator<Item = (BucketId, BucketSize)> {
         self.buckets.iter().map(|one| (one.bucket, one.size))
     }
@@ -111,7 +109,7 @@ fn size_of_values(object: &Object) -> u64 {
     object.siblings.iter().map(|sibling| size(&sibling.content)).sum()
 }
 
-/// When a partition was last seen to change, and when it could not be read.
+/// When each partition last changed, and when its scan last failed.
 #[derive(Default)]
 struct LastChanges {
     changes: BTreeMap<PartitionId, (Sequence, Instant)>,
@@ -121,7 +119,6 @@ struct LastChanges {
 }
 
 impl LastChanges {
-    /// Whether a partition should be looked through now.
     fn is_due(&mut self, repair: &Repair, partition: PartitionId, now: Instant) -> bool {
         let changed = repair.store.changed(partition);
         let last = self.changes.entry(partition).or_insert((changed, now));
@@ -144,7 +141,7 @@ impl LastChanges {
 }
 
 impl Repair {
-    /// Looks through this node's partitions until the node stops.
+    /// Scans this node's partitions until the node stops.
     pub async fn run_surveys(self: Arc<Self>) {
         let mut seen = LastChanges::default();
         loop {
@@ -183,9 +180,9 @@ impl Repair {
         }
     }
 
-    /// Reads a partition from end to end, with rests.
+    /// Scans a whole partition at a limited rate.
     async fn survey(self: &Arc<Self>, partition: PartitionId) -> Result<Survey, NodeError> {
-        // Whatever was durable by now will be in it; what is on its way makes it one of before.
+        // The scan covers all that is durable at this point. A pending write makes the survey outdated.
         let store = &self.store;
         let mut survey = Survey::begin(store.changed(partition).min(store.journal().durable()));
         let mut after = None;

@@ -25,11 +25,10 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Decision, StoreError};
 
-/// How often it is looked for tombstones that may go.
 const PURGE_TICK: Duration = Duration::from_secs(1);
-/// How long a partition is left alone after its tombstones went, or did not: some member is away, or some owner is behind.
+/// The wait after a purge of a partition, including one that failed because a member is down or an owner is behind.
 const PURGE_AGAIN: Duration = Duration::from_secs(10);
-/// Tombstones of one partition that all members are asked about at a time: with the longest keys 512 KiB.
+/// Tombstones per purge request: 512 KiB with the longest keys.
 const TOMBSTONES_AT_ONCE: usize = 500;
 
 /// Keys with the fingerprints of their objects.
@@ -43,7 +42,7 @@ enum PurgeAnswer {
 }
 
 impl Repair {
-    /// Lets tombstones go that nobody needs, until the node stops.
+    /// Purges tombstones until the node stops.
     pub async fn run_purges(self: Arc<Self>) {
         let mut not_before: BTreeMap<PartitionId, u64> = BTreeMap::new();
         loop {
@@ -69,8 +68,8 @@ impl Repair {
         surveys.get(&partition).and_then(|survey| survey.tombstones_from_ms).is_some_and(|from| from <= now)
     }
 
-    /// Whether the partition is one in which tombstones may go: at rest, all owners have all of it, and this node knows that
-    /// durably.
+    /// Whether a partition may be purged: it has no transition, all owners are synced, and this node has durably
+    /// adopted its epoch.
     fn is_at_rest(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = view.assignment(partition);
         let adopted = self.cluster.marks.read(|marks| marks.adopted);
@@ -78,7 +77,7 @@ impl Repair {
         self.cluster.is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
     }
 
-    /// Lets some tombstones of a partition go, where this node is the one to begin and everybody is there.
+    /// Purges one batch of tombstones, if this node is the first owner and all members are up.
     async fn purge(self: &Arc<Self>, partition: PartitionId) {
         let view = self.control.view();
         let me = self.cluster.who.node;
@@ -193,7 +192,7 @@ impl Repair {
                 | Response::Decided(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
-                    // The next try has to go higher than one that came to nothing.
+                    // The next attempt needs a higher floor than any failed one.
                     this.store.raise_floor(partition, answer.floor);
                     PurgeAnswer::Refused
                 }
@@ -201,7 +200,7 @@ impl Repair {
         })
     }
 
-    /// Tombstones of a partition that may go as far as this node is concerned, some of them; with the highest stamp in them.
+    /// A batch of the tombstones that this node could purge, and the highest stamp among them.
     async fn tombstones(
         self: &Arc<Self>,
         view: &View,
@@ -237,9 +236,9 @@ impl Repair {
         .await
     }
 
-    /// Raises the floor durably, where it is lower.
+    /// Durably raises the floor.
     async fn agree(&self, partition: PartitionId, floor: u64, highest: Option<Stamp>) -> bool {
-        // From here on no missing key is stored that was read before.
+        // From here on, a merge that was read under a lower floor cannot store a missing key.
         if !self.store.agree_to_floor(partition, floor) {
             return false;
         }
@@ -253,7 +252,7 @@ impl Repair {
         noted.await.is_ok()
     }
 
-    /// As a member: which of these tombstones may go. First it is looked, then the floor rises.
+    /// Answers which of these tombstones this member agrees to purge. It checks them first, then raises the floor.
     pub async fn tell_agreed(
         self: &Arc<Self>,
         view: &View,
@@ -292,7 +291,8 @@ impl Repair {
         }
     }
 
-    /// An owner holds the very same tombstone, durably, and can do without it; everybody else holds nothing.
+    /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node agrees if it holds
+    /// nothing.
     fn agrees(&self, key: &IndexKey, print: u64, owned: bool) -> bool {
         let store = &self.store;
         let Ok(newest) = store.newest(key) else { return false };
@@ -305,7 +305,7 @@ impl Repair {
         }
     }
 
-    /// As an owner: all have agreed.
+    /// Removes tombstones on an owner, after all members have agreed.
     pub async fn tell_removed(&self, partition: PartitionId, floor: u64, tombstones: &[(WireKey, u64)]) -> Response {
         let named =
             |(key, print): &(WireKey, u64)| Some((key.get().filter(|key| key.partition() == partition)?, *print));
@@ -318,7 +318,7 @@ impl Repair {
         }
     }
 
-    /// Removes what is unchanged; returns when that is durable.
+    /// Durably removes the tombstones that are unchanged.
     async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), StoreError> {
         let mut pendings = Vec::new();
         for (key, print) in tombstones {

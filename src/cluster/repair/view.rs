@@ -12,81 +12,76 @@ use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_runtime::cluster::view::now_ms;
 
-/// How equal the owners' copies are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Convergence {
-    /// The node that says this.
+    /// The reporting node.
     pub node: NodeId,
-    /// A digest of all that it holds as an owner; null before everything was looked through.
+    /// A digest of all the data that it owns; null until all its partitions are scanned.
     pub digest: Option<String>,
-    /// Pairs of a partition and another owner that are not the same.
+    /// Pairs of a partition and another owner that differ.
     pub differing: usize,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Partitions that it owns and has not looked through since the last write to them.
+    /// Its partitions that were written to since their last scan.
     pub unsettled: usize,
-    /// Seconds until nothing of it differs, as this node reckons; null where nothing differs, or one of those is not there.
+    /// Estimated seconds until its differences are repaired; null if there are none, or if a differing owner is down.
     pub heals_s: Option<u64>,
-    /// Seconds that the last difference lasted which was healed since the start; null where there was none.
+    /// How many seconds the last repaired difference lasted; null if there was none since the start.
     pub healed_s: Option<u64>,
-    /// What every node says of itself.
+    /// Each node's own report.
     pub nodes: Vec<NodeConvergence>,
-    /// What was done since the start.
     pub done: Done,
-    /// Those that it is an owner of.
+    /// The partitions that it owns.
     pub partitions: Vec<PartitionConvergence>,
 }
 
-/// What was done since the start.
+/// Totals since the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Done {
     /// Partitions compared with another owner.
     pub compared: u64,
-    /// Keys that differed, looked at twice.
+    /// Keys that still differed on a second check.
     pub differing: u64,
     /// Keys that another owner's copy changed here.
     pub brought: u64,
     /// Keys that another owner merged from here.
     pub sent: u64,
-    /// Bytes of objects that moved for it.
+    /// Bytes of objects moved in both directions.
     pub bytes: u64,
 }
 
-/// One partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartitionConvergence {
-    /// From 0.
+    /// Counts from 0.
     pub id: PartitionId,
-    /// In order of preference; a bucket counts within its first n.
+    /// In order of preference. A bucket uses the first `n`.
     pub owners: Vec<NodeId>,
-    /// A digest of what this node holds; null before it was looked through.
+    /// A digest of this node's copy; null before the first scan.
     pub root: Option<String>,
     pub settled: bool,
-    /// Keys, deleted ones included, as long as their tombstones are kept.
+    /// Includes deleted keys while their tombstones are kept.
     pub keys: u64,
     /// The other owners with which it was compared.
     pub others: Vec<OtherOwner>,
 }
 
-/// Another owner of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct OtherOwner {
     pub node: NodeId,
-    /// Seconds since both were found to hold the same; null where they never were.
+    /// Seconds since the copies were last found equal; null if they never were.
     pub same_s: Option<u64>,
-    /// Seconds since they were found to differ; null where they do not.
+    /// Seconds since the copies were found to differ; null if they do not.
     pub differs_s: Option<u64>,
 }
 
 impl Repair {
-    /// How equal the owners' copies are, as far as this node knows.
     #[must_use]
     pub fn convergence(&self) -> Convergence {
         let partitions = self.partitions_compared();
         let others = partitions.iter().flat_map(|partition| &partition.others);
         let differing: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
         let counts = &self.counts;
-        // Let go of before the rest is looked at: that takes it as well.
+        // Release the ledger's lock here, because the calls below take it too.
         let healed_ms = self.ledger.lock().healed_ms();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Convergence {
@@ -109,8 +104,8 @@ impl Repair {
         }
     }
 
-    /// Bytes of what this node holds as an owner, as it was looked through last; none before all of it was. An index takes
-    /// 64 MiB also where it is nearly empty, so it does not tell.
+    /// Bytes that this node owns, as of the last scans. `None` until all its partitions are scanned. The size of the
+    /// index is no substitute: it takes 64 MiB even when nearly empty.
     pub fn surveyed_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let me = self.cluster.who.node;
@@ -119,7 +114,7 @@ impl Repair {
         mine.try_fold(0, |bytes, (id, _)| Some(bytes + surveys.get(&id)?.bytes))
     }
 
-    /// What each bucket holds in some of this node's partitions, as they were looked through last, and in how many of them.
+    /// The size of each bucket in these partitions as of the last scans, and how many of the partitions have a scan.
     pub fn sizes_here(&self, partitions: Partitions) -> (BTreeMap<BucketId, BucketSize>, usize) {
         let mut sizes = BTreeMap::<BucketId, BucketSize>::new();
         let mut counted = 0;
@@ -131,7 +126,7 @@ impl Repair {
         (sizes, counted)
     }
 
-    /// How many partitions were looked through.
+    /// How many partitions have a scan.
     pub fn surveyed(&self) -> usize {
         self.surveys.lock().len()
     }
