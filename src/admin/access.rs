@@ -38,18 +38,17 @@ pub mod refusals;
 pub mod session;
 pub mod users;
 
-/// Before every token: tells a leaked one from noise, for people and scanners.
+/// Lets people and scanners recognise a leaked token.
 pub const TOKEN_PREFIX: &str = "rf_";
 
-/// Why a bearer token or a session does not open anything. Told apart in the log only.
+/// Why a bearer token or a session is refused. Only the log shows the difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadToken {
-    /// Not one of this cluster.
     Unknown,
     Expired,
 }
 
-/// A token as shown in lists: never its secret.
+/// A token in a list, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TokenView {
     pub id: u64,
@@ -89,11 +88,10 @@ impl Access {
         })
     }
 
-    /// Who a bearer token belongs to.
     pub fn caller_of(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
         let hash = checksum::sha256(&[bearer.as_bytes()]);
         let state = self.control.state();
-        // Hashes of 256 random bits may be compared plainly: what the time tells is not the secret.
+        // No constant-time comparison is needed: timing can reveal only the hash of 256 random bits, not the secret.
         let (id, token) = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
         match token.expires_ms {
             Some(expires) if time::wall_ms() >= expires => Err(BadToken::Expired),
@@ -111,10 +109,8 @@ impl Access {
         }
     }
 
-    /// Makes a token and returns its number and secret, which is kept nowhere.
-    ///
-    /// # Errors
-    /// [`NodeError`]; also for a name of digits, which would be taken for the number of another token.
+    /// Creates a token and returns its number and its secret, which is not stored. Refuses a name of only digits, which
+    /// could be mistaken for another token's number.
     pub async fn add_token(
         &self,
         caller: &Caller,
@@ -122,7 +118,7 @@ impl Access {
         rights: Rights,
         ttl_ms: Option<u64>,
     ) -> Result<(u64, Redacted<String>), NodeError> {
-        // Not where it is applied: journals may hold such names from before.
+        // The state machine cannot check this, because old journals may hold such names.
         if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
             let rule = "a token's name is more than a number, as each token has a number too";
             return Err(NodeError::Control(Refused::BadName(rule.to_owned())));
@@ -142,9 +138,6 @@ impl Access {
     }
 
     /// Removes a token by its number or name.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`] and others.
     pub async fn remove_token(&self, caller: &Caller, which: &str) -> Result<(), NodeError> {
         let state = self.control.state();
         let by_name = || state.tokens.iter().find(|(_, token)| token.name == which);
@@ -157,7 +150,7 @@ impl Access {
         Ok(())
     }
 
-    /// All tokens in the order of their making.
+    /// Oldest first.
     #[must_use]
     pub fn tokens(&self) -> Vec<TokenView> {
         let view = |(id, token): (&u64, &Token)| TokenView {

@@ -1,4 +1,4 @@
-//! Administration: who may do what, and which release runs.
+//! Administration: access control and updates.
 
 pub mod access;
 pub mod update;

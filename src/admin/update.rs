@@ -40,21 +40,20 @@ pub mod view;
 
 const RECEIVING: &str = "receiving a release";
 
-/// What an operator orders of an update that is there.
+/// An operator's order for the current update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     Pause,
     Resume,
     RollBack,
     Finish,
-    /// Drops a release that waits.
+    /// Drops a release that is waiting to be rolled out.
     Cancel,
     /// Raises the format level now, instead of at the first use of a new feature.
     Raise,
 }
 
 impl Order {
-    /// The order of this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [
@@ -83,9 +82,9 @@ pub struct Updates {
     disk: Arc<DataDisk>,
     stopping: Stopping,
     telemetry: Arc<Telemetry>,
-    /// One release comes in at a time.
+    /// Ensures that one release is received at a time.
     receiving: Mutex<()>,
-    /// True once this worker is to give way to the next one.
+    /// Becomes true when this worker should give way to the next one.
     pub switches: watch::Sender<bool>,
 }
 
@@ -104,20 +103,14 @@ impl Updates {
         }
     }
 
-    /// Takes a signed release in, and offers it to all machines; they begin at once unless it `waits`.
-    ///
-    /// # Errors
-    /// What is wrong with it, or why it cannot be now.
+    /// Receives a signed release and offers it to all machines. The rollout starts at once unless `waits` is set.
     pub async fn offer_release(&self, caller: &Caller, pieces: Pieces, waits: bool) -> Result<UpdateView, NodeError> {
         let _alone = self.receiving.lock().await;
         self.receive(pieces).await?;
         self.offer_received(caller, waits).await
     }
 
-    /// Takes the newest release from the vendor's list; none where this machine runs it.
-    ///
-    /// # Errors
-    /// As [`Self::offer_release`], and where the vendor is not reached.
+    /// Downloads the vendor's newest release and offers it. Returns `None` if this machine already runs it.
     pub async fn fetch_release(
         &self,
         caller: &Caller,
@@ -128,7 +121,7 @@ impl Updates {
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
         let vendor = self.configuration.now().vendor.clone().ok_or_else(missing)?;
         let data = self.disk.dir().to_owned();
-        // Into a file of its own, so that a slow vendor does not hold up a release that somebody uploads.
+        // Download into a separate file, so that a slow vendor does not block an upload.
         let fetched = worker::block(RECEIVING, move || {
             let mut file = data_dir::unnamed(&data).map_err(io_error)?;
             Ok(vendor.fetch(release::own(), channel, &mut file).map_err(NodeError::Unsuitable)?.map(|_release| file))
@@ -142,10 +135,6 @@ impl Updates {
         self.offer_received(caller, waits).await.map(Some)
     }
 
-    /// Orders something of the update that is there.
-    ///
-    /// # Errors
-    /// Where it does not fit.
     pub async fn order(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
         let control = &self.control;
         control.group.catch_up().await?;
@@ -174,13 +163,13 @@ impl Updates {
         Ok(self.view())
     }
 
-    /// Returns when this machine makes room for another release.
+    /// Returns when this worker should give way to the next one.
     pub async fn switches_release(&self) {
         let mut switches = self.switches.subscribe();
         let _nobody_left = switches.wait_for(|switches| *switches).await;
     }
 
-    /// An empty place for a release that comes.
+    /// Creates an empty directory for an incoming release.
     async fn incoming(&self) -> Result<PathBuf, NodeError> {
         let incoming = slots::directory(self.disk.dir(), "incoming");
         worker::block(RECEIVING, move || {
@@ -231,7 +220,8 @@ impl Updates {
         Ok(self.view())
     }
 
-    /// Checks what came in, and puts it in its place. The inner error is for people.
+    /// Verifies the received file and moves it into its slot. Returns the release, or a message for the operator as the
+    /// inner error.
     async fn unpack(&self) -> Result<Result<String, String>, NodeError> {
         let data = self.disk.dir().to_owned();
         let keys = self.configuration.now().update_keys.clone();
@@ -244,7 +234,7 @@ impl Updates {
             };
             let place = slots::directory(&data, release);
             if release == release::own() && place.exists() {
-                // It runs from there.
+                // This process runs from that slot.
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Ok(unpacked);
             }

@@ -6,12 +6,11 @@ use crate::access::Access;
 use ringfort_base::codec;
 use ringfort_proto::access::audit::{Anchor, Chain, EntryDocument};
 
-/// A place in the chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AuditPosition {
     /// The number of an entry; 0 before the first.
     pub seq: u64,
-    /// Its hash, hexadecimal.
+    /// The entry's hash, in hexadecimal.
     pub hash: String,
 }
 
@@ -21,20 +20,19 @@ impl From<Anchor> for AuditPosition {
     }
 }
 
-/// Some entries of a chain, oldest first.
+/// Entries of a chain, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AuditPage {
-    /// Behind this entry the kept ones begin; older ones are not kept any more.
+    /// The kept entries begin after this one. Older ones were discarded.
     pub anchor: AuditPosition,
     pub entries: Vec<EntryDocument>,
-    /// The last entry of all.
+    /// The newest entry of the chain.
     pub head: AuditPosition,
-    /// Where the next page begins behind; none where this is the last.
+    /// The `after` for the next page; null on the last page.
     pub next: Option<u64>,
 }
 
 impl Access {
-    /// Entries of a chain behind the one with this number, at most `limit`.
     #[must_use]
     pub fn audit(&self, chain: Chain, after: u64, limit: usize) -> AuditPage {
         let state = self.control.state();
@@ -47,7 +45,7 @@ impl Access {
         AuditPage { anchor: anchor.into(), entries, head: head.into(), next }
     }
 
-    /// Whether a whole chain holds.
+    /// Whether the hashes of a whole chain verify.
     #[must_use]
     pub fn audit_holds(&self, chain: Chain) -> bool {
         self.control.state().audit_chain(chain).verify().is_ok()

@@ -1,6 +1,6 @@
 //! Chooses the server certificate: the customer's if files are configured, else the node's own. The cluster's authority
 //! issues the node's own for all its names and addresses, and again before expiry or when those change. A certificate
-//! is served only if it parses, matches its key and is valid now.
+//! must parse and match its key. It must also be valid now, except where a function says otherwise.
 
 pub mod uploaded;
 
@@ -30,49 +30,42 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::identity::{Identity, IdentityError, server};
 
-/// Names and addresses of one server certificate: a host of many containers has dozens, and each handshake carries all.
+/// Limit on the names and addresses in a certificate. A container host has dozens, and every handshake carries them
+/// all.
 const SERVER_NAMES_MAX: usize = 64;
-/// What the configuration says about certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CertificateOptions {
-    /// The customer's own, as PEM files.
+    /// The customer's own certificate.
     pub files: Option<Files>,
-    /// Further names and addresses for the node's own certificate.
+    /// Extra names and addresses for the node's own certificate.
     pub names: Vec<String>,
     pub listen: Vec<Listen>,
 }
 
-/// A customer's certificate with its chain, and the key.
+/// A customer's PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Files {
-    /// Certificates, the node's own first.
+    /// The chain, with the node's certificate first.
     pub certificate: PathBuf,
-    /// The private key of the first.
     pub key: PathBuf,
 }
 
-/// A certificate that may be shown.
 pub struct ServerCertificate {
-    /// For TLS.
     pub certified: Arc<CertifiedKey>,
-    /// For people.
     pub view: CertificateView,
 }
 
-/// Why a certificate cannot be shown. The one shown before stays.
+/// Why a certificate cannot be served. The previous one stays in use.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// A file of the customer's is not taken.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The authority does not work.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Not what it should be.
     #[error("{path} {reason}")]
     Unfit {
         path: PathBuf,
-        /// What is wrong and what would do.
+        /// What is wrong and how to fix it.
         reason: String,
     },
 }
@@ -95,7 +88,7 @@ impl Certificates {
         }
     }
 
-    /// The certificate to show now; issues one where the own one does not fit any more. Blocks on the disk.
+    /// The certificate to serve. Reissues the node's own if its names changed or it expires soon. Blocks.
     pub fn choose(&self, wanted: &CertificateOptions) -> Result<ServerCertificate, CertificateError> {
         match &wanted.files {
             Some(files) => customers(files),
@@ -122,7 +115,7 @@ impl Certificates {
         })
     }
 
-    /// Every name and address that this node is reached by, the surest first, as many as a certificate carries.
+    /// The names and addresses of this node, the most certain first, up to [`SERVER_NAMES_MAX`].
     fn names(&self, wanted: &CertificateOptions) -> Vec<String> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let given = wanted.names.iter().map(String::as_str);
@@ -143,8 +136,8 @@ impl Certificates {
         names
     }
 
-    /// What was issued last, where it is by this authority and valid now. Its names may be those of another day: better
-    /// than nothing where no other can be issued.
+    /// The last issued certificate, if it is from this authority and valid now. Its names may be outdated, so it is a
+    /// fallback for when no new one can be issued.
     #[must_use]
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
@@ -163,8 +156,8 @@ impl Certificates {
     }
 }
 
-/// What a node that does not run would show: the customer's, else what was issued last, also where that is not valid any more:
-/// whoever has to look at a node that fails is better asked whether to go on than not let in.
+/// The certificate for a node that is not running: the customer's, else the last issued one, even if that has expired.
+/// For someone who must inspect a failing node, a browser warning is better than no access.
 #[must_use]
 pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
     let given =
@@ -175,12 +168,12 @@ pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificat
     })
 }
 
-/// One spelling of each name: `Host.Example` and `host.example` are the same, and so are two forms of an address.
+/// Normalizes a name, because neither case nor the notation of an address matters.
 fn canonical(name: &str) -> String {
     name.parse::<IpAddr>().map_or_else(|_| name.to_ascii_lowercase(), |address| address.to_string())
 }
 
-/// The customer's certificate, checked.
+/// The customer's certificate, if it is valid now.
 pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let shown = customers_of_any_date(files)?;
     let now_ms = time::wall_ms();
@@ -195,7 +188,8 @@ pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
     Ok(shown)
 }
 
-/// The same whatever the date is: a machine that restarts after its certificate ended, or with a wrong clock, has to serve.
+/// Like [`customers`], but ignores the dates. A machine must still serve after a restart with an expired certificate or
+/// a wrong clock.
 pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
@@ -208,13 +202,12 @@ pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, Certifi
     })
 }
 
-/// What is wrong with which of two files.
 enum InvalidFile {
     Certificate(String),
     Key(String),
 }
 
-/// From PEM text to what TLS takes, with key and certificate compared.
+/// Parses the PEM text and checks that the key matches the certificate.
 fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerCertificate, InvalidFile> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(certificate)
         .collect::<Result<_, _>>()
@@ -223,7 +216,7 @@ fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerC
     let facts = certificate::read(first);
     let facts = facts.ok_or_else(|| InvalidFile::Certificate("holds a certificate that cannot be read".to_owned()))?;
     let Facts { issuer, mut names, not_before_ms, not_after_ms } = facts;
-    // An address may be there as a DNS name too.
+    // An address may also be listed as a DNS name.
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     let view = CertificateView { origin, names, issuer, not_before_ms, not_after_ms, fingerprint: fingerprint(first) };

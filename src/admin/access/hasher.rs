@@ -11,20 +11,18 @@ use ringfort_base::rng;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// Passwords hashed at once: each takes 19 MiB and a processor for tens of milliseconds.
+/// Concurrent hashes. Each takes 19 MiB and a processor for tens of milliseconds.
 const PASSWORD_HASHES_MAX: usize = 2;
-/// Further ones that wait for their turn, about a second of work; the next is answered 503. More than an address has
-/// free attempts, so that no single one fills it.
+/// Queued hashes: about a second of work. Further requests get 503. It exceeds the free attempts of an address, so that
+/// one address cannot fill the queue.
 const PASSWORD_HASHES_WAITING_MAX: usize = 32;
 
-/// Checked where there is no hash to check, so that an unknown name takes as long as a known one. Nobody's: its hash is
-/// no password's.
+/// A dummy hash that matches no password. Verifying it makes an unknown name take as long as a known one.
 const NOBODYS: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// Hashes and checks.
 pub struct Hasher {
-    /// Inside at all, working or waiting.
+    /// Counts both running and queued hashes.
     places: Arc<Semaphore>,
     working: Arc<Semaphore>,
 }
@@ -39,18 +37,12 @@ impl Default for Hasher {
 }
 
 impl Hasher {
-    /// The hash of a password, with a salt of its own.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] and others.
+    /// Hashes a password with a fresh salt.
     pub async fn hash(&self, password: Redacted<String>) -> Result<String, NodeError> {
         self.work("hashing a password", move || hash(password.reveal())).await
     }
 
-    /// Whether a password fits a hash; false after the same time where there is no hash.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] and others.
+    /// Without a hash, returns false after the same time.
     pub async fn verify(&self, password: Redacted<String>, hash: Option<String>) -> Result<bool, NodeError> {
         self.work("checking a password", move || Ok(verify(password.reveal(), hash.as_deref()))).await
     }
@@ -62,7 +54,7 @@ impl Hasher {
     ) -> Result<T, NodeError> {
         let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_full| NodeError::Busy)?;
         let turn = Arc::clone(&self.working).acquire_owned().await.map_err(|_closed| NodeError::Stopping)?;
-        // Both go with the work, which goes on also where nobody waits for it any more.
+        // The work holds both permits, because it continues even if the caller gives up.
         worker::block(doing, move || {
             let _held = (place, turn);
             work()

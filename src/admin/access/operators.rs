@@ -16,7 +16,7 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::identity::operators;
 use ringfort_store::identity::operators::{Operator, Operators};
 
-/// How often the file of operators is written again where writing it failed.
+/// Retry interval after writing the file failed.
 const OPERATORS_EVERY: Duration = Duration::from_secs(5);
 
 /// Keeps the files in `identity/` in step with the control state.
@@ -69,7 +69,7 @@ impl IdentityFiles {
         let dir = self.disk.dir().join("identity");
         let noted = wanted.clone();
         let done = worker::block("noting operators", move || {
-            // An unchanged file costs no disk at every start.
+            // Skip an unchanged file, so that a start costs no write.
             if operators::read(&dir).ok().flatten().as_ref() == Some(&noted) {
                 return Ok(());
             }

@@ -21,25 +21,24 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 
-/// Lines of the log about refused callers within [`LOG_REFUSALS_EVERY`]; the next one counts the rest.
+/// Log lines about refused callers per [`LOG_REFUSALS_EVERY`]. The next line counts the rest.
 const LOG_REFUSALS_MAX: u32 = 10;
-/// See [`LOG_REFUSALS_MAX`].
 const LOG_REFUSALS_EVERY: Duration = Duration::from_secs(60);
 
-/// Refusals of one kind.
+/// Rate-limits the log lines for one kind of refusal.
 #[derive(Default)]
 pub struct Lines(Mutex<RecentRefusals>);
 
-/// Of each kind, so that a flood of one does not hide the other.
+/// Each kind has its own log limit, so that a flood of one does not hide the others.
 pub struct Refusals {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     telemetry: Arc<Telemetry>,
     table: Mutex<Table>,
     fleets: Arc<Fleets>,
-    /// Tokens and sessions that are not known.
+    /// Unknown tokens and sessions.
     pub unknown: Lines,
-    /// Callers who are known and may not.
+    /// Known callers without the required rights.
     pub not_enough: Lines,
     /// Requests that name another host.
     pub misdirected: Lines,
@@ -63,23 +62,22 @@ impl Refusals {
         }
     }
 
-    /// A token did not open what somebody there asked for.
+    /// Counts a refused token.
     pub fn note_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
         let mut tokens = self.tokens.lock();
         tokens.note(why, from, time::steady_ms().0);
     }
 
-    /// What was refused in the last minute, where it is much.
+    /// The rejections of the last minute, if they are a large share of the requests.
     pub fn many_rejected(&self, asked: u64) -> Option<ManyRejected> {
         self.rejections.lock().many(asked, time::steady_ms().0)
     }
 
-    /// Those of the last minute, where they are many.
+    /// The refused tokens of the last minute, if there are many.
     pub fn many_tokens(&self) -> Option<ManyRefused> {
         self.tokens.lock().many(time::steady_ms().0)
     }
 
-    /// Counts that whoever asked was turned away.
     pub fn note_rejection(&self, rejection: Rejection<'_>) {
         if !rejection.counted {
             let group = Group { code: rejection.code, token_state: TokenState::None, token: None, bucket: None };
@@ -103,7 +101,7 @@ struct RecentRefusals {
 }
 
 impl Lines {
-    /// Whether to log one now, with how many were not logged before it.
+    /// `Some` if this refusal should be logged, with the number suppressed before it.
     pub fn admit(&self, now: Instant) -> Option<u64> {
         let mut lately = self.0.lock();
         if lately.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_REFUSALS_EVERY) {

@@ -19,40 +19,36 @@ pub mod claim;
 pub mod guard;
 pub mod link;
 
-/// A browser that has just signed in.
+/// A new session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session {
-    /// For its cookie; kept nowhere.
+    /// The cookie's value. It is not stored.
     pub secret: Redacted<String>,
     pub user: String,
-    /// Wall milliseconds after which it is refused.
+    /// Wall clock time.
     pub expires_ms: u64,
 }
 
-/// Why somebody is not let in. No variant tells whether an account exists.
+/// No variant reveals whether an account exists.
 #[derive(Debug, thiserror::Error)]
 pub enum SignInError {
-    /// Name, password or both.
     #[error("the name or the password is not right; you are not signed in")]
     Wrong,
-    /// The password that a user who is signed in has now.
     #[error("the current password is not right; nothing was changed")]
     WrongCurrent,
-    /// A claim code or a one-time link.
+    /// A wrong claim code or one-time link.
     #[error("this code is not right, was used already or has ended; nothing was changed; ask for a new one")]
     WrongCode,
     #[error("too many attempts; nothing was checked; try again in {retry_after_s} s")]
     TooMany {
-        /// Seconds until the next attempt is taken.
         retry_after_s: u32,
     },
-    /// The node refuses.
     #[error(transparent)]
     Node(#[from] NodeError),
 }
 
 impl Access {
-    /// Signs a user in with a password. Every sign-in is a new session.
+    /// Every sign-in starts a new session.
     pub async fn sign_in(
         &self,
         name: &str,
@@ -63,8 +59,8 @@ impl Access {
         self.begin_session(name, from, "signs in with a password", Some(proved)).await
     }
 
-    /// Makes the first user of all, an admin, with the claim code of this run, and signs it in. Of several who try at
-    /// once one succeeds.
+    /// Creates the first user, an admin, with this run's claim code, and signs it in. Only one of several concurrent
+    /// attempts succeeds.
     pub async fn claim(
         &self,
         code: &str,
@@ -85,7 +81,7 @@ impl Access {
         self.begin_session(name, from, "signs in after the claim", None).await
     }
 
-    /// Signs a user in with a one-time link, which is used up by it.
+    /// Signs a user in with a one-time link, and consumes the link.
     pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
         let attempt = self.attempt(link::THROTTLED_AS, from)?;
         let taken = self.take_link(code).await.inspect_err(|_| self.guard.lock().not_carried_out(&attempt))?;
@@ -97,11 +93,8 @@ impl Access {
         self.begin_session(&link.user, from, "signs in with a one-time link", Some(link.password_hash)).await
     }
 
-    /// Gives a signed-in user a new password, if it knows the current one; a wrong one counts as a failed sign-in. All
-    /// its sessions and sign-in links end; one session begins.
-    ///
-    /// # Errors
-    /// [`SignInError`]; [`NodeError::Unsuitable`] for whoever has no password to change.
+    /// Changes the password of a signed-in user. A wrong `current` counts as a failed sign-in. Ends all the user's
+    /// sessions and sign-in links, and starts a new session.
     pub async fn change_own_password(
         &self,
         caller: &Caller,
@@ -123,7 +116,7 @@ impl Access {
         let (begun, key, session) = new_session(&caller.name)?;
         let command = Command::ChangePassword { key, session, proved_hash, password_hash };
         match self.control.order(caller, command).await {
-            // An admin removed the user, or gave it another password, while this one was checked.
+            // An admin removed the user or changed its password during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::WrongCurrent),
             ordered => ordered?,
         };
@@ -131,7 +124,7 @@ impl Access {
         Ok(begun)
     }
 
-    /// Ends the caller's session; for anyone else there is nothing to end.
+    /// Ends the caller's session, if it has one.
     pub async fn sign_out(&self, caller: &Caller) -> Result<(), NodeError> {
         if let Some(key) = caller.session {
             self.control.order(caller, Command::RemoveSession { key }).await?;
@@ -139,7 +132,7 @@ impl Access {
         Ok(())
     }
 
-    /// Who a session belongs to, with what its user may do now.
+    /// The session's user, with its current scopes.
     pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let state = self.control.state();
@@ -157,7 +150,7 @@ impl Access {
         })
     }
 
-    /// Whether a caller who came in earlier would still be let in now, for what goes on for long.
+    /// Checks a caller again during a long-running request.
     #[must_use]
     pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
         let Some(credential) = caller.credential() else { return caller.may(need) };
@@ -168,7 +161,7 @@ impl Access {
             && credential.scopes(&state, time::wall_ms()).is_some_and(|scopes| need.met_by(scopes))
     }
 
-    /// The hash that this is the password of, if it is the user's; a wrong one, and an unknown user's, counts.
+    /// Returns the user's hash if the password matches. A wrong password or an unknown name counts as a failure.
     async fn check_password(
         &self,
         name: &str,
@@ -177,7 +170,7 @@ impl Access {
     ) -> Result<String, SignInError> {
         self.control.check_membership()?;
         let attempt = self.attempt(name, from)?;
-        // Longer ones are nobody's; they take the time of a wrong one without being worked on.
+        // Overlong input cannot match. Replace it, so that it takes the time of a wrong password without being hashed.
         let possible = name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if possible { (name, password) } else { ("", Redacted::new(String::new())) };
         let hash = self.control.state().users.get(name).map(|user| user.password_hash.clone());
@@ -197,8 +190,8 @@ impl Access {
         }
     }
 
-    /// A session for somebody who is let in; with the hash of the password that was `proved` only where that is still
-    /// the user's, for proving it takes its time.
+    /// Starts a session. If `proved` is given, it must still be the user's password hash, which may have changed during
+    /// the slow check.
     async fn begin_session(
         &self,
         user: &str,
@@ -212,7 +205,7 @@ impl Access {
             None => Command::AddSession { key, session },
         };
         match self.control.order_in_words(&signing_in(user, from), what.to_owned(), command).await {
-            // Removed, or given another password, while this one was checked.
+            // The user was removed or its password changed during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
             ordered => ordered?,
         };
@@ -220,7 +213,7 @@ impl Access {
     }
 }
 
-/// A session as its browser has it, the hash of its secret, and as it is kept.
+/// Returns the session for the browser, the hash of its secret, and the record to store.
 fn new_session(user: &str) -> Result<(Session, SessionKey, control::Session), NodeError> {
     let secret = codec::base64url(&random_secret()?);
     let made_ms = time::wall_ms();
@@ -230,7 +223,7 @@ fn new_session(user: &str) -> Result<(Session, SessionKey, control::Session), No
     Ok((Session { secret: Redacted::new(secret), user: user.to_owned(), expires_ms }, key, kept))
 }
 
-/// Somebody on their way in, for the audit.
+/// The caller that the audit log records for a sign-in.
 fn signing_in(user: &str, from: Option<IpAddr>) -> Caller {
     Caller { name: user.into(), via: Via::Session, ..Caller::anonymous(from) }
 }

@@ -1,4 +1,4 @@
-//! Users: people who sign in to the console.
+//! Manages the users who sign in to the console.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +14,18 @@ use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// A user as shown in lists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UserView {
     pub name: String,
     pub scopes: Vec<Scope>,
     pub made: String,
-    /// Whether a password opens; without one only one-time links do.
+    /// Whether the user has a password. Without one it can sign in only with one-time links.
     pub password: bool,
     pub sessions: usize,
 }
 
 impl Access {
-    /// Adds a user or gives one a new password and scopes, which ends its sessions. Returns whether it is new.
+    /// Adds a user, or replaces its password and scopes and ends its sessions. Returns whether the user is new.
     pub async fn put_user(
         &self,
         caller: &Caller,
@@ -41,12 +40,9 @@ impl Access {
         Ok(applied == Applied::Made)
     }
 
-    /// Gives a user another password; what it may do stays, its sessions and sign-in links end.
-    ///
-    /// # Errors
-    /// [`NodeError`]; that of a missing user also where it was removed meanwhile.
+    /// Changes a user's password and ends its sessions and sign-in links. Its scopes stay.
     pub async fn set_password(&self, caller: &Caller, name: &str, password: Redacted<String>) -> Result<(), NodeError> {
-        // Said before anything about the password; decided when the command is applied.
+        // Report a missing user before a weak password. The state machine checks again.
         if !self.control.state().users.contains_key(name) {
             return Err(NodeError::NotFound { what: "user", name: name.to_owned() });
         }
@@ -56,8 +52,8 @@ impl Access {
         Ok(())
     }
 
-    /// Changes what a user may do; its sessions go on. A user that is not there is added without a password: it signs
-    /// in with one-time links. Returns whether it is new.
+    /// Changes a user's scopes and keeps its sessions. A missing user is added without a password, and signs in with
+    /// one-time links. Returns whether the user is new.
     pub async fn set_scopes(&self, caller: &Caller, name: &str, scopes: Vec<Scope>) -> Result<bool, NodeError> {
         let command = if self.control.state().users.contains_key(name) {
             Command::SetScopes { name: name.to_owned(), scopes }
@@ -72,9 +68,6 @@ impl Access {
     }
 
     /// Removes a user with all its sessions and sign-in links.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`] and others.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         self.control.order(caller, Command::RemoveUser { name: name.to_owned() }).await?;
         self.end_revoked(caller).await;
@@ -87,7 +80,7 @@ impl Access {
         Invites::new(&self.control.group).remove_revoked(caller).await;
     }
 
-    /// All users by name.
+    /// Sorted by name.
     #[must_use]
     pub fn users(&self) -> Vec<UserView> {
         let state = self.control.state();
@@ -106,13 +99,11 @@ impl Access {
         state.users.iter().map(view).collect()
     }
 
-    /// Whether a password signs this user in; without one only one-time links do.
     #[must_use]
     pub fn has_password(&self, name: &str) -> bool {
         self.control.state().users.get(name).is_some_and(|user| user.password_hash != NO_PASSWORD)
     }
 
-    /// A user with a password that is good enough.
     pub(crate) async fn new_user(
         &self,
         name: &str,
@@ -123,7 +114,7 @@ impl Access {
         Ok(User { password_hash, scopes, made_ms: time::wall_ms() })
     }
 
-    /// The hash of a password that is good enough.
+    /// Checks that the password is strong enough, and hashes it.
     pub(crate) async fn hash_new(&self, name: &str, password: Redacted<String>) -> Result<String, NodeError> {
         password::check(name, password.reveal())
             .map_err(|reason| NodeError::OutOfRange { field: "password", reason })?;

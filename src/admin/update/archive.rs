@@ -1,5 +1,6 @@
-//! A release as a file: `ringfort-RELEASE-TARGET.tar.gz` with `ringfort-RELEASE-TARGET/ringfort` in it, signed by zipsign. The
-//! signature covers the name, so that no file passes for another release. How the file is called on its way does not matter.
+//! Verifies and unpacks a release file: `ringfort-RELEASE-TARGET.tar.gz`, which contains
+//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature covers that name, so a file cannot pass
+//! for another release. The name of the uploaded file does not matter.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};
@@ -15,16 +16,14 @@ use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{compressed, release};
 use ringfort_runtime::program::TARGET;
 
-/// Bytes of a name in the head of a tar entry, which begins with it.
+/// The size of the name field, which begins a tar header.
 const NAME_BYTES: usize = 100;
-/// Unpacked; a program of ours has a tenth of that.
+/// About ten times the size of the program.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
 const IS_NONE: &str = "this file is no release of Ringfort";
 
-/// Removes the gzip that was put around a release on its way. The innermost layer stays, because it carries the signature.
-///
-/// # Errors
-/// Of the disk. [`unpack`] reports what is wrong with the file.
+/// Removes gzip layers that were added in transit. The innermost layer stays, because it carries the signature. Returns
+/// only disk errors; [`unpack`] reports a bad file.
 pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
     let inner = upload.with_extension("inner");
     for _ in 1..LAYERS_MAX {
@@ -40,10 +39,11 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks the file `upload` in `directory`, gives it its name, and puts its program beside it. Returns the release.
+/// Verifies `upload`, renames it to its proper name, and extracts the program beside it in `directory`. Returns the
+/// release.
 pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
     if keys.is_empty() {
-        // Without one the library checks nothing.
+        // Without a key the library would verify nothing.
         return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
     }
     let name = name_in(upload)?;
@@ -68,7 +68,7 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
     Ok(release)
 }
 
-/// What the release calls itself: the directory that its first entry is in. Reads all of it, to see that it is whole.
+/// The name of the directory of the archive's first entry. Reads the whole archive to check that it is intact.
 fn name_in(path: &Path) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("the file cannot be read: {error}");
     let mut file = File::open(path).map_err(unreadable)?;

@@ -1,5 +1,5 @@
-//! What a machine does for an update: gets the release from another machine, has it look at this machine's files, restarts with
-//! it when its turn has come, and tells how that went. What comes next is decided by `proto::control::update`.
+//! Does this machine's part of an update: copies the release from another machine, runs its preflight check, restarts
+//! with it in turn, and reports the result. `proto::control::update` decides each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -31,34 +31,34 @@ use ringfort_runtime::{procfs, worker};
 use ringfort_store::slots;
 use ringfort_store::slots::{Slots, Trial};
 
-/// Bytes of a release that one machine gives another at a time.
+/// Bytes of a release per request between machines.
 const RELEASE_PIECE_BYTES: u64 = 1024 * 1024;
-/// The way back goes on without a machine that is missing for so long.
+/// A rollback proceeds without a machine that has been missing for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(15);
-/// The same for one that may be restarting for the rollout: as long as its start may take.
+/// The same for a machine that may be restarting for the rollout: the longest that a start may take.
 const RESTART_MAX: Duration = Duration::from_secs(180);
-/// How long the way back stays open where nobody finishes an update.
+/// How long a rollback stays possible if nobody finishes the update.
 const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Has a program look at the files and the configuration of a machine that runs, instead of starting.
+/// This variable makes the program check the files and the configuration of a running machine instead of starting.
 pub const PREFLIGHT: &str = "RINGFORT_REHEARSAL";
-/// The release of the program that was installed, where another one runs.
+/// This variable holds the installed release while a different one runs.
 pub const INSTALLED: &str = "RINGFORT_INSTALLED";
 
 const TICK: Duration = Duration::from_secs(1);
-/// Where nothing is to be done: only the time of the way back runs out.
+/// The check interval while idle. Only the rollback window can expire then.
 const REST: Duration = Duration::from_secs(3600);
-/// For reading a configuration and the control journal.
+/// The time for the new program to read the configuration and the control journal.
 const PREFLIGHT_PATIENCE: Duration = Duration::from_secs(60);
-/// Letters of what a program said that ended.
+/// Limit on the error message of a failed preflight.
 const REASON_BYTES_MAX: usize = 500;
 
 fn installed() -> String {
     std::env::var(INSTALLED).unwrap_or_else(|_none| release::own().to_owned())
 }
 
-/// How old an update is at least. Closing the way back is final, so a jump of the clock does not count. If a wrong clock dated the
-/// update, the uptime stands in: the update restarted this process.
+/// A lower bound on an update's age. Closing the rollback window is final, so a clock jump does not count. If a wrong
+/// clock dated the update, the uptime is used, because the update restarted this process.
 fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration {
     if dates::is_too_early(begun_ms) || dates::is_future(begun_ms, now_ms) {
         return uptime;
@@ -66,12 +66,12 @@ fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration 
     Duration::from_millis(trusted.now_ms(begun_ms).saturating_sub(begun_ms))
 }
 
-/// Since when this machine has missed each of the others.
+/// Since when each peer has been missing.
 #[derive(Default)]
 struct Missing(BTreeMap<NodeId, Instant>);
 
 impl Missing {
-    /// Notes who is missing now, and returns those that are down.
+    /// Records the missing nodes, and returns those that count as down.
     fn down(&mut self, missing: &BTreeSet<NodeId>, rollout: &Rollout) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| missing.contains(node));
         let is_down = |node: &NodeId| {
@@ -107,7 +107,7 @@ impl Updates {
                 }
             };
             if pause > TICK {
-                // Nobody looks during a rest.
+                // Nodes are not watched during a long pause, so these times would be stale.
                 missing = Missing::default();
             }
             tokio::select! {
@@ -153,7 +153,7 @@ impl Updates {
         self.act(rollout.next_action(me, &state.members, local), rollout, away_ms).await
     }
 
-    /// Returns how long to wait before the next look.
+    /// Returns how long to wait before the next check.
     async fn act(&self, action: Action, rollout: &Rollout, away_ms: u64) -> Result<Duration, NodeError> {
         let state = self.control.state();
         let me = self.cluster.who.node;
@@ -228,7 +228,7 @@ impl Updates {
         self.control.order(&me, Command::Update(command)).await.map(|_applied| ())
     }
 
-    /// The way back closes by itself; the first machine sees to it.
+    /// Finishes the update when the rollback window expires. The first member does this.
     async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
         let is_over =
             age(rollout.begun_ms, self.clock.time_to_remove(), time::wall_ms(), self.cluster.started.elapsed())
@@ -243,12 +243,12 @@ impl Updates {
         Ok(())
     }
 
-    /// Removes releases that nobody goes back to.
+    /// Removes the releases that no update or rollback needs.
     pub(super) async fn tidy_releases(&self) {
         let state = self.control.state();
         let data = self.disk.dir().to_owned();
         let tidy = move || {
-            // What comes in is tidied by whoever takes it in.
+            // The receiver of a release cleans up `incoming` itself.
             let preview = state.waiting_release().map(|(preview, ..)| preview.release);
             let mut kept = vec![release::own(), "incoming"];
             kept.extend(preview.as_deref());
@@ -265,7 +265,8 @@ impl Updates {
         }
     }
 
-    /// Gets the release from another machine; whether anything came of it. One that is no good here is reported.
+    /// Copies the release from another machine, and reports a failure if it is unusable here. Returns false if no
+    /// machine could supply it.
     async fn get_ready(&self, rollout: &Rollout) -> Result<bool, NodeError> {
         let Some(file) = rollout.file else {
             let reason = format!(
@@ -287,7 +288,7 @@ impl Updates {
         Ok(false)
     }
 
-    /// Whether another machine had all of it.
+    /// Returns whether `from` supplied the whole file.
     async fn copy_release(&self, from: NodeId, release: &str, wanted: ReleaseFile) -> Result<bool, NodeError> {
         let path = self.incoming().await?.join("upload");
         let mut offset = 0;
@@ -311,10 +312,10 @@ impl Updates {
         worker::block("copying a release", move || Ok(about(&path).map_err(io_error)? == wanted)).await
     }
 
-    /// A piece of the signed file for another machine; nothing where it is not here.
+    /// A piece of the signed file for another machine, or `Nothing` if this machine lacks it.
     pub async fn release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
         let data = self.disk.dir().to_owned();
-        // Another name may lead anywhere.
+        // The name becomes a path, so an invalid one could point anywhere.
         if !release::is_one(&release) {
             return DiagnosisResponse::Nothing;
         }
@@ -333,11 +334,11 @@ impl Updates {
             .map_or(DiagnosisResponse::Nothing, |piece| DiagnosisResponse::ReleasePiece(Blob(piece.into())))
     }
 
-    /// Has the new program read the configuration and the files of this machine, before anything stops.
+    /// Has the new program check this machine's configuration and files before anything stops.
     async fn preflight(&self, release: &str) -> Result<(), String> {
         let program = slots::program(self.disk.dir(), release);
         if !program.exists() {
-            // The installed one, which this machine has run.
+            // It is the installed release, which has already run on this machine.
             return Ok(());
         }
         let mut command = process::Command::new(program);

@@ -1,4 +1,4 @@
-//! An update as people and programs see it.
+//! Builds the status of an update for the API and the console.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,20 @@ use ringfort_proto::control::update::preview::Preview;
 use ringfort_proto::control::update::{Progress, Rollout, Stage};
 use ringfort_runtime::cluster::status::is_synced;
 
-/// A restart with what comes before and after it, besides the probation.
+/// The estimated time for one machine's restart, without the probation.
 const RESTART_S: u64 = 5;
 
-/// Releases in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UpdateView {
-    /// That of the machine that was asked.
+    /// The release of the machine that answers.
     pub release: &'static str,
-    /// What is written, every machine of this release can read.
+    /// Every machine that runs this release can read all that the cluster writes.
     pub formats: String,
     /// The format level of the cluster.
     pub level: u8,
     /// The release that `rollback` can still bring back.
     pub way_back: Option<String>,
-    /// Whether the vendor can be asked for a newer one.
+    /// Whether a vendor is configured that can be asked for a newer release.
     pub asks_vendor: bool,
     pub update: Option<RolloutView>,
 }
@@ -38,21 +37,20 @@ pub struct RolloutView {
     pub release: String,
     pub before: String,
     pub begun: String,
-    /// It leads back to an older release.
+    /// Whether it goes back to an older release.
     pub is_rollback: bool,
     /// The release was only checked. `resume` begins the update, and `cancel` changes nothing.
     pub is_preview: bool,
     /// `waiting`, `going`, `stopped`, `complete` or `finished`.
     pub state: &'static str,
-    /// What the next machine waits for, for people.
+    /// A phrase that names what the next machine waits for.
     pub waits_for: Option<String>,
-    /// About how long it still takes.
+    /// An estimate.
     pub seconds_left: u64,
-    /// In the order in which they restart.
+    /// In restart order.
     pub machines: Vec<MachineView>,
 }
 
-/// A machine in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MachineView {
     pub id: u64,
@@ -60,15 +58,14 @@ pub struct MachineView {
     pub release: String,
     /// `preparing`, `ready`, `restarting`, `updated` or `failed`.
     pub state: &'static str,
-    /// Milliseconds without an answer from it.
+    /// How long it did not answer during its restart.
     pub away_ms: Option<u64>,
-    /// Requests that it answered with an error since.
+    /// Requests that it answered with an error after its restart.
     pub failed_requests: Option<u64>,
     pub reason: Option<String>,
 }
 
 impl Updates {
-    /// Releases in the cluster, and how the last update stands.
     #[must_use]
     pub fn view(&self) -> UpdateView {
         let state = self.control.state();

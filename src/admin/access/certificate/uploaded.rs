@@ -49,10 +49,8 @@ impl Uploads {
         }
     }
 
-    /// Shows this certificate to new connections. `key` may be empty if `certificate` has the key too.
-    ///
-    /// # Errors
-    /// The two do not fit or are not valid now, or this machine cannot show them.
+    /// Serves this certificate to new connections. `key` may be empty if `certificate` includes the key. The two must
+    /// match and be valid now.
     pub async fn put(&self, caller: &Caller, certificate: &[u8], key: &[u8]) -> Result<CertificateView, NodeError> {
         match self.configuration.now().certificate.as_ref().map(|shown| shown.origin) {
             None => return Err(Reason::Conflict.because("this machine does not listen for HTTPS").into()),
@@ -67,10 +65,7 @@ impl Uploads {
         Ok(view)
     }
 
-    /// Goes back to the certificate of the cluster's authority.
-    ///
-    /// # Errors
-    /// None was uploaded.
+    /// Goes back to the certificate from the cluster's authority.
     pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
         if !self.path.exists() {
             return Err(Reason::NotFound.because("no certificate was uploaded to this machine").into());

@@ -1,5 +1,5 @@
-//! The table of refused requests: who was refused what, since when. It holds names that the cluster gave out and valid
-//! bucket names, and nothing else of a request.
+//! Counts refused requests by code, token and bucket. The table holds only names that the cluster issued and valid
+//! bucket names, and no other text from a request.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,14 +19,14 @@ use ringfort_proto::kv::key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 
-/// What a request showed to get in.
+/// The credential that a request presented.
 #[derive(Debug, Clone)]
 pub enum Shown {
-    /// No token: nothing, a session, or the control socket.
+    /// No token: the caller is anonymous, has a session, or uses the control socket.
     Nothing { is_let_in: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of a token that opens nothing.
+    /// The hash of an invalid token.
     Invalid([u8; 32]),
 }
 
@@ -62,7 +62,7 @@ pub struct RefusalView {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RefusalsView {
-    /// Those that keep failing first, then the latest.
+    /// The groups that keep failing come first, then the latest.
     pub refused: Vec<RefusalView>,
     pub unanswered: Vec<Unanswered>,
 }
@@ -133,7 +133,7 @@ impl Refusals {
                 },
             },
         };
-        // A stranger must not get words of their own into a report.
+        // An unauthenticated caller must not get arbitrary text into a report.
         let is_let_in = matches!(shown, Shown::Token(_) | Shown::Nothing { is_let_in: true });
         let bucket = bucket
             .filter(|name| key::check_bucket_name(name).is_ok() && (is_let_in || state.buckets.contains_key(*name)));

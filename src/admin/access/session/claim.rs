@@ -7,17 +7,16 @@ use ringfort_base::redact::Redacted;
 use ringfort_runtime::caller::random_secret;
 use ringfort_runtime::error::NodeError;
 
-/// What wrong codes count under, which can be no user's name.
+/// The account under which wrong codes are throttled. It is not a valid user name.
 pub(super) const THROTTLED_AS: &str = "<claim>";
 
-/// No letters or digits that are taken for one another: I and 1, O and 0.
+/// Omits the characters that are easily confused: I and 1, O and 0.
 const ALPHABET: &[u8; 32] = b"ABCDEFGHJKLMNPQRSTUVWXYZ23456789";
-/// Of 5 random bits each: 80 together.
+/// Each has 5 random bits, 80 in total.
 const SYMBOLS: usize = 16;
-/// For reading it aloud.
+/// Symbols per group, for reading aloud.
 const GROUP: usize = 4;
 
-/// A code.
 pub struct Claim {
     code: Redacted<String>,
 }
@@ -31,12 +30,12 @@ impl Claim {
     }
 
     fn fits(&self, given: &str) -> bool {
-        // Compared as hashes, so that the time tells nothing of the code.
+        // Compare hashes, so that timing reveals nothing about the code.
         normal_hash(given) == normal_hash(self.code.reveal())
     }
 }
 
-/// People type lower case, spaces, and no hyphens.
+/// Ignores case, spaces and hyphens.
 fn normal_hash(code: &str) -> [u8; 32] {
     let symbols: String = code.chars().filter(|c| !matches!(c, '-' | ' ')).collect();
     checksum::sha256(&[symbols.to_uppercase().as_bytes()])
@@ -49,10 +48,7 @@ impl Access {
         self.control.state().users.is_empty()
     }
 
-    /// The code that makes the first user, four groups of four; none where there is a user. The same until it is used.
-    ///
-    /// # Errors
-    /// Where the kernel has no entropy yet.
+    /// The claim code, in four groups of four. It stays the same until it is used. `None` once a user exists.
     pub fn claim_code(&self) -> Result<Option<Redacted<String>>, NodeError> {
         if !self.is_unclaimed() {
             return Ok(None);
@@ -62,7 +58,7 @@ impl Access {
         Ok(Some(claim.get_or_insert(fresh).code.clone()))
     }
 
-    /// Says the code where the one who started this process reads it: the terminal, or the service manager's journal.
+    /// Logs the code, for whoever started this process to read in the terminal or the service manager's journal.
     pub fn announce_claim(&self) {
         match self.claim_code() {
             Ok(Some(code)) => {
@@ -79,7 +75,7 @@ impl Access {
         self.is_unclaimed() && claim.as_ref().is_some_and(|claim| claim.fits(code))
     }
 
-    /// There is a user: the code is no longer good, also not when all users are removed again.
+    /// Discards the code, so that it stays invalid even if all users are removed later.
     pub(crate) fn close_claim(&self) {
         *self.claim.lock() = None;
     }

@@ -13,59 +13,55 @@ use ringfort_proto::access::throttle::{Key, Rule, Throttle};
 use ringfort_proto::control::Command;
 use ringfort_runtime::caller::Caller;
 
-/// Failed sign-ins of one account from one address before each costs a wait: typing mistakes are free.
+/// Failures per account and address before waits begin. They allow for typing mistakes.
 const SIGN_IN_FREE_PER_ACCOUNT: u32 = 5;
 /// The longest wait for one account from one address: about 300 guesses a day.
 const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
-/// Failed sign-ins of one address before each costs a wait: several people may share it.
+/// Failures per address before waits begin. Several people may share an address.
 const SIGN_IN_FREE_PER_ADDRESS: u32 = 20;
-/// The longest wait of one address: others behind it must get a turn.
+/// The longest wait for one address. Others who share it must get a turn.
 const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
 /// The first wait; each further failure doubles it.
 const SIGN_IN_WAIT_FIRST: Duration = Duration::from_secs(1);
-/// Failures are forgotten after this much quiet: longer than any wait.
+/// Failures are forgotten after this long without another. It exceeds every wait.
 const SIGN_IN_FORGET: Duration = Duration::from_secs(1800);
-/// Accounts and addresses remembered for it, about 2 MiB; beyond it the one not seen for longest is forgotten.
+/// Limit on throttle records, about 2 MiB. Beyond it the least recently seen is evicted.
 const SIGN_IN_RECORDS_MAX: usize = 20_000;
-/// At most one entry a minute tells of the failed sign-ins of one account from one address; the next counts the rest.
+/// The audit log gets at most one entry per account and address in this time. The next entry counts the rest.
 const AUDIT_FAILURES_EVERY: Duration = Duration::from_secs(60);
-/// How long such an entry may wait beyond that minute.
+/// The longest extra delay of such an entry.
 const AUDIT_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Accounts and addresses told apart in that; the others count together, so that nobody floods the audit.
+/// Pairs of account and address that get their own entry. The rest share one, so that nobody can flood the audit log.
 const AUDIT_FAILURES_APART_MAX: usize = 8;
 
-/// An attempt that was taken.
+/// An attempt that the throttle allowed.
 pub struct Attempt {
     account: Key,
     address: Key,
 }
 
-/// Failures told apart in the audit: as whom or with what, and the address.
+/// A group of failures in the audit log: the account or method, and the address.
 type Failed = (String, Option<IpAddr>);
 
-/// Who was wrong how often.
 pub struct Guard {
     secret: HmacKey,
     throttle: Throttle,
-    /// Failures not yet in the audit, by what is told apart; the last who came when there was no more room, together.
-    /// They stay until the audit has them.
+    /// Failures not yet in the audit log, by group. Those of groups that did not fit are counted in `others`. Both stay
+    /// until the log has them.
     untold: BTreeMap<Failed, u64>,
     others: u64,
     told_ms: u64,
 }
 
 impl Guard {
-    /// Knows nobody; the secret keeps others from aiming at a record.
+    /// `secret` keys the hashes, so that an attacker cannot target a record.
     #[must_use]
     pub fn new(secret: &[u8; 32]) -> Self {
         let throttle = Throttle::new(SIGN_IN_RECORDS_MAX, time::millis(SIGN_IN_FORGET));
         Self { secret: HmacKey::new(secret), throttle, untold: BTreeMap::new(), others: 0, told_ms: 0 }
     }
 
-    /// Takes an attempt, unless this account from this address, or this address, has to wait.
-    ///
-    /// # Errors
-    /// [`SignInError::TooMany`].
+    /// Allows an attempt, unless the address or the account from that address has to wait.
     pub fn begin(&mut self, account: &str, from: Option<IpAddr>, now_ms: u64) -> Result<Attempt, SignInError> {
         let address = network(from);
         let attempt = Attempt {
@@ -83,13 +79,12 @@ impl Guard {
         begun.map(|()| attempt).map_err(|wait| SignInError::TooMany { retry_after_s: seconds(wait.ms) })
     }
 
-    /// Whoever it is knows the secret of this account.
     pub fn succeeded(&mut self, attempt: &Attempt) {
         self.throttle.forget(&attempt.account);
         self.throttle.take_back(&attempt.address);
     }
 
-    /// It says nothing about whoever tried.
+    /// Takes back an attempt whose secret was never checked.
     pub fn not_carried_out(&mut self, attempt: &Attempt) {
         self.throttle.take_back(&attempt.account);
         self.throttle.take_back(&attempt.address);
@@ -106,7 +101,7 @@ impl Guard {
         }
     }
 
-    /// What the audit should be told now: at most once in [`AUDIT_FAILURES_EVERY`].
+    /// The audit entries that are due, at most once per [`AUDIT_FAILURES_EVERY`].
     fn tell(&mut self, now_ms: u64) -> Vec<(Option<Failed>, u64)> {
         let nothing = self.untold.is_empty() && self.others == 0;
         let told_lately = self.told_ms != 0 && now_ms < self.told_ms + time::millis(AUDIT_FAILURES_EVERY);
@@ -118,7 +113,7 @@ impl Guard {
         apart.chain((self.others > 0).then_some((None, self.others))).collect()
     }
 
-    /// The audit has this many of them.
+    /// Subtracts failures that the audit log has recorded.
     fn told(&mut self, failed: Option<&Failed>, count: u64) {
         let Some(failed) = failed else {
             self.others = self.others.saturating_sub(count);
@@ -133,7 +128,7 @@ impl Guard {
     }
 }
 
-/// An entry of the audit, and from where.
+/// The address and text of an audit entry.
 fn in_words(failed: Option<&Failed>, count: u64) -> (Option<IpAddr>, String) {
     match failed {
         Some((how, from)) => (*from, format!("{count} failed to sign in {how}")),
@@ -141,7 +136,7 @@ fn in_words(failed: Option<&Failed>, count: u64) -> (Option<IpAddr>, String) {
     }
 }
 
-/// Where somebody comes from: a whole /64 is one customer's, so it counts as one address (RFC 6177).
+/// The throttle's key for an address. An IPv6 /64 counts as one address, because it belongs to one customer (RFC 6177).
 fn network(from: Option<IpAddr>) -> [u8; 17] {
     let (kind, bits) = match from.map(|from| from.to_canonical()) {
         None => (0, 0),
@@ -156,14 +151,13 @@ fn network(from: Option<IpAddr>) -> [u8; 17] {
 }
 
 impl Access {
-    /// Takes an attempt to get in, unless this account from this address, or this address, has to wait.
     pub(super) fn attempt(&self, account: &str, from: Option<IpAddr>) -> Result<Attempt, SignInError> {
         self.guard.lock().begin(account, from, self.steady_ms())
     }
 
-    /// Counts a failure and tells the audit of it, now or within a minute.
+    /// Counts a failure and records it in the audit log, at once or within a minute.
     pub(super) async fn note_failure(&self, account: &str, from: Option<IpAddr>) {
-        // What was given as a name may be a password: it is repeated only where it is a name.
+        // The given name may be a password, so it is logged only if such a user exists.
         let how = match account {
             claim::THROTTLED_AS => "with a claim code".to_owned(),
             link::THROTTLED_AS => "with a one-time link".to_owned(),
@@ -174,8 +168,7 @@ impl Access {
         self.audit_failures().await;
     }
 
-    /// Tells the audit of failures that wait for it. What it does not take, or where nobody waits for it to the end, is
-    /// told again in a minute.
+    /// Writes the pending failures to the audit log. If that fails or is cancelled, they are retried in a minute.
     pub(crate) async fn audit_failures(&self) {
         let lines = self.guard.lock().tell(self.steady_ms());
         for (failed, count) in lines {
@@ -187,12 +180,11 @@ impl Access {
         }
     }
 
-    /// Milliseconds of the monotonic clock.
     fn steady_ms(&self) -> u64 {
         time::millis(time::mono().saturating_duration_since(self.cluster.started))
     }
 
-    /// Adds the failed sign-ins that wait for it to the audit log, until the node stops.
+    /// Writes pending failures to the audit log until the node stops.
     pub async fn run(self: Arc<Self>) {
         while tokio::time::timeout(AUDIT_CHECK_EVERY, self.stopping.begun()).await.is_err() {
             self.audit_failures().await;
@@ -210,7 +202,7 @@ mod tests {
         Some(text.parse().unwrap())
     }
 
-    /// Has it told, and taken.
+    /// Takes the due entries and marks them as recorded.
     fn told(guard: &mut Guard, now_ms: u64) -> Vec<String> {
         let mut lines = Vec::new();
         for (failed, count) in guard.tell(now_ms) {
@@ -268,7 +260,7 @@ mod tests {
         }
         let refused = guard.tell(5);
         assert_eq!(refused.iter().map(|(_, count)| count).sum::<u64>(), 40);
-        // Others go on meanwhile, and one of the lines is taken after all.
+        // Meanwhile another failure arrives, and one of the entries is recorded after all.
         guard.count(ann());
         guard.told(Some(&ann()), 20);
         assert!(guard.tell(6).is_empty(), "not before its time");

@@ -1,5 +1,5 @@
-//! One-time sign-in links: an admin asks for one in a user's name, and whoever opens it first is signed in as that user.
-//! Kept in memory only, as hashes; a restart ends them all.
+//! One-time sign-in links. An admin creates one for a user, and whoever opens it first is signed in as that user. Only
+//! their hashes are kept, in memory, so a restart invalidates them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,10 +12,10 @@ use ringfort_proto::control::{Command, Refused, State};
 use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::error::NodeError;
 
-/// One-time sign-in links that wait to be used; each is asked for by an admin.
+/// Limit on unused links. Only admins create them.
 const SIGN_IN_LINKS_MAX: usize = 64;
 
-/// What wrong codes count under, which can be no user's name.
+/// The account under which wrong codes are throttled. It is not a valid user name.
 pub(super) const THROTTLED_AS: &str = "<link>";
 
 pub(super) struct Link {
@@ -39,24 +39,20 @@ impl Link {
     }
 }
 
-/// Links that wait to be used, by the hash of their code.
+/// Unused links, by the hash of their code.
 #[derive(Default)]
 pub struct Links(BTreeMap<[u8; 32], Link>);
 
-/// A link that has just been made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignInLink {
-    /// Its secret part; kept nowhere.
+    /// Not stored.
     pub code: Redacted<String>,
-    /// Wall milliseconds after which it is refused.
+    /// Wall clock time.
     pub expires_ms: u64,
 }
 
 impl Access {
-    /// Makes a one-time link that signs in as a user.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`], or [`Refused::Full`] where too many wait to be used.
+    /// Creates a one-time link for a user. Fails with [`Refused::Full`] if too many are unused.
     pub async fn make_link(&self, caller: &Caller, user: &str, ttl: Duration) -> Result<SignInLink, NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();

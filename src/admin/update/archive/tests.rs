@@ -1,4 +1,4 @@
-//! Files that people bring instead of a release, each with its own sentence.
+//! Tests that each kind of wrong release file gets its own error message.
 
 use std::fs;
 use std::fs::File;
