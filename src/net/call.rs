@@ -1,5 +1,6 @@
-//! A node's HTTP request to another server. Whoever defines one must not reach what only this machine reaches: so a call goes to
-//! loopback or to a host that the configuration names. Only a source follows redirects.
+//! Sends a node's HTTP requests to other servers. A user who defines one must not reach what only this machine can
+//! reach, so a request goes only to loopback or to a host that the configuration names. Only a source follows
+//! redirects.
 
 pub mod session;
 
@@ -23,13 +24,13 @@ use crate::resolve;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::time;
 
-/// For a connection, and again for its handshake; then another node tries.
+/// Applies to the connection, and again to its handshake. After that another node tries.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest `Retry-After` that is heeded. A wrong header must not stop a sender for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// How long a server wants no further request (RFC 9110, 10.2.3). A date counts from the server's own clock if it names that.
+/// Parses `Retry-After` (RFC 9110, 10.2.3). A date is relative to the response's `Date` header, if there is one.
 #[must_use]
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
@@ -56,7 +57,7 @@ pub struct Endpoint {
     pub is_tls: bool,
 }
 
-/// Clouds hand out the credentials of a machine at such an address.
+/// Clouds serve a machine's credentials at such an address.
 #[must_use]
 pub fn is_link_local(address: &SocketAddr) -> bool {
     match address.ip().to_canonical() {
@@ -92,10 +93,7 @@ impl Endpoint {
         Ok(Self { uri, host, port, is_tls })
     }
 
-    /// Where a redirect of this server leads.
-    ///
-    /// # Errors
-    /// For people. It quotes only the host and port of `url`.
+    /// The target of a redirect from this server. The error message quotes only the host and port of `url`.
     pub fn redirected(&self, url: &str, may_call: &[String]) -> Result<Self, String> {
         let next = Self::new(url, may_call).map_err(|why| format!("its new address is refused: {why}"))?;
         if self.is_tls && !next.is_tls {
@@ -113,23 +111,17 @@ impl Endpoint {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }
 
-    /// A name must not lead to a link-local address.
+    /// A name must not resolve to a link-local address.
     fn may_lead_to(&self, address: &SocketAddr) -> bool {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }
 
-    /// Connects; `authorities` are the PEM certificates that HTTPS is checked by.
-    ///
-    /// # Errors
-    /// For people. The program got no request.
+    /// Connects, and verifies HTTPS against `authorities`. After an error the server has received no request.
     pub async fn connect(&self, authorities: Vec<CertificateDer<'static>>) -> Result<Box<dyn Stream>, String> {
         self.connect_to(&self.host, authorities).await
     }
 
-    /// The same to a server whose certificate has this name.
-    ///
-    /// # Errors
-    /// As [`Self::connect`].
+    /// Like [`Self::connect`], but the server's certificate must have `name`.
     pub async fn connect_to(
         &self,
         name: &str,
@@ -143,7 +135,7 @@ impl Endpoint {
         }
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await;
         let stream = stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?;
-        // On a long line, the end of a request must not wait for an acknowledgement.
+        // On a high-latency link, the end of a request must not wait for an acknowledgement.
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
         if !self.is_tls {
             return Ok(Box::new(stream));
@@ -158,10 +150,8 @@ impl Endpoint {
         Ok(Box::new(stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?))
     }
 
-    /// Sends one request, and returns when the head of the response has come. It sets no time limit.
-    ///
-    /// # Errors
-    /// For people. The server may have got the request.
+    /// Sends one request and returns when the response's headers arrive, with no time limit. After an error the server
+    /// may have received the request.
     pub async fn request(
         &self,
         stream: Box<dyn Stream>,
@@ -174,7 +164,7 @@ impl Endpoint {
             .uri(format!("{}{query}", self.uri.path()))
             .header(header::HOST, self.uri.authority().map_or("", |authority| authority.as_str()))
             .header(header::CONNECTION, "close");
-        // Many servers want the length of a POST even where it is 0.
+        // Many servers require the length of a POST even if it is 0.
         if method != Method::GET {
             request = request.header(header::CONTENT_LENGTH, body.len());
         }
@@ -188,10 +178,8 @@ impl Endpoint {
         Ok(Response { status: head.status, headers: head.headers, body, connection })
     }
 
-    /// Sends a POST without a body; returns the status, the beginning of the answer and its [`retry_after`].
-    ///
-    /// # Errors
-    /// For people. The program may have got the request.
+    /// Sends a POST without a body. Returns the status, the beginning of the response and its [`retry_after`]. After an
+    /// error the program may have received the request.
     pub async fn post(
         &self,
         stream: Box<dyn Stream>,
@@ -210,7 +198,7 @@ impl Endpoint {
 
 type Http1 = http1::Connection<TokioIo<Box<dyn Stream>>, Full<Bytes>>;
 
-/// A connection that works only while its request is awaited, so it needs no task and ends with its response.
+/// A connection that is polled only while its request is awaited, so it needs no task and ends with its response.
 struct Connection(Option<Box<Http1>>);
 
 impl Connection {
@@ -229,7 +217,7 @@ impl Connection {
     }
 }
 
-/// A response whose body is still on its way.
+/// A response whose body has not been read yet.
 pub struct Response {
     pub status: StatusCode,
     pub headers: HeaderMap,
@@ -247,15 +235,12 @@ impl Response {
         }
     }
 
-    /// The next piece of the body; none at its end.
-    ///
-    /// # Errors
-    /// For people: the body broke off.
+    /// The next piece of the body, or `None` at its end. Fails if the body is truncated.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
         match self.connection.drive(self.body.frame()).await {
             Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
             Some(Err(error)) if self.has_end() => Err(error.to_string()),
-            // Such a body ends with its connection, which many servers close without telling TLS.
+            // Such a body ends with its connection, which many servers close without a TLS `close_notify`.
             Some(Err(_)) | None => Ok(None),
         }
     }

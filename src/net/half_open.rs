@@ -5,15 +5,14 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 
-/// Bytes of the kernel's list of connections that are looked through: about 25,000 of them.
+/// Read limit for the kernel's list of connections: about 25,000 entries.
 const CONNECTIONS_LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// The kernel's lists of connections.
 const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// `TCP_SYN_RECV`, as those lists write it.
 const SYN_RECEIVED: &str = "03";
 
-/// Their addresses; none where the kernel does not say. Blocks.
+/// The remote addresses of half-open connections. Empty if the kernel's lists cannot be read. Blocks.
 #[must_use]
 pub fn callers() -> BTreeSet<IpAddr> {
     let lists = LISTS.into_iter().filter_map(|list| File::open(list).ok());
@@ -22,7 +21,8 @@ pub fn callers() -> BTreeSet<IpAddr> {
     lines.filter_map(|line| caller(&line)).collect()
 }
 
-/// `line`: number, local address, remote address, state. An address is in words of 32 bits, in the processor's byte order.
+/// The columns are number, local address, remote address and state. An address consists of 32-bit words in native byte
+/// order.
 fn caller(line: &str) -> Option<IpAddr> {
     let mut columns = line.split_whitespace().skip(2);
     let (hex, _port) = columns.next()?.split_once(':')?;

@@ -1,17 +1,16 @@
-//! The addresses of this machine, as the kernel lists them in `/proc/net`: without libc's `getifaddrs`, which would need
-//! `unsafe`. Where a list is missing, as in gVisor or an empty root, the address that this machine sends from is taken.
+//! Reads this machine's addresses from `/proc/net`, because libc's `getifaddrs` would need `unsafe`. If a list is
+//! missing, as in gVisor or an empty root, it uses the source address of the default route.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// Flags of an IPv6 address (`linux/if_addr.h`): temporary, deprecated, tentative. None of them is one to be reached by.
+/// The IPv6 flags temporary, deprecated and tentative (`linux/if_addr.h`). Peers should not use such an address.
 const PASSING: u32 = 0x01 | 0x20 | 0x40;
 
-/// Far away, for whoever asks by which address this machine would send there: reserved for documentation (RFC 5737, RFC 3849).
+/// Remote addresses for finding the source address. They are reserved for documentation (RFC 5737, RFC 3849).
 const FAR_4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-/// See [`FAR_4`].
 const FAR_6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
-/// Addresses that other machines may reach this one by: no loopback, no link-local, nothing temporary. In order.
+/// The addresses at which other machines may reach this one, sorted. Excludes loopback, link-local and temporary ones.
 #[must_use]
 pub fn addresses() -> Vec<IpAddr> {
     let read = |path: &str| std::fs::read_to_string(path).ok();
@@ -24,11 +23,11 @@ pub fn addresses() -> Vec<IpAddr> {
     all
 }
 
-/// The address that packets to this one would leave from. Connecting a UDP socket chooses it and sends nothing (udp(7)).
+/// The source address for packets to `to`. Connecting a UDP socket selects it and sends nothing (udp(7)).
 fn sends_from(to: IpAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
-    // Any port: none is spoken to.
+    // The port does not matter.
     socket.connect(SocketAddr::new(to, 9)).ok()?;
     let from = socket.local_addr().ok()?.ip();
     let is_local = match from {
@@ -38,7 +37,7 @@ fn sends_from(to: IpAddr) -> Option<IpAddr> {
     (!is_local && !from.is_unspecified()).then_some(from)
 }
 
-/// `|-- 10.0.0.5` and in the next line `/32 host LOCAL`: an address of this machine.
+/// A local address is a line such as `|-- 10.0.0.5` followed by `/32 host LOCAL`.
 fn ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
     let lines = fib_trie.lines().map(str::trim_start);
     let pairs = lines.clone().zip(lines.skip(1)).filter(|(_, next)| next.starts_with("/32 host LOCAL"));
@@ -46,7 +45,7 @@ fn ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
     found.filter(|address| !address.is_loopback() && !address.is_link_local())
 }
 
-/// Address as 32 hex digits, device number, prefix length, scope, flags, device.
+/// The columns are address (32 hex digits), device number, prefix length, scope, flags and device.
 fn ipv6(if_inet6: &str) -> impl Iterator<Item = Ipv6Addr> {
     if_inet6.lines().filter_map(|line| {
         let mut words = line.split_whitespace();

@@ -4,27 +4,26 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::IpAddr;
 
-/// Bytes of the kernel's list of neighbours that are read: the thousand that it keeps at most, of 80 bytes each, and some.
+/// Read limit for the neighbour table. The kernel keeps at most about a thousand entries of 80 bytes.
 const NEIGHBOURS_BYTES_MAX: u64 = 128 * 1024;
 
-/// The kernel's list of IPv4 neighbours.
 const LIST: &str = "/proc/net/arp";
 
-/// Whether the kernel asked who has this address, and nobody said so. Only IPv4 addresses of networks that this machine is a
-/// part of are ever asked for.
+/// Whether the kernel's ARP request for this address got no reply. ARP covers only IPv4 addresses on directly attached
+/// networks.
 #[must_use]
 pub fn is_unassigned(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(_)) && is_unanswered(&read(), address.to_canonical())
 }
 
-/// Empty where it cannot be read: then nobody knows.
+/// Empty if the table cannot be read, so that no address counts as unassigned.
 fn read() -> String {
     let mut list = String::new();
     let read = File::open(LIST).and_then(|file| file.take(NEIGHBOURS_BYTES_MAX).read_to_string(&mut list));
     read.map_or_else(|_| String::new(), |_| list)
 }
 
-/// `list`: a line of titles, then lines of address, type, flags, and more. Flags of 0: there was no answer.
+/// After a header line, the columns are address, type, flags and more. Flags of 0 mean that there was no reply.
 fn is_unanswered(list: &str, address: IpAddr) -> bool {
     list.lines().skip(1).any(|line| {
         let mut parts = line.split_whitespace();

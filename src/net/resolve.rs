@@ -1,5 +1,5 @@
-//! Names to addresses, never through libc: in a static binary that would load the host's name service modules. Addresses,
-//! `localhost` and names in `/etc/hosts` take no DNS server, which may be down or not set up.
+//! Resolves names without libc, which in a static binary would load the host's name service modules. IP addresses,
+//! `localhost` and names in `/etc/hosts` need no DNS server, which may be down or not configured.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -7,7 +7,6 @@ use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::{Name, RecordType};
 use hickory_resolver::{Hosts, TokioResolver};
 
-/// Why a name has no address.
 #[derive(Debug, thiserror::Error)]
 #[error("the name {name} cannot be resolved: {reason}")]
 pub struct ResolveError {
@@ -15,7 +14,7 @@ pub struct ResolveError {
     pub reason: String,
 }
 
-/// The addresses of a host and port, best first, at least one.
+/// Returns at least one address, the best first.
 pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = bare.parse::<IpAddr>() {
@@ -36,8 +35,8 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
     if addresses.is_empty() { Err(failed("it has no address".to_owned())) } else { Ok(addresses) }
 }
 
-/// What the hosts file says of a name. The resolver looks there too, but asks DNS servers for the family of addresses that the
-/// file does not have, and does not start where no server is named.
+/// Looks up a name in the hosts file. The resolver does that too, but it queries DNS for the address family that the
+/// file lacks, and does not start without a configured server.
 fn listed(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     let Ok(name) = Name::from_utf8(name) else { return Vec::new() };
     let lookups =

@@ -1,15 +1,12 @@
-//! The certificate authorities by which a node checks servers outside the cluster.
+//! Loads the certificate authorities that verify servers outside the cluster.
 
 use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-/// Those that are given as PEM text or as the path of a PEM file, or else those of the system. `SSL_CERT_FILE` and
-/// `SSL_CERT_DIR` replace the system's. Blocks.
-///
-/// # Errors
-/// There are none. For people.
+/// Loads `given`, which is PEM text or the path of a PEM file, or else the system's authorities. `SSL_CERT_FILE` and
+/// `SSL_CERT_DIR` replace the system's. Fails if it finds none. Blocks.
 pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, String> {
     if let Some(text) = given.filter(|text| text.contains("-----BEGIN")) {
         let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap_or_default();

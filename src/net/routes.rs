@@ -4,15 +4,15 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Bytes of the kernel's table of routes that are read: a thousand lines of 128 bytes.
+/// Read limit for the routing table: a thousand lines of 128 bytes.
 const ROUTES_BYTES_MAX: u64 = 128 * 1024;
 
 /// The kernel's main table of IPv4 routes.
 const TABLE: &str = "/proc/net/route";
-/// Of a route: it is in force (linux/route.h).
+/// `RTF_UP` in `linux/route.h`.
 const UP: u32 = 1;
 
-/// The interface, as far as the main table says: rules for some senders or users are not followed.
+/// Consults only the main table, and ignores policy rules for particular sources or users.
 #[must_use]
 pub fn interface_to(address: IpAddr) -> Option<String> {
     let IpAddr::V4(address) = address.to_canonical() else { return None };
@@ -21,8 +21,8 @@ pub fn interface_to(address: IpAddr) -> Option<String> {
     out_of(&table, address).map(ToOwned::to_owned)
 }
 
-/// `table`: a line of titles, then lines of interface, destination, gateway, flags, two counts, metric, mask, and more, the
-/// numbers of addresses in the order of bytes of the machine. The narrowest route wins, of those the one that costs least.
+/// After a header line, the columns are interface, destination, gateway, flags, two counts, metric, mask and more.
+/// Addresses are in native byte order. The longest prefix wins, then the lowest metric.
 fn out_of(table: &str, address: Ipv4Addr) -> Option<&str> {
     let address = u32::from_ne_bytes(address.octets());
     let routes = table.lines().skip(1).filter_map(|line| {

@@ -1,4 +1,4 @@
-//! Tasks of this layer, under names: the only place in it that spawns. They are told to stop together and waited for together.
+//! Spawns the named tasks of this crate, and stops and awaits them together. No other file in the crate spawns.
 
 use std::sync::Arc;
 
@@ -9,7 +9,6 @@ use ringfort_base::exit::Exit;
 use ringfort_base::tasks::Metered;
 use ringfort_base::{exit, tasks};
 
-/// Tasks that end together.
 #[derive(Clone)]
 pub(super) struct Tasks {
     stop: Arc<watch::Sender<bool>>,
@@ -29,12 +28,12 @@ impl Tasks {
         Self { stop: Arc::new(watch::Sender::new(false)), running: Arc::new(watch::Sender::new(0)) }
     }
 
-    /// Runs a task that is waited for at the end. It ends by itself once [`Tasks::stopped`] does.
+    /// Spawns a task that [`Tasks::close`] waits for. It must end by itself when [`Tasks::stopped`] returns.
     pub(super) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         run(self.counted(tasks::once(name, task)))
     }
 
-    /// The same for one without which this node is cut off from another: a panic in it ends the process, which starts anew.
+    /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in it restarts the process.
     pub(super) fn vital(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         run(self.counted(tasks::vital(name, task, end)))
     }
@@ -48,10 +47,10 @@ impl Tasks {
         }
     }
 
-    /// Returns once all are told to stop.
+    /// Returns once [`Tasks::close`] is called.
     pub(super) async fn stopped(&self) {
         let mut stop = self.stop.subscribe();
-        // It is never dropped: this holds it.
+        // This cannot fail, because `self` holds the sender.
         let _stopped = stop.wait_for(|stop| *stop).await;
     }
 
@@ -59,7 +58,7 @@ impl Tasks {
         *self.stop.borrow()
     }
 
-    /// Tells all to stop and waits until they did.
+    /// Signals all tasks to stop and waits for them.
     pub(super) async fn close(&self) {
         self.stop.send_replace(true);
         let mut running = self.running.subscribe();
@@ -67,7 +66,7 @@ impl Tasks {
     }
 }
 
-/// Runs a task that nobody waits for: an answer in the making.
+/// Spawns a task that nothing waits for, such as a request handler.
 pub(super) fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     run(tasks::once(name, task))
 }

@@ -25,21 +25,20 @@ use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::redact::Redacted;
 use ringfort_proto::access::certificate;
 
-/// What both sides say they speak (ALPN), so that nobody is led here who meant to speak something else.
+/// The ALPN name. It keeps out clients that were meant for another protocol.
 const PROTOCOL: &[u8] = b"ringfort-peer";
 
-/// Who this node is among nodes, and how it proves it. Texts are PEM.
+/// This node's identity and credentials. The strings are PEM.
 #[derive(Debug, Clone)]
 pub struct PeerIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub authority: String,
-    /// The certificate that names both.
+    /// Names the cluster and the node.
     pub certificate: String,
     pub key: Redacted<String>,
 }
 
-/// TLS among nodes, in both directions.
 #[derive(Clone)]
 pub struct PeerTls {
     acceptor: TlsAcceptor,
@@ -48,10 +47,6 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Ready to listen and to dial.
-    ///
-    /// # Errors
-    /// Where certificates or key are not what they should be.
     pub fn new(identity: &PeerIdentity) -> Result<Self, Error> {
         let authority = certificate(&identity.authority)?;
         let own = certificate(&identity.certificate)?;
@@ -63,7 +58,7 @@ impl PeerTls {
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
         let peers = Arc::new(Peers { cluster: Some(identity.cluster), authority: verifier(roots)? });
-        // The authority goes with it: a guest knows only its fingerprint.
+        // Include the authority, because a guest knows only its fingerprint.
         let chain = vec![own, authority];
         let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let listening = Arc::<Peers>::clone(&peers);
@@ -81,10 +76,7 @@ impl PeerTls {
         })
     }
 
-    /// Takes a connection. Says who it is where it showed a certificate, and that one held.
-    ///
-    /// # Errors
-    /// Where the handshake fails.
+    /// Performs the server's handshake. Also returns the caller's id if it presented a valid certificate.
     pub async fn accept(&self, tcp: TcpStream) -> io::Result<(server::TlsStream<TcpStream>, Option<NodeId>)> {
         let stream = self.acceptor.accept(tcp).await?;
         let (_, session) = stream.get_ref();
@@ -101,20 +93,15 @@ impl PeerTls {
         Ok((stream, caller.map(|(_, node)| node)))
     }
 
-    /// Makes a connection to this node one that is surely with it.
-    ///
-    /// # Errors
-    /// Where the handshake fails, or somebody else is there.
+    /// Performs the client's handshake, and fails unless the server is `node`.
     pub async fn dial(&self, tcp: TcpStream, node: NodeId) -> io::Result<client::TlsStream<TcpStream>> {
         let name = ServerName::try_from(certificate::peer_name(self.cluster, node)).map_err(io::Error::other)?;
         connect(&self.connector, name, tcp).await
     }
 }
 
-/// Makes a connection to any node of the cluster whose authority has this SHA-256, without a certificate of one's own.
-///
-/// # Errors
-/// Where the handshake fails, or somebody else is there.
+/// Performs the handshake without a client certificate. Accepts any node of the cluster whose authority has this
+/// SHA-256.
 pub(super) async fn dial_as_guest(tcp: TcpStream, sha256: [u8; 32]) -> io::Result<client::TlsStream<TcpStream>> {
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let client = client.map_err(io::Error::other)?.dangerous();
@@ -123,8 +110,7 @@ pub(super) async fn dial_as_guest(tcp: TcpStream, sha256: [u8; 32]) -> io::Resul
     connect(&TlsConnector::from(Arc::new(ready(client))), name, tcp).await
 }
 
-/// The node of the cluster that was there in place of the one dialled, as the certificate said that it showed. It did not prove
-/// to have the key.
+/// The node that a failed dial reached instead, according to its certificate. It has not proved that it has the key.
 pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
     match inner(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(other)))) => {
@@ -134,18 +120,16 @@ pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
     }
 }
 
-/// The node that proved to be on the other side.
+/// The authenticated node on the other side.
 pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
     let (_, session) = stream.get_ref();
     session.peer_certificates().and_then(<[_]>::first).and_then(named).map(|(_, node)| node)
 }
 
-/// Another one was dialled.
 #[derive(Debug, thiserror::Error)]
 #[error("node {0} is there")]
 struct OtherNode(NodeId);
 
-/// Whether a handshake failed because a certificate does not hold.
 pub(super) fn is_bad_certificate(error: &io::Error) -> bool {
     matches!(inner(error), Some(Error::InvalidCertificate(_)))
 }
@@ -173,7 +157,7 @@ fn provider() -> Arc<CryptoProvider> {
 fn ready(mut client: ClientConfig) -> ClientConfig {
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
     client.resumption = Resumption::disabled();
-    // Which node is dialled is nobody's business on the way.
+    // Do not reveal to the network which node is dialled.
     client.enable_sni = false;
     client
 }
@@ -182,18 +166,17 @@ fn certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
-/// Whom a certificate names.
 fn named(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
     certificate::read(der).and_then(|facts| certificate::peer(&facts))
 }
 
-/// Checks chain, time and use: a certificate among nodes is one that a client may show, on either side.
+/// Checks chain, validity period and usage. Peer certificates are client certificates, on both sides of a connection.
 fn verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     builder.allow_unauthenticated().build().map_err(|error| Error::General(error.to_string()))
 }
 
-/// Takes certificates of nodes: of one cluster, or of the authority's whatever its name.
+/// Accepts node certificates from the authority: those of `cluster`, or of any cluster if that is `None`.
 #[derive(Debug)]
 struct Peers {
     cluster: Option<ClusterId>,
@@ -294,7 +277,7 @@ impl ServerCertVerifier for Peers {
     }
 }
 
-/// For guests: takes the authority out of the chain that it is shown, where it is the one that the invite names.
+/// The verifier for guests. It takes the authority from the presented chain, if its hash matches the invite's.
 #[derive(Debug)]
 struct Pinned {
     sha256: [u8; 32],

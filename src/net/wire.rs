@@ -24,18 +24,16 @@ pub mod hello;
 #[cfg(test)]
 mod tests;
 
-/// The version of the layout.
 pub const LAYOUT: u8 = 1;
-/// Bytes of the length itself.
 const LENGTH_BYTES: usize = 4;
 /// Length, version, kind and checksum.
 const SHORT_HEAD: usize = 10;
-/// With the number of a question.
+/// The short head plus the request id.
 const LONG_HEAD: usize = 18;
-/// The longest body of one frame, of every kind.
+/// The longest body that fits in one frame of any kind.
 pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_BYTES - LONG_HEAD;
 
-/// Which of a node's connections to another: what may be slow does not stand in the way of what must not.
+/// Each lane has its own connection, so that slow traffic does not delay urgent traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     Gossip,
@@ -45,10 +43,8 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// All of them in order.
     pub const ALL: [Self; 4] = [Self::Gossip, Self::Control, Self::Requests, Self::Bulk];
 
-    /// For people and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -60,23 +56,21 @@ impl Lane {
     }
 }
 
-/// What a frame is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The first word of either side.
+    /// The first frame from either side.
     Hello,
-    /// Instead of the answering Hello; the connection ends.
+    /// Replaces the answering Hello and ends the connection.
     Refusal,
     Message,
-    /// Wants an answer under its number.
+    /// A request. Its response carries the same id.
     Question,
-    /// To the question of this number.
     Answer,
-    /// There is no answer to the question of this number; the body says why ([`Silence`]).
+    /// The request with this id gets no response. The body is a [`Silence`].
     Unanswered,
     Ping,
     Pong,
-    /// The beginning of the message, question or answer that follows.
+    /// A leading piece of the message, question or answer that follows.
     Part,
 }
 
@@ -115,7 +109,7 @@ impl Kind {
         matches!(self, Self::Question | Self::Answer | Self::Unanswered)
     }
 
-    /// Whether it may be longer than a frame.
+    /// Whether it may span several frames.
     fn may_be_long(self) -> bool {
         matches!(self, Self::Message | Self::Question | Self::Answer)
     }
@@ -126,17 +120,16 @@ impl Kind {
     }
 }
 
-/// Why a question has no answer.
+/// Why a request gets no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Silence {
-    /// Too many are being answered; nothing was done.
+    /// Too many requests are running. Nothing was done.
     Busy,
-    /// Something failed; what was done is not known.
+    /// The handler failed. The outcome is unknown.
     Failed,
 }
 
 impl Silence {
-    /// One byte.
     #[must_use]
     pub fn encode(self) -> [u8; 1] {
         match self {
@@ -145,54 +138,48 @@ impl Silence {
         }
     }
 
-    /// What is not known to this release is the worse.
+    /// An unknown code counts as `Failed`, the safer assumption.
     #[must_use]
     pub fn decode(body: &[u8]) -> Self {
         if body == Self::Busy.encode() { Self::Busy } else { Self::Failed }
     }
 }
 
-/// A frame that was read, or several that are one thing.
+/// A decoded frame, with its parts joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     pub kind: Kind,
-    /// The number of the question; 0 where there is none.
+    /// The request id, or 0 for other kinds.
     pub id: u64,
     pub body: Vec<u8>,
 }
 
-/// Why bytes are not a frame. The connection ends: where the next one begins is not known any more.
+/// Any of these ends the connection, because the start of the next frame is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// A length of 0.
     #[error("an empty frame")]
     Empty,
-    /// Longer than this connection may say now.
+    /// Longer than the connection's current limit.
     #[error("a frame of {length} bytes where {max} are the most")]
     TooLong { length: u32, max: usize },
-    /// Shorter than what its kind begins with.
     #[error("a frame that ends within its head")]
     TooShort,
     #[error("a frame of layout {0}")]
     UnknownVersion(u8),
-    /// Not a kind that this release knows.
     #[error("a frame of kind {0}")]
     UnknownKind(u8),
-    /// Not what was sent.
     #[error("a frame whose checksum does not fit")]
     Checksum,
-    /// The connection ended within it.
     #[error("a frame that breaks off")]
     Truncated,
-    /// A kind that has no business here now.
     #[error("a frame of a kind that is not expected here")]
     Unexpected,
-    /// The first words of a connection are not what they must be.
+    /// A malformed Hello or Refusal.
     #[error("first words that cannot be understood")]
     Hello,
 }
 
-/// One frame: its head and how much of the array that is, and its body.
+/// One frame: `head[..head_len]`, then the body.
 struct Piece<'a> {
     head: [u8; LONG_HEAD],
     head_len: usize,
@@ -225,16 +212,16 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// What is ready to be appended to what waits, in one frame or as many as it takes: heads were made without a lock, its
-/// body is copied once.
+/// A message split into frames, ready to be queued. The heads are built outside the queue's lock, and the body is
+/// copied once.
 pub struct Ready<'a> {
-    /// The beginning of what is longer than a frame.
+    /// Empty unless the body is longer than one frame.
     parts: Vec<Piece<'a>>,
     last: Piece<'a>,
 }
 
 impl<'a> Ready<'a> {
-    /// `None` where the body is longer than one of this kind may be.
+    /// `None` if the body is too long for this kind.
     #[must_use]
     pub fn new(kind: Kind, id: u64, mut body: &'a [u8]) -> Option<Self> {
         let mut parts = Vec::new();
@@ -255,25 +242,23 @@ impl<'a> Ready<'a> {
         self.parts.iter().map(Piece::len).sum::<usize>() + self.last.len()
     }
 
-    /// Never.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// Whether it is more than one frame.
+    /// Whether it spans several frames.
     #[must_use]
     pub fn is_long(&self) -> bool {
         !self.parts.is_empty()
     }
 
-    /// Writes it behind `to`.
     pub fn append(&self, to: &mut Vec<u8>) {
         self.parts.iter().chain([&self.last]).for_each(|piece| piece.append(to));
     }
 }
 
-/// Its bytes alone; `None` where the body is too long.
+/// `None` if the body is too long.
 #[must_use]
 pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
     let ready = Ready::new(kind, id, body)?;
@@ -282,7 +267,7 @@ pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Bytes of the first frame of several that were written here one behind the other; `None` where there is none.
+/// The length of the first of these locally encoded frames, if there is one.
 #[must_use]
 pub fn first_len(frames: &[u8]) -> Option<usize> {
     let length = frames.first_chunk::<LENGTH_BYTES>().map(|bytes| u32::from_le_bytes(*bytes))?;

@@ -1,4 +1,4 @@
-//! One connection for many requests, one after the other. On a long line a handshake costs more than a request.
+//! Reuses one connection for consecutive requests. On a high-latency link a handshake costs more than a request.
 
 use std::time::Duration;
 
@@ -32,10 +32,8 @@ impl Session {
         Ok(Self { endpoint, sender, connection: Connection(Some(Box::new(connection))) })
     }
 
-    /// Sends a POST and reads its whole answer. The server may send nothing for as long as `patience`.
-    ///
-    /// # Errors
-    /// For people. The server may have got the request, and the session is spent.
+    /// Sends a POST and reads the whole response. The server may be silent for up to `patience`. After an error the
+    /// session is unusable, and the server may have received the request.
     pub async fn post(
         &mut self,
         bearer: &str,

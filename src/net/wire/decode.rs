@@ -6,15 +6,15 @@ use crate::wire::{Frame, FrameError, Kind, LAYOUT, LENGTH_BYTES, LONG_HEAD, SHOR
 use ringfort_base::checksum;
 use ringfort_base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 
-/// One direction of a connection.
+/// Decodes one direction of a connection.
 #[derive(Debug)]
 pub struct Decoder {
     max: usize,
-    /// What came in parts so far; empty where nothing is to be gone on with.
+    /// The parts received so far. Empty between messages.
     begun: Vec<u8>,
     head: [u8; LONG_HEAD],
     head_len: usize,
-    /// Once the head is whole.
+    /// Set once the head is complete.
     body: Option<Body>,
 }
 
@@ -22,7 +22,7 @@ pub struct Decoder {
 struct Body {
     kind: Kind,
     missing: usize,
-    /// Behind what came before it in parts.
+    /// Holds the earlier parts too. This frame's body starts at `from`.
     bytes: Vec<u8>,
     from: usize,
 }
@@ -34,15 +34,13 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// It is known who sends: longer frames are taken, and parts.
+    /// Allows longer frames and parts, once the sender is authenticated.
     pub fn trust(&mut self) {
         self.max = PEER_FRAME_BYTES_MAX;
     }
 
-    /// Takes from `input` up to the end of the next frame that is no part; `None` where it goes on behind it.
-    ///
-    /// # Errors
-    /// [`FrameError`]; what follows means nothing any more.
+    /// Consumes `input` up to the end of the next message. Returns `None` if more input is needed. After an error the
+    /// rest of the stream is meaningless.
     pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, FrameError> {
         loop {
             if let Some(body) = &mut self.body {
@@ -63,22 +61,19 @@ impl Decoder {
         }
     }
 
-    /// The connection ended.
-    ///
-    /// # Errors
-    /// Where it did so within a frame, or behind a part.
+    /// Checks that the stream did not end inside a frame or after a part.
     pub fn end(&self) -> Result<(), FrameError> {
         let is_between = self.head_len == 0 && self.body.is_none() && self.begun.is_empty();
         if is_between { Ok(()) } else { Err(FrameError::Truncated) }
     }
 
-    /// Bytes of memory held for what is not whole.
+    /// Bytes allocated for the incomplete message.
     #[must_use]
     pub fn held(&self) -> usize {
         self.begun.capacity() + self.body.as_ref().map_or(0, |body| body.bytes.capacity())
     }
 
-    /// Takes up to the next thing to be judged. True once the head is whole.
+    /// Reads the head field by field. Returns true once it is complete.
     fn fill_head(&mut self, input: &mut &[u8]) -> Result<bool, FrameError> {
         loop {
             let wanted = self.head_wanted()?;
@@ -92,13 +87,13 @@ impl Decoder {
             *input = later;
             self.head_len += taken;
             if self.head_len < wanted {
-                // What has come may be wrong already.
+                // The bytes so far may already be invalid.
                 return self.head_wanted().map(|_| false);
             }
         }
     }
 
-    /// Judges what there is of the head and says how long it is, as far as that is known.
+    /// Validates the head so far, and returns how many of its bytes are needed next.
     fn head_wanted(&self) -> Result<usize, FrameError> {
         let known = self.head.get(..self.head_len).unwrap_or_default();
         let Some(length) = known.first_chunk::<LENGTH_BYTES>() else { return Ok(LENGTH_BYTES) };
@@ -126,7 +121,7 @@ impl Decoder {
         Ok(head)
     }
 
-    /// A part comes from who is known, has something in it, and is followed by what it is the beginning of.
+    /// A part must come from a trusted sender, must not be empty, and must be followed by a kind that may be long.
     fn judge_parts(&self, kind: Kind, body: usize, length: u32) -> Result<(), FrameError> {
         let is_part = kind == Kind::Part;
         if is_part && self.max < PEER_FRAME_BYTES_MAX || !self.begun.is_empty() && !is_part && !kind.may_be_long() {
@@ -139,7 +134,6 @@ impl Decoder {
         if body > max { Err(FrameError::TooLong { length, max }) } else { Ok(()) }
     }
 
-    /// The head is whole.
     fn begin_body(&mut self) -> Result<(), FrameError> {
         let kind = self.head.get(5).and_then(|code| Kind::from_code(*code)).ok_or(FrameError::TooShort)?;
         let length = self.head.first_chunk::<LENGTH_BYTES>().map_or(0, |bytes| u32::from_le_bytes(*bytes));

@@ -3,94 +3,87 @@
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 features asked for   12 u64 features had   20 u8 purpose
-//!          21 u64 starts   29 u64 random: which incarnation of the node; left out by a machine that is none yet
+//!          21 u64 starts   29 u64 random: the incarnation, which guests and crash senders omit
 //! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features had         12 u8 reason          13 text
 //! ```
 
 use crate::wire::{FrameError, Lane};
 
-/// Bytes of the sentence with which a peer refuses a connection.
 const REFUSAL_TEXT_BYTES_MAX: usize = 256;
 
-/// What a release speaks.
+/// The protocol versions and features of a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
     pub lowest: u16,
     pub highest: u16,
-    /// Features that it has, a bit each.
+    /// Supported features, one bit each.
     pub features: u64,
-    /// Those of them without which it speaks with nobody.
+    /// The features that a peer must support too.
     pub required: u64,
 }
 
 /// This release.
 pub const VERSIONS: Versions = Versions { lowest: 1, highest: 1, features: 0, required: 0 };
 
-/// One incarnation of a node. Of two that show one number the one that was started later counts, and of equals either, but the same
-/// one for everybody.
+/// One run of a node. Of two with the same node id, the later start wins. `draw` breaks a tie in the same way on every
+/// node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
-    /// Higher than at every start before, as its directory remembers.
+    /// A start counter, kept in the node's directory.
     pub start: u64,
     pub draw: u64,
 }
 
-/// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// A machine without a certificate wants to join.
     Join,
     /// A lane of an admitted node.
     Lane(Lane),
-    /// A process of an admitted node that brings a report of how another process of it ended. No lane, and of no incarnation.
+    /// A process of an admitted node delivers a crash report. It is not a lane and has no incarnation.
     CrashSender,
-    /// Something that a later release knows.
+    /// A purpose from a later release.
     Other,
 }
 
-/// The first frame of who dials, and the answer.
+/// The dialler's first frame, and the reply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     pub versions: Versions,
-    /// What it wants; repeated in the answer.
+    /// The reply repeats it.
     pub purpose: Purpose,
-    /// Of which incarnation who says so is.
+    /// The sender's incarnation.
     pub incarnation: Option<Incarnation>,
 }
 
-/// Why a connection is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// No version in common, or a feature that one of both does not know.
+    /// There is no common version, or one side lacks a required feature.
     Versions,
     /// The node is not, or no longer, a member.
     NotAdmitted,
-    /// The node has the number of the one it speaks with.
+    /// Another machine with the same node id is in use.
     SameNode,
     Busy,
-    /// The certificate does not go with the purpose.
+    /// The purpose needs a certificate, or must not have one.
     Purpose,
-    /// The node was a member, and is one never again.
+    /// The node was removed for good.
     Removed,
-    /// A reason of a later release.
+    /// A reason from a later release.
     Other,
 }
 
-/// A polite no.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// What the refusing side speaks.
+    /// The refusing side's versions.
     pub versions: Versions,
     pub reason: Reason,
-    /// For people.
     pub text: String,
 }
 
 impl Versions {
-    /// The version to speak with somebody who speaks `theirs`: the highest in common.
-    ///
-    /// # Errors
-    /// A sentence that names both where there is none, or where a feature that one requires is not had by the other.
+    /// The highest common version. Fails with a message for the operator if there is none, or if one side lacks a
+    /// feature that the other requires.
     pub fn agree(&self, theirs: &Self) -> Result<u16, String> {
         let version = self.highest.min(theirs.highest);
         if version < self.lowest.max(theirs.lowest) {
@@ -128,7 +121,6 @@ impl Purpose {
 }
 
 impl Hello {
-    /// The body of its frame.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Versions { lowest, highest, features, required } = self.versions;
@@ -143,10 +135,6 @@ impl Hello {
         body
     }
 
-    /// Reads one.
-    ///
-    /// # Errors
-    /// [`FrameError::Hello`].
     pub fn decode(body: &[u8]) -> Result<Self, FrameError> {
         let mut rest = body;
         let versions = Versions {
@@ -182,7 +170,6 @@ impl Reason {
 }
 
 impl Refusal {
-    /// The body of its frame.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Versions { lowest, highest, features, required: _ } = self.versions;
@@ -193,10 +180,7 @@ impl Refusal {
         body
     }
 
-    /// Reads one; its text is safe for a terminal.
-    ///
-    /// # Errors
-    /// [`FrameError::Hello`].
+    /// Replaces control characters, so that the text is safe for a terminal.
     pub fn decode(body: &[u8]) -> Result<Self, FrameError> {
         let mut rest = body;
         let versions = Versions {

@@ -1,4 +1,4 @@
-//! Tests of frames.
+//! Tests the encoding and decoding of frames.
 
 use proptest::prelude::any;
 use proptest::proptest;
@@ -8,12 +8,11 @@ use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal, Versions}
 use crate::wire::{BODY_BYTES_MAX, Frame, FrameError, Kind, Lane, Piece, SHORT_HEAD, Silence, encode, first_len};
 use ringfort_base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 
-/// What a decoder says of bytes that come at once from somebody.
+/// Decodes the bytes in one piece, as from an untrusted sender.
 fn read(bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
     read_by(Decoder::default(), bytes)
 }
 
-/// Of a sender who is known.
 fn trusting() -> Decoder {
     let mut decoder = Decoder::default();
     decoder.trust();
@@ -30,7 +29,7 @@ fn read_by(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameError>
     decoder.end().map(|()| frames)
 }
 
-/// Checksums as Python's sum over the same bytes says.
+/// The expected checksums were computed with Python.
 #[test]
 fn frames_are_these_bytes() {
     let ping = encode(Kind::Ping, 0, b"").unwrap();
