@@ -85,7 +85,7 @@ pub struct Repair {
     store: Arc<DiskStore>,
     keys: Keys,
     handoff: Arc<Handoff>,
-    /// The latest survey of each partition. It takes a few words for each bucket that has data there.
+    /// The latest survey of each partition. It takes 32 bytes for each bucket that has data there.
     surveys: Mutex<BTreeMap<PartitionId, Survey>>,
     ledger: Mutex<Ledger>,
     /// The time of the next round, on the steady clock.
