@@ -42,33 +42,31 @@ mod tests;
 
 /// Bytes of the control journal after which a snapshot replaces it.
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
-/// Entries of the control log that stay behind a snapshot: who was away for a moment is brought up to date with them and
-/// not with the whole state.
+/// Log entries kept after a snapshot, so that a briefly absent node catches up without receiving the whole state.
 const CONTROL_LOG_KEEP: u64 = 64;
-/// Bytes of the pieces in which it is sent, and of the entries sent at once: either is on its way for a few
-/// milliseconds, so that heartbeats get through between them.
+/// The size of a snapshot chunk. Sending one takes a few milliseconds, so heartbeats get through in between.
 const CONTROL_PIECE_BYTES: usize = 256 * 1024;
-/// Commands under way on one node; the next one is answered 503.
+/// The limit on pending commands per node. Further ones get 503.
 const CONTROL_PROPOSALS_MAX: usize = 256;
-/// The library's own lease, shorter so that a voter that says that it hears no leader also gives its vote then.
+/// openraft's own lease. It is shorter than ours, so that a voter that reports no leader also grants its vote.
 const CONTROL_LEASE_INNER: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, which is synced before it is given.
 const CONTROL_VOTE_WAIT: Duration = Duration::from_millis(500);
-/// How long a piece of a snapshot may take: the last one is installed before it is answered.
+/// The timeout for a snapshot chunk. The last one is installed before its response.
 const CONTROL_PIECE_WAIT: Duration = Duration::from_secs(10);
 
-/// How a node comes to its group.
+/// How a node gets its group.
 #[derive(Debug, Clone, Copy)]
 pub enum Birth {
-    /// It has one: without a journal its directory is corrupt.
+    /// It is already a member, so a missing journal is corruption.
     Known,
-    /// It begins one, of which it is the only voter.
+    /// It founds a group as its only voter.
     Found(recovery::Birth),
-    /// It waits for a leader to take it in.
+    /// It waits for a leader to add it.
     Join(recovery::Birth),
 }
 
-/// The control group on this node; its clones are the same one.
+/// The control group on this node. Clones share it.
 #[derive(Clone)]
 pub struct Group(Arc<Inner>);
 
@@ -82,9 +80,9 @@ struct Inner {
     view: watch::Receiver<View>,
     campaign: Mutex<ElectionTimer>,
     contact: Mutex<Contact>,
-    /// Whether it keeps what it promised as a voter.
+    /// Whether this node may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
-    /// Since when members are down, as far as this node is told.
+    /// When each member was first reported down.
     down: Mutex<BTreeMap<NodeId, Instant>>,
     places: Arc<Semaphore>,
     poison: Poison,
@@ -95,11 +93,11 @@ struct Inner {
 #[derive(Default)]
 struct Contact {
     at: Option<Instant>,
-    /// It had at this time, once it has these entries.
+    /// A contact time that counts once this node has applied the entries before this index.
     when: Option<(Instant, u64)>,
 }
 
-/// Ends the process once, whoever finds first that it must.
+/// Ends the process once, on behalf of the first caller.
 #[derive(Clone)]
 struct Poison(Arc<Mutex<Option<OnPoison>>>);
 
@@ -115,7 +113,7 @@ impl Poison {
 type Metrics = RaftMetrics<u64, EmptyNode>;
 type State = RaftState<u64, EmptyNode, TokioInstant>;
 
-/// Runs a task of the group. Every one of them ends with its group or by a deadline.
+/// Spawns a task that must end with its group or by a deadline.
 fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
@@ -138,7 +136,7 @@ fn run<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T>
 }
 
 fn draw() -> u64 {
-    // Without entropy the draws are those of the clock; two nodes differ all the same.
+    // Without entropy the clock is enough to make nodes differ.
     rng::nonzero_u64().unwrap_or_else(|_no_entropy| time::steady_ms().1)
 }
 
@@ -156,7 +154,7 @@ fn config() -> Config {
         enable_elect: false,
         install_snapshot_timeout: ms(CONTROL_PIECE_WAIT),
         snapshot_max_chunk_size: CONTROL_PIECE_BYTES as u64,
-        // By bytes, not by entries.
+        // Snapshots are triggered by bytes, not by entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: CONTROL_LOG_KEEP,
         ..Config::default()
@@ -168,11 +166,8 @@ fn ended(error: impl std::fmt::Display) -> JournalError {
 }
 
 impl Group {
-    /// Opens the group's journal in `dir` and takes part. A node that is its group's only voter has its whole state when
-    /// this returns; others hear the rest from their leader.
-    ///
-    /// # Errors
-    /// [`JournalError`]; a snapshot or record that does not decode is corruption.
+    /// Opens the group's journal in `dir` and starts Raft. A sole voter has its whole state when this returns; other
+    /// nodes get the rest from their leader. A snapshot or record that does not decode is corruption.
     pub async fn open(
         dir: &Path,
         me: NodeId,
@@ -230,26 +225,26 @@ impl Group {
         Ok((Self(inner), report))
     }
 
-    /// To be set before anybody can reach the group.
+    /// Set this before any peer can reach the group.
     #[must_use]
     pub fn level_mark(&self) -> &LevelMark {
         &self.0.log.level_mark
     }
 
-    /// Hears of every state: the index behind its last entry, and the state. Never goes back while the process lives.
+    /// Publishes each new state. It never goes back while the process runs.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<View> {
         self.0.view.clone()
     }
 
-    /// How long ago this node had contact with a leader that holds a majority of voters, and had all that was committed
-    /// then; none where it never had.
+    /// How long ago this node was last in contact with a leader that holds a majority, and had everything committed at
+    /// that time. `None` if it never was.
     #[must_use]
     pub fn contact(&self) -> Option<Duration> {
         self.0.contact()
     }
 
-    /// The leader, where this node hears one; itself only as long as a majority stands by it.
+    /// The leader, if this node hears from one. It names itself only while a majority confirms it.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.0.leader().filter(|_| self.0.hears_leader()).map(NodeId)
@@ -264,26 +259,25 @@ impl Group {
         Some((ballot, now.saturating_duration_since(held)))
     }
 
-    /// The voters, as far as this node knows; in the middle of a change those that are to be.
+    /// The voters that this node knows of. During a membership change, the new set.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         let members = self.0.members();
         members.voters.last().into_iter().flatten().copied().map(NodeId).collect()
     }
 
-    /// Whether a node votes, as far as this one knows; in the middle of a change also one that does no more afterwards.
+    /// Whether a node is a voter. During a membership change, both sets count.
     #[must_use]
     pub fn votes(&self, node: NodeId) -> bool {
         self.0.members().nodes().iter().any(|voters| voters.contains(&node))
     }
 
-    /// How this node is.
     #[must_use]
     pub fn status(&self) -> Status {
         self.0.status()
     }
 
-    /// How another node says that it is: before a recovery, whether one that can be reached knows more.
+    /// Asks another node for its status. Recovery uses this to find a reachable node with a longer log.
     pub async fn status_of(&self, node: NodeId, within: Duration) -> Result<Status, LaneError> {
         let Response::Status(status) = self.0.link.ask(node, Request::Status, within).await? else {
             return Err(LaneError::NoAnswer);
@@ -291,7 +285,7 @@ impl Group {
         Ok(*status)
     }
 
-    /// Something says that the leader is gone, as its connection that was reset: an election may begin a little sooner.
+    /// A hint that the leader is gone, such as a reset connection. It lets an election start a little sooner.
     pub fn leader_seems_gone(&self) {
         self.0.campaign().leader_seems_gone();
     }
@@ -306,7 +300,7 @@ impl Inner {
         self.raft.metrics().borrow().clone()
     }
 
-    /// Of the last vote, heard or not.
+    /// The leader of the last vote, whether or not it is reachable.
     fn leader(&self) -> Option<u64> {
         self.raft.metrics().borrow().current_leader
     }
@@ -319,7 +313,7 @@ impl Inner {
         self.view.borrow().next
     }
 
-    /// Under whose lead this node leads, if it does.
+    /// This node's ballot, if it is the leader.
     fn leads(&self) -> Option<Ballot> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -327,7 +321,7 @@ impl Inner {
         leads.then(|| metrics.vote.into())
     }
 
-    /// A sole voter is its own leader: whatever is durable is committed.
+    /// Waits until a sole voter has applied its whole log, all of which is committed.
     async fn settle(&self) -> Result<(), JournalError> {
         let membership = |state: &State| Members::from(state.membership_state.effective().membership());
         let members = self.raft.with_raft_state(membership).await.map_err(ended)?;
@@ -342,7 +336,6 @@ impl Inner {
         Ok(())
     }
 
-    /// See [`Group::contact`].
     fn contact(&self) -> Option<Duration> {
         let now = time::mono();
         let at = match self.leads() {
@@ -382,14 +375,14 @@ impl Inner {
         }
     }
 
-    /// Waits until this node shows everything before `next`; false where it does not in time.
+    /// Waits until this node has applied everything before `next`. Returns false on timeout.
     async fn shows(&self, next: u64) -> bool {
         let mut view = self.view.clone();
         let shown = tokio::time::timeout(CONTROL_COMMIT_WAIT, view.wait_for(|view| view.next >= next));
         shown.await.is_ok_and(|waited| waited.is_ok())
     }
 
-    /// Begins to replace the log's past by a snapshot where that has grown.
+    /// Starts a snapshot if the log has grown enough.
     fn snapshot_if_due(self: &Arc<Self>) {
         if self.log.logged() >= CONTROL_SNAPSHOT_BYTES {
             self.log.begin_anew();
@@ -408,10 +401,10 @@ impl Inner {
         self.log.close();
     }
 
-    /// Tells the library to end; does not wait for it.
+    /// Asks openraft to shut down, without waiting.
     fn stop(&self) {
         self.closing.store(true, Ordering::Relaxed);
-        // Its first step is to send the word.
+        // The first poll sends the shutdown signal.
         let _under_way = self.raft.shutdown().now_or_never();
     }
 }

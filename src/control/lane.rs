@@ -27,28 +27,25 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_HEARTBEAT;
 use ringfort_base::time;
 
-/// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LaneError {
-    /// The question was not sent.
+    /// The request was not sent.
     #[error("there is no connection to that node")]
     NotSent,
-    /// It was sent, and nothing came back.
+    /// The request was sent, but no response came.
     #[error("that node did not answer")]
     NoAnswer,
 }
 
-/// A question on its way.
 pub type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, LaneError>> + Send + 'a>>;
 
-/// The lane between control groups: what is given to [`RaftLane::call`] on one node comes to `Group::handle` on the other,
-/// with the id of the node that its certificate names.
+/// The transport between the group's nodes. The bytes given to [`RaftLane::call`] reach `Group::handle` on the peer,
+/// with the node id from the caller's certificate.
 pub trait RaftLane: Send + Sync + 'static {
-    /// Asks a node and waits for its answer.
     fn call(&self, to: NodeId, body: Vec<u8>, within: Duration) -> Call<'_>;
 }
 
-/// The lane of a node that knows no other.
+/// A lane with no peers.
 pub struct Nobody;
 
 impl RaftLane for Nobody {
@@ -57,7 +54,7 @@ impl RaftLane for Nobody {
     }
 }
 
-/// The lane with what every question needs.
+/// Sends requests over the lane, tagged with the cluster's generation.
 pub struct Link {
     lane: Arc<dyn RaftLane>,
     view: watch::Receiver<View>,
@@ -65,38 +62,32 @@ pub struct Link {
 }
 
 impl Link {
-    /// Over this lane; the generation is that of the state.
     #[must_use]
     pub fn new(lane: Arc<dyn RaftLane>, view: watch::Receiver<View>, matched: Arc<Matched>) -> Self {
         Self { lane, view, matched }
     }
 
-    /// The generation of the cluster, as far as this node knows.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.view.borrow().state.generation
     }
 
-    /// Asks a node.
-    ///
-    /// # Errors
-    /// [`LaneError`]; an answer of an older generation, or one that is none, is no answer.
+    /// An invalid response, or one from an older generation, counts as `NoAnswer`.
     pub async fn ask(&self, to: NodeId, ask: Request, within: Duration) -> Result<Response, LaneError> {
         let body = RequestFrame { generation: self.generation(), ask }.seal();
         let call = tokio::time::timeout(within, self.lane.call(to, body, within));
         let bytes = call.await.unwrap_or(Err(LaneError::NoAnswer))?;
         let reply = ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)?;
-        // Who is behind may still be brought up to date.
+        // Accept replication responses from an older generation, so that such a node can catch up.
         let heeded = reply.generation >= self.generation()
             || matches!(reply.answer, Response::Appended(_) | Response::Piece(_) | Response::PieceFromStart);
         if heeded { Ok(reply.answer) } else { Err(LaneError::NoAnswer) }
     }
 }
 
-/// openraft's network.
 pub struct Network(pub Arc<Link>);
 
-/// The way to one node.
+/// openraft's connection to one node.
 pub struct Peer {
     to: u64,
     link: Arc<Link>,
@@ -141,7 +132,7 @@ impl RaftNetwork<Types> for Peer {
         let ask = Request::Append { ballot, before, lines, committed: rpc.leader_commit.map(Into::into) };
         let asked = time::mono();
         let answer = self.link.ask(NodeId(self.to), ask, option.hard_ttl()).await.map_err(unreachable)?;
-        // Noted before the library hears of it: what it then commits is found here.
+        // Record the match index before openraft sees the response, so that the commit check finds it.
         match answer {
             Response::Appended(Appended::All) => {
                 self.link.matched.has(ballot, self.to, last, asked);
@@ -201,7 +192,7 @@ impl RaftNetwork<Types> for Peer {
         }
     }
 
-    /// A node that is not there is tried again soon: to wait longer would let its lease run out when it is back.
+    /// Retries an unreachable node quickly, or its lease would expire after it comes back.
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT))
     }

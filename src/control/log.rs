@@ -36,15 +36,15 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// Bytes of the entries sent to a node at once: at 4 Mbit/s they are there before the answer is given up.
+/// Bytes of entries per request. At 4 Mbit/s they arrive before the request times out.
 const CONTROL_LINES_BYTES: usize = 64 * 1024;
-/// Between two tries to write an entry for which the disk has no room.
+/// The retry interval for an entry on a full disk.
 const CONTROL_SPACE_RETRY: Duration = Duration::from_millis(500);
 
-/// Commands are small and rare: every segment is as small as a node's first.
+/// Commands are small and rare, so no segment is larger than the data journal's first.
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES / 4, segment: FIRST_SEGMENT_BYTES };
 
-/// Hears where the journal's groups begin.
+/// Records where the journal's groups begin.
 struct Behind(Arc<Mutex<LogCache>>);
 
 impl writer::Follower for Behind {
@@ -53,7 +53,7 @@ impl writer::Follower for Behind {
     }
 
     fn refused(&mut self, _records: &[Vec<u8>], _last: Sequence) {
-        // They have no group, and who wrote them tries again.
+        // Refused records have no group, and their writer retries.
     }
 }
 
@@ -61,13 +61,13 @@ fn lock(kept: &Mutex<LogCache>) -> MutexGuard<'_, LogCache> {
     kept.lock()
 }
 
-/// The log; its clones are the same one.
+/// Clones share the log.
 #[derive(Clone)]
 pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     kept: Arc<Mutex<LogCache>>,
     matched: Arc<Matched>,
-    /// When the write under way began, as milliseconds of [`time::steady_ms`] and one; 0 where none is.
+    /// When the current write began, as [`time::steady_ms`] plus one, or 0 if there is none.
     writing_since: Arc<AtomicU64>,
     pub(crate) level_mark: LevelMark,
 }
@@ -79,10 +79,8 @@ fn failed(error: impl std::error::Error + 'static) -> Failed {
 }
 
 impl Log {
-    /// Opens the journal in `dir`, behind what a snapshot has already.
-    ///
-    /// # Errors
-    /// [`JournalError`]; a record that does not decode is corruption.
+    /// Opens the journal in `dir`. `snapshot` is the last entry in the snapshot. A record that does not decode is
+    /// corruption.
     pub fn open(
         dir: &Path,
         birth: Option<Birth>,
@@ -105,7 +103,6 @@ impl Log {
         ))
     }
 
-    /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<Id> {
         lock(&self.kept).last()
@@ -117,44 +114,42 @@ impl Log {
         lock(&self.kept).committed
     }
 
-    /// For whom this node voted last.
+    /// This node's last vote.
     #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
         lock(&self.kept).ballot
     }
 
-    /// Who was elected before it stopped leads again when it is elected again: its journal may have gone back, and in the term
-    /// that it led there are entries then, of which it knows nothing, under the numbers that it would give out again.
+    /// Makes a former leader win a new election before it leads again. Its journal may have been rolled back, so in its
+    /// old term it could reuse the indexes of entries that it has lost.
     pub fn resign(&self) {
         if let Some(ballot) = lock(&self.kept).ballot.as_mut().filter(|ballot| self.matched.is_of(ballot.node)) {
             ballot.committed = false;
         }
     }
 
-    /// Who is in the group by the entries that are kept; none where they do not say.
+    /// The latest membership in the retained entries, if they have one.
     #[must_use]
     pub fn members(&self) -> Option<Members> {
         lock(&self.kept).members().cloned()
     }
 
-    /// The number of its journal's last durable group.
     #[must_use]
     pub fn durable_group(&self) -> u64 {
         self.journal.durable_group()
     }
 
-    /// Bytes of records written since this was asked to begin anew.
+    /// Bytes of records written since [`Log::begin_anew`].
     #[must_use]
     pub fn logged(&self) -> u64 {
         lock(&self.kept).logged
     }
 
-    /// Counts [`Log::logged`] from 0 again.
     pub fn begin_anew(&self) {
         lock(&self.kept).logged = 0;
     }
 
-    /// For how long the write under way has not become durable.
+    /// How long the current write has been waiting for the disk.
     #[must_use]
     pub fn stalled(&self) -> Duration {
         match self.writing_since.load(Ordering::Relaxed) {
@@ -163,25 +158,25 @@ impl Log {
         }
     }
 
-    /// As if the write under way had begun so long ago.
+    /// Pretends that the current write began `for_ms` ago.
     #[cfg(test)]
     pub fn pretend_stalled(&self, for_ms: u64) {
         self.writing_since.store((time::steady_ms().1 + 1).saturating_sub(for_ms).max(1), Ordering::Relaxed);
     }
 
-    /// Makes room for a command of this many bytes, and says whether there is any; nothing where the journal ends.
+    /// Makes room for a command of `len` bytes and returns whether that succeeded, or `None` if the journal is closed.
     pub async fn has_room(&self, len: usize) -> Option<bool> {
-        // A record of what is committed may come before it, and a mark.
+        // Leave room for a commit record and a mark.
         const AROUND: usize = 4096;
         self.journal.reserve(len + AROUND).await.ok()
     }
 
-    /// Writes what waits and closes in order. Blocks.
+    /// Flushes pending writes and closes cleanly. Blocks.
     pub fn close(&self) {
         self.journal.close();
     }
 
-    /// Writes records in this order; they are durable when this returns.
+    /// Writes records in order and waits until they are durable.
     async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
         self.writing_since.store(time::steady_ms().1 + 1, Ordering::Relaxed);
         lock(&self.kept).logged += records.iter().map(|record| record.len() as u64).sum::<u64>();
@@ -192,7 +187,7 @@ impl Log {
 
     async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
         let mut sequences = Vec::with_capacity(records.len());
-        // Only the first of those that were refused is known not to be there: all behind it are refused with it.
+        // Resume at the first refused record, because all later ones are refused with it.
         while sequences.len() < records.len() {
             let mut under_way = Vec::new();
             for record in records.iter().skip(sequences.len()) {
@@ -268,7 +263,7 @@ impl RaftLogStorage<Types> for Log {
         }
         let (ack, _not_waited_for) = oneshot::channel();
         match self.journal.submit(Record::Committed(committed).seal(), ack) {
-            // Without it the next start knows less until a leader is heard.
+            // Without this record, the next start only learns the commit index later, from a leader.
             Ok(_) | Err(NotSubmitted::Busy | NotSubmitted::Closed | NotSubmitted::TooLarge { .. }) => Ok(()),
         }
     }
@@ -277,7 +272,8 @@ impl RaftLogStorage<Types> for Log {
         Ok(lock(&self.kept).committed.map(Into::into))
     }
 
-    /// The caller does nothing else before the callback: so it is called from here, when all is durable.
+    /// openraft does nothing else until the callback runs, so this waits until the entries are durable and calls it
+    /// directly.
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), Failed>
     where
         I: IntoIterator<Item = Entry<Types>> + OptionalSend,
@@ -316,7 +312,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, upto: LogId<u64>) -> Result<(), Failed> {
-        // One that was sent must be on disk before what it replaces goes.
+        // A received snapshot must be on disk before the entries that it replaces are removed.
         self.matched.snapshot_holds(upto.index).await.map_err(failed)?;
         let base = {
             let mut kept = lock(&self.kept);

@@ -25,10 +25,10 @@ use ringfort_proto::control::State;
 
 type Failed = StorageError<u64>;
 
-/// A state and the entry that led to it.
+/// A state and its position in the log.
 #[derive(Debug, Clone, Default)]
 pub struct View {
-    /// The last entry in it, and one; 0 before the first.
+    /// The index of the last applied entry plus one, or 0.
     pub next: u64,
     pub state: Arc<State>,
 }
@@ -40,12 +40,11 @@ pub struct Machine {
     writer: Arc<Writer>,
     matched: Arc<Matched>,
     level_mark: LevelMark,
-    /// Whether what is applied happens now, and is not what was applied before the last end of the process.
+    /// False while entries from before the restart are replayed.
     live: Arc<AtomicBool>,
 }
 
 impl Machine {
-    /// Behind a snapshot.
     #[must_use]
     pub fn new(from: snapshot::Snapshot, writer: Arc<Writer>, matched: Arc<Matched>, level_mark: LevelMark) -> Self {
         matched.snapshot_is(from.last.map(|id| id.index));
@@ -63,13 +62,12 @@ impl Machine {
         }
     }
 
-    /// Hears of every state from now on.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<View> {
         self.view.subscribe()
     }
 
-    /// To be set when what is applied happens now.
+    /// Set this flag once replay has finished.
     #[must_use]
     pub fn live(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.live)
@@ -94,7 +92,7 @@ impl Machine {
                 None
             }
             EntryPayload::Normal(command) => {
-                // Shares with the state before what the command leaves alone.
+                // The new state shares the parts that the command does not change.
                 let told = state.audit.head().seq;
                 let outcome = Arc::make_mut(state).apply(command);
                 if self.live.load(Ordering::Relaxed) {
@@ -106,17 +104,15 @@ impl Machine {
     }
 }
 
-/// What the audit does not keep for ever may be in the log for longer. One line, as every text in it is quoted.
+/// Logs an audit entry, because the log may keep it longer than the audit does. All texts are quoted, so it takes one
+/// line.
 fn log(entry: &audit::Entry) {
     let audit::Entry { seq, by, what, outcome, hash: _ } = entry;
     let from = by.from.map(tracing::field::display);
     tracing::info!(target: "ringfort::audit", seq, by = by.name, via = ?by.via, from, what, ?outcome, "a change");
 }
 
-/// What openraft is told of a snapshot.
-///
-/// # Errors
-/// Where it names members that no group can have.
+/// A snapshot's metadata for openraft. Fails if the membership is invalid.
 pub fn meta(last: Option<Id>, membership: &MembershipEntry) -> Result<SnapshotMeta<u64, EmptyNode>, Failed> {
     let last_membership = membership.stored().ok_or_else(|| unreadable("it names no group"))?;
     let snapshot_id = last.map_or_else(|| "none".to_owned(), |id| format!("{}-{}-{}", id.term, id.node, id.index));
@@ -214,7 +210,7 @@ async fn write(writer: &Writer, last: Option<Id>, bytes: impl FnOnce() -> Vec<u8
     writer.begin(last, bytes)?.await.map_err(io::Error::other)?
 }
 
-/// Writes the state of one moment.
+/// Writes a snapshot of one state.
 pub struct Builder {
     last: Option<Id>,
     membership: MembershipEntry,
@@ -224,7 +220,7 @@ pub struct Builder {
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    /// Best effort: without it the log only stays longer. The last one is then returned once more.
+    /// Best effort: a failure only leaves the log longer, and the previous snapshot is returned.
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, Failed> {
         let last = self.last;
         let membership = self.membership.clone();

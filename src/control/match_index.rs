@@ -19,28 +19,27 @@ pub struct Matched {
 #[derive(Default)]
 struct Table {
     ballot: Option<Ballot>,
-    /// The last entry that a node is known to have, as its index.
+    /// The index of the last entry that each node is known to have.
     nodes: BTreeMap<u64, u64>,
-    /// When the last question began that a node answered.
+    /// When the last request that each node answered was sent.
     heard: BTreeMap<u64, Instant>,
-    /// Who is in the group by what is applied.
+    /// The applied membership.
     members: Members,
 }
 
 /// How far the snapshot on disk reaches.
 #[derive(Debug, Clone, Copy, Default)]
 struct Reach {
-    /// Its last entry, and one; 0 where there is none.
+    /// The index of its last entry plus one, or 0 if there is no snapshot.
     next: u64,
-    /// Since the start one from a leader was on its way. From then on the log goes only as far as the disk has it: how far
-    /// the next one reaches is known when all of it has come, and the log may be told first.
+    /// A leader has begun to send a snapshot since the start. From then on a purge waits for the snapshot on disk,
+    /// because openraft may request the purge before the snapshot is installed.
     received: bool,
-    /// It could not be written.
+    /// A received snapshot could not be written.
     failed: bool,
 }
 
 impl Matched {
-    /// Of this node, which knows nothing of the others yet.
     #[must_use]
     pub fn new(me: u64) -> Self {
         Self { me, table: Mutex::default(), snapshot: watch::Sender::new(Reach::default()) }
@@ -50,13 +49,13 @@ impl Matched {
         self.table.lock()
     }
 
-    /// Whether this is the node whose table it is.
+    /// Whether `node` is this node.
     #[must_use]
     pub fn is_of(&self, node: u64) -> bool {
         self.me == node
     }
 
-    /// A node answered under this lead to what it was asked then; and that it has all entries up to this one.
+    /// Records that `node` answered a request sent at `asked` under this ballot, and has all entries up to `last`.
     pub fn has(&self, ballot: Ballot, node: u64, last: Option<u64>, asked: Instant) {
         let mut table = self.table();
         if table.ballot != Some(ballot) {
@@ -71,16 +70,13 @@ impl Matched {
         }
     }
 
-    /// Who is in the group by what is applied.
+    /// Sets the applied membership.
     pub fn set_members(&self, members: Members) {
         self.table().members = members;
     }
 
-    /// Whether a majority has an entry that is about to count as committed. Only its leader knows, whose own last entry is
-    /// given, and who is in the group by the entries that it keeps.
-    ///
-    /// # Errors
-    /// A sentence with the arithmetic.
+    /// Checks that a majority has an entry that is about to be committed. Only the leader can check. `own` is its last
+    /// index, and `members` the latest membership in its log. The error explains the count.
     pub fn check(
         &self,
         committed: Id,
@@ -109,8 +105,7 @@ impl Matched {
         ))
     }
 
-    /// When a majority of these was last known to stand by this lead: when the questions began that it answered. None where
-    /// that is not known.
+    /// When a majority last confirmed this ballot, measured by when the requests were sent. `None` if that is unknown.
     #[must_use]
     pub fn held_since(&self, ballot: Ballot, members: &Members, now: Instant) -> Option<Instant> {
         let table = self.table();
@@ -128,26 +123,22 @@ impl Matched {
         members.voters.iter().map(majority_of).min()?
     }
 
-    /// The snapshot on disk has all entries up to this one.
+    /// Records the last index of the snapshot on disk.
     pub fn snapshot_is(&self, last: Option<u64>) {
         let next = last.map_or(0, |last| last + 1);
         self.snapshot.send_modify(|reach| reach.next = next.max(reach.next));
     }
 
-    /// One from a leader is on its way.
+    /// Records that a leader has begun to send a snapshot.
     pub fn snapshot_comes(&self) {
         self.snapshot.send_modify(|reach| reach.received = true);
     }
 
-    /// One from a leader could not be written.
     pub fn snapshot_failed(&self) {
         self.snapshot.send_modify(|reach| reach.failed = true);
     }
 
-    /// Waits until the snapshot on its way, if there is one, is on disk and has this entry.
-    ///
-    /// # Errors
-    /// Where it could not be written.
+    /// Waits until the incoming snapshot, if any, is on disk and covers `upto`. Fails if it could not be written.
     pub async fn snapshot_holds(&self, upto: u64) -> io::Result<()> {
         let mut watch = self.snapshot.subscribe();
         let holds = |reach: &Reach| !reach.received || reach.next > upto;
@@ -190,10 +181,10 @@ mod tests {
         matched.has(LEAD, 2, Some(3), time::mono());
         assert!(check(5, 5, LEAD).is_ok(), "a late answer takes nothing back");
         assert!(check(5, 4, LEAD).is_err(), "its own disk counts as any other");
-        // Of an earlier lead nothing counts, and who does not lead is told what is committed.
+        // Responses under another ballot do not count, and a follower trusts the leader's commit index.
         assert!(check(5, 5, Ballot { term: 4, ..LEAD }).is_err());
         assert!(check(5, 5, Ballot { node: 2, ..LEAD }).is_ok());
-        // In the middle of a change either set needs its majority.
+        // During a membership change each set needs a majority.
         let both = Members { voters: vec![[1, 2, 3].into(), [1, 4, 5].into()], learners: [].into() };
         let check = |index| matched.check(id(index), Some(9), Some(LEAD), Some(&both));
         assert!(check(5).is_ok() && check(6).is_err());
@@ -226,7 +217,7 @@ mod tests {
         assert!(waits(7).await.is_ok_and(|held| held.is_ok()));
         matched.snapshot_comes();
         assert!(waits(7).await.is_ok() && waits(8).await.is_err());
-        // A snapshot of its own is not the one that is on its way.
+        // A local snapshot does not stand in for the incoming one.
         matched.snapshot_is(Some(5));
         assert!(waits(7).await.is_ok() && waits(8).await.is_err());
         matched.snapshot_failed();

@@ -8,42 +8,38 @@ use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_proto::control::{Applied, Refused};
 
-/// Bytes of one message of the control group: a piece, or one largest command, with all that is around it.
+/// The size limit of a message: a snapshot chunk or the largest command, plus framing.
 pub(crate) const CONTROL_WORD_BYTES_MAX: usize = 1024 * 1024;
 
-/// The format: a new variant is no new format.
+/// A new variant does not change the format.
 const VERSION: u8 = 2;
-/// Told apart from other sealed bytes.
 pub const QUESTION: &[u8] = b"control question";
-/// See [`QUESTION`].
 pub const ANSWER: &[u8] = b"control answer";
 
-/// A question with the generation of who asks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestFrame {
-    /// Of the cluster, as far as who asks knows.
+    /// The cluster's generation, as the sender knows it.
     pub generation: u64,
     pub ask: Request,
 }
 
-/// What is asked. Variants are appended, never reordered.
+/// Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     Vote {
-        /// For whom, in which term.
+        /// The candidate and its term.
         ballot: Ballot,
         /// The candidate's last entry.
         last: Option<Id>,
     },
-    /// To take entries, or none in a heartbeat.
+    /// Appends entries. A heartbeat has none.
     Append {
         ballot: Ballot,
         before: Option<Id>,
         lines: Vec<Line>,
-        /// How far the log is committed.
         committed: Option<Id>,
     },
-    /// To take a piece of a snapshot.
+    /// A chunk of a snapshot.
     Piece {
         ballot: Ballot,
         /// The last entry in the snapshot.
@@ -52,121 +48,104 @@ pub enum Request {
         membership: MembershipEntry,
         offset: u64,
         bytes: Blob,
-        /// It is the last one.
+        /// This is the last chunk.
         done: bool,
     },
-    /// To commit a command. Never forwarded any further.
+    /// A command to commit. It is never forwarded again.
     Propose(Blob),
-    /// Whether a leader is heard. Asked before an election.
+    /// The pre-vote: asks whether the receiver still hears from a leader.
     HearLeader {
-        /// The last entry of who asks.
+        /// The sender's last entry.
         last: Option<Id>,
     },
-    /// How far everything acked is committed, as a majority confirms now.
+    /// Asks for the commit index, freshly confirmed by a majority.
     ReadIndex,
-    /// When the leader last heard a majority, and how far it is.
+    /// Asks when the leader last heard from a majority, and for its commit index.
     Contact,
     Status,
-    /// No question: the leader still leads, its disk is slow.
+    /// A heartbeat from a leader whose disk is slow.
     StillLeads(Ballot),
 }
 
-/// An answer with the generation of who gives it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResponseFrame {
-    /// Of the cluster, as far as who answers knows.
+    /// The cluster's generation, as the responder knows it.
     pub generation: u64,
     pub answer: Response,
 }
 
-/// The answers. Variants are appended, never reordered.
+/// Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// To [`Request::Vote`].
     Vote {
-        /// Whom the one asked votes for now.
+        /// The responder's current vote.
         ballot: Ballot,
-        /// Whether it is the one who asked.
         granted: bool,
-        /// Its last entry.
+        /// The responder's last entry.
         last: Option<Id>,
     },
-    /// To [`Request::Append`].
     Appended(Appended),
-    /// To [`Request::Piece`]: whom it votes for now.
+    /// To [`Request::Piece`]: the responder's current vote.
     Piece(Ballot),
-    /// To [`Request::Piece`]: it must begin from the start.
+    /// To [`Request::Piece`]: the transfer must restart.
     PieceFromStart,
-    /// To [`Request::Propose`].
     Proposed(Proposed),
-    /// To [`Request::HearLeader`]: it hears none and would vote for who asks.
+    /// To [`Request::HearLeader`]: whether the responder hears no leader and would vote for the sender.
     HearNone(bool),
-    /// To [`Request::ReadIndex`]: the next entry after all that are committed.
+    /// The commit index plus one.
     ReadIndex(u64),
-    /// To [`Request::Contact`].
     Contact {
-        /// Milliseconds since a majority was heard.
+        /// Milliseconds since the leader heard from a majority.
         age_ms: u64,
-        /// The next entry after all that are committed.
+        /// The commit index plus one.
         next: u64,
     },
-    /// To [`Request::Status`].
     Status(Box<Status>),
     Heard,
-    /// The generation of who asks is over.
+    /// The sender's generation is outdated.
     Over,
-    /// It cannot be answered now, for this reason.
+    /// The request cannot be served now, for this reason.
     Unable(String),
 }
 
-/// What became of entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
     All,
-    /// They are durable up to this one.
+    /// The entries are durable up to this one.
     UpTo(Option<Id>),
-    /// The entry before them is not there.
+    /// The preceding entry is missing.
     Conflict,
-    /// Somebody else was voted for.
+    /// The responder has a higher vote.
     Higher(Ballot),
 }
 
-/// What became of a command.
+/// The outcome of a command. After anything but `Done` and `Unknown`, nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposed {
-    /// It is committed, or changes nothing; who has all entries before `next` shows it.
+    /// It is committed, or changes nothing. It is visible on a node that has applied all entries before `next`.
     Done {
-        /// What it brought about.
         applied: Applied,
         next: u64,
     },
-    /// It is refused; nothing changed.
     Refused(Refused),
-    /// There is no room; nothing changed.
     NoSpace,
-    /// The one asked does not lead; nothing changed.
     NotLeader,
-    /// For this reason; nothing changed.
     Unavailable(String),
     /// It was logged, and is not known to be committed.
     Unknown,
 }
 
-/// What a node is in the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It orders the commands.
     Leader,
-    /// It stands for election.
     Candidate,
     Voter,
     Learner,
-    /// It ended, and the process with it.
+    /// Raft has stopped, and the process is about to exit.
     Ended,
 }
 
 impl Role {
-    /// For people.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -179,19 +158,16 @@ impl Role {
     }
 }
 
-/// How a node is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub role: Role,
-    /// Of the last vote.
+    /// The term of its last vote.
     pub term: u64,
     /// Its last entry.
     pub last: Option<Id>,
-    /// The next entry after those that its state has.
+    /// The index of its last applied entry plus one.
     pub next: u64,
-    /// Who is in the group, as far as it knows.
     pub members: Members,
-    /// Whom it takes for the leader.
     pub leader: Option<u64>,
     /// Milliseconds since it had contact with a leader that holds a majority.
     pub contact_ms: Option<u64>,
@@ -199,13 +175,12 @@ pub struct Status {
 }
 
 impl RequestFrame {
-    /// Its bytes.
     #[must_use]
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(VERSION, QUESTION, self)
     }
 
-    /// Reverses [`RequestFrame::seal`]; none for anything else, and for what is too large.
+    /// Returns `None` for an invalid or oversized frame.
     #[must_use]
     pub fn unseal(bytes: &[u8]) -> Option<Self> {
         bounded(bytes).and_then(|bytes| codec::unseal(VERSION, QUESTION, bytes).ok())
@@ -213,13 +188,12 @@ impl RequestFrame {
 }
 
 impl ResponseFrame {
-    /// Its bytes.
     #[must_use]
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(VERSION, ANSWER, self)
     }
 
-    /// Reverses [`ResponseFrame::seal`]; none for anything else, and for what is too large.
+    /// Returns `None` for an invalid or oversized frame.
     #[must_use]
     pub fn unseal(bytes: &[u8]) -> Option<Self> {
         bounded(bytes).and_then(|bytes| codec::unseal(VERSION, ANSWER, bytes).ok())

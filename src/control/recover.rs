@@ -29,10 +29,9 @@ use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
 use ringfort_store::journal::{JournalError, Report, recovery, salvage, superblock};
 
-/// Entries by which a new beginning is ahead of everything that was known: more than any log will have.
+/// How far the new group's index jumps ahead: further than any log will reach.
 const AHEAD: u64 = 1 << 40;
 
-/// What a directory says.
 struct Found {
     snapshot: Snapshot,
     kept: LogCache,
@@ -50,13 +49,13 @@ fn look(dir: &Path) -> Result<Found, JournalError> {
 }
 
 impl Found {
-    /// The state after all entries, also those that are not known to be committed: whoever lost the others cannot tell.
+    /// The state after all entries, including uncommitted ones, because a survivor cannot tell which were committed.
     fn state(&mut self) -> State {
         let behind = self.snapshot.last.map_or(0, |id| id.index + 1);
         let mut state = std::mem::take(&mut self.snapshot.state);
         for entry in self.kept.entries(behind.., usize::MAX) {
             if let Some(command) = command(entry) {
-                // One that is refused changes nothing, here as anywhere.
+                // A refused command changes nothing.
                 let _outcome = state.apply(command);
             }
         }
@@ -75,32 +74,24 @@ fn command(entry: Entry<Types>) -> Option<Command> {
     }
 }
 
-/// Comes to the state that `dir` describes, without changing anything.
-///
-/// # Errors
-/// [`JournalError`]; a snapshot or record that does not decode is corruption.
+/// Reads the state in `dir` without changing anything. A snapshot or record that does not decode is corruption.
 pub fn examine(dir: &Path) -> Result<(State, Report), JournalError> {
     let mut found = look(dir)?;
     Ok((found.state(), found.report))
 }
 
-/// What a survivor knows, for whoever judges whether another one knows more.
+/// A survivor's log position and state, for comparison with other survivors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
-    /// Its last entry.
     pub last: Option<Id>,
-    /// The last one that it knows to be committed; those behind it may be or not.
+    /// The last entry known to be committed. Later ones may be too.
     pub committed: Option<Id>,
-    /// Who is in the group.
     pub members: Members,
-    /// After the last entry.
+    /// The state after the last entry.
     pub state: State,
 }
 
-/// What the group's journal in `dir` knows.
-///
-/// # Errors
-/// As [`examine`].
+/// Reads the journal in `dir` like [`examine`].
 pub fn known(dir: &Path) -> Result<Known, JournalError> {
     let mut found = look(dir)?;
     let members = found.kept.members().unwrap_or(&found.snapshot.membership.members).clone();
@@ -108,18 +99,15 @@ pub fn known(dir: &Path) -> Result<Known, JournalError> {
     Ok(Known { last: found.last(), committed, members, state: found.state() })
 }
 
-/// What a node says that is asked by one that does not run.
+/// A peer's response to a stopped node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerStatus {
     Status(Box<Status>),
-    /// It is of a later generation than the one that asks.
+    /// The peer has a later generation.
     Later,
 }
 
-/// Asks a node how it is, for one that does not run.
-///
-/// # Errors
-/// [`LaneError`]; an answer that is none is no answer.
+/// Asks a peer for its status on behalf of a stopped node. An unexpected response counts as `NoAnswer`.
 pub async fn ask(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Duration) -> Result<PeerStatus, LaneError> {
     let question = RequestFrame { generation, ask: Request::Status }.seal();
     let reply = ResponseFrame::unseal(&lane.call(to, question, within).await?).ok_or(LaneError::NoAnswer)?;
@@ -140,14 +128,10 @@ pub async fn ask(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Durat
     }
 }
 
-/// Makes this node the only voter of its group, with all that it knows, after the majority of the voters is lost for
-/// ever. The old directory is moved to `aside`.
+/// Makes this node the only voter of its group, with all its entries, after the majority is permanently lost. The old
+/// directory is moved to `aside`. Nothing changes before the last step.
 ///
-/// Whether a voter that can still be reached knows more is for the caller to find out first, and to end what an earlier
-/// attempt began ([`finish_earlier`]).
-///
-/// # Errors
-/// [`JournalError`]; before the last step nothing was changed.
+/// The caller must first check that no reachable voter knows more, and call [`finish_earlier`].
 pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Result<(), JournalError> {
     let mut found = look(dir)?;
     let mut state = found.state();
@@ -160,8 +144,8 @@ pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Resu
     replace(&NewGroup { dir, aside, me, birth, last: found.last(), ballot: found.kept.ballot, state })
 }
 
-/// Replaces a damaged control journal by the state that can still be read: what the snapshot and every whole group
-/// say, in order. The damaged files are moved to `aside`. For a node that is alone.
+/// Replaces a single node's damaged control journal with the state from the snapshot and every intact group, in order.
+/// The damaged files are moved to `aside`.
 pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result<Vec<String>, JournalError> {
     if finish_earlier(dir)? {
         return Ok(Vec::new());
@@ -216,12 +200,12 @@ pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result
     Ok(lost)
 }
 
-/// For people, where the state before is not known.
+/// The message for when the earlier state is lost.
 const BEGUN_AGAIN: &str = "buckets, tokens, users and settings that stood in the control snapshot only: the cluster begins \
                            again without them; the data of those buckets is removed at the next start, as nobody knows \
                            whose it is";
 
-/// Whether entries say all that happened since a snapshot: they go back to it, and to the first command where there is none.
+/// Whether the entries cover everything since the snapshot, or since the first command if there is none.
 fn reaches_back(entries: &BTreeMap<u64, Line>, behind: u64, purged: Option<Id>, unreadable: bool) -> bool {
     let in_a_row = (behind..).zip(entries.range(behind..)).take_while(|(expected, (index, _))| expected == *index);
     let reached = behind + in_a_row.count() as u64;
@@ -234,8 +218,8 @@ fn begins(line: &Line) -> Option<&control::Birth> {
     if let Command::Begin(birth) = &**command { Some(birth) } else { None }
 }
 
-/// What the cluster began with, where that is still there; otherwise with another secret: what was sealed by it before is
-/// refused.
+/// The cluster's original `Birth` if it survived. Otherwise one with a new secret, which invalidates anything sealed
+/// with the old.
 fn birth_of(entries: &BTreeMap<u64, Line>, birth: Birth) -> Result<control::Birth, JournalError> {
     if let Some(known) = entries.values().find_map(begins) {
         return Ok(known.clone());
@@ -244,7 +228,6 @@ fn birth_of(entries: &BTreeMap<u64, Line>, birth: Birth) -> Result<control::Birt
     Ok(control::Birth { cluster: birth.cluster, node: birth.node, at_ms: time::wall_ms(), context_secret })
 }
 
-/// A group that begins anew.
 struct NewGroup<'a> {
     dir: &'a Path,
     aside: &'a Path,
@@ -263,13 +246,13 @@ fn io() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
-/// Where an earlier attempt ended between its two renames, ends it; says whether there was one.
+/// Completes an earlier attempt that stopped between its two renames. Returns whether there was one.
 pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
     let fresh = fresh(dir);
     let between = fresh.join(snapshot::NAME).exists() && !dir.join(superblock::NAME).exists();
     if between {
         if dir.exists() {
-            // Empty: made by whoever took the lock.
+            // The process that took the lock created this empty directory.
             std::fs::remove_dir(dir).map_err(io())?;
         }
         std::fs::rename(&fresh, dir).map_err(io())?;
@@ -277,7 +260,7 @@ pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
     Ok(between)
 }
 
-/// Made beside the old directory and renamed last: whatever happens in between, the old one is still found.
+/// Builds the new directory beside the old one and renames last, so an interruption leaves the old one usable.
 fn replace(anew: &NewGroup<'_>) -> Result<(), JournalError> {
     let fresh = fresh(anew.dir);
     if fresh.exists() {
@@ -289,7 +272,7 @@ fn replace(anew: &NewGroup<'_>) -> Result<(), JournalError> {
     let last = Id { term, node: me, index: anew.last.map_or(0, |id| id.index) + AHEAD };
     let disk = Arc::new(FsDisk::new(fresh.clone()));
     let (mut log, _) = recovery::open(disk, SIZES, Some(anew.birth), &mut |_, _| Ok(()))?;
-    // Its own vote for itself in that term, which is not a lead yet: it stands when it starts.
+    // An uncommitted vote for itself, so the node runs an election when it starts.
     let ballot = Record::Ballot(Ballot { term, node: me, committed: false }).seal();
     log.append([ballot.as_slice()])?;
     log.sync()?;

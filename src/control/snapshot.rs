@@ -18,24 +18,20 @@ use ringfort_proto::control::State;
 use ringfort_store::data_dir;
 use ringfort_store::journal::JournalError;
 
-/// Its name in the directory of the control journal.
 pub const NAME: &str = "snapshot";
-/// The stored format, which is also the one that is sent. Those before were of a lone node that was no group.
+/// The format on disk and on the wire. Earlier formats were for a single node without Raft.
 pub const VERSION: u8 = 6;
-/// Told apart from other sealed bytes.
 const CONTEXT: &[u8] = b"control snapshot";
 
-/// What it says.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Snapshot {
-    /// The last entry that is in it.
+    /// The last entry that it covers.
     pub last: Option<Id>,
-    /// The last membership that is in it.
     pub membership: MembershipEntry,
     pub state: State,
 }
 
-/// As [`Snapshot`], from a state that others read as well.
+/// A borrowed [`Snapshot`], to encode a shared state.
 #[derive(Serialize)]
 struct Written<'a> {
     last: Option<Id>,
@@ -43,18 +39,15 @@ struct Written<'a> {
     state: &'a State,
 }
 
-/// Its bytes.
 #[must_use]
 pub fn encode(last: Option<Id>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
     codec::seal(VERSION, CONTEXT, &Written { last, membership, state })
 }
 
-/// Reverses [`encode`].
 pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     codec::unseal(VERSION, CONTEXT, bytes)
 }
 
-/// The bytes of the one in `dir`.
 pub fn read_bytes(dir: &Path) -> io::Result<Option<Vec<u8>>> {
     match std::fs::read(dir.join(NAME)) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -63,20 +56,14 @@ pub fn read_bytes(dir: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// The one in `dir`; that of the beginning where there is none.
-///
-/// # Errors
-/// [`JournalError`]; one that does not decode is corruption.
+/// Returns the initial state if there is no snapshot. One that does not decode is corruption.
 pub fn read(dir: &Path) -> Result<Snapshot, JournalError> {
     let bytes = read_bytes(dir).map_err(JournalError::io("reading the control snapshot"))?;
     let Some(bytes) = bytes else { return Ok(Snapshot::default()) };
     decode(&bytes).map_err(|error| JournalError::Corrupt { place: NAME.to_owned(), reason: error.to_string() })
 }
 
-/// Writes it whole.
-///
-/// # Errors
-/// Of the operating system; the old one is still there then.
+/// Replaces the file atomically and durably.
 pub fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
     data_dir::write_whole(&dir.join(NAME), bytes)
 }
@@ -85,7 +72,7 @@ pub fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
 pub struct Writer {
     dir: PathBuf,
     pen: Mutex<WriterState>,
-    /// The last entry in the newest one that was written.
+    /// The last entry of the newest written snapshot.
     written: Arc<Mutex<Option<Id>>>,
 }
 
@@ -96,13 +83,11 @@ enum WriterState {
 }
 
 impl Writer {
-    /// Into this directory.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), pen: Mutex::new(WriterState::Free), written: Arc::default() }
     }
 
-    /// Where it writes to.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -112,11 +97,8 @@ impl Writer {
         self.pen.lock()
     }
 
-    /// Begins to write one up to this entry, behind the one that is still on its way; its end is heard on what this returns.
-    /// Where that one is newer, it is what is on disk in the end.
-    ///
-    /// # Errors
-    /// Where there is no thread for it, or there will be no other.
+    /// Starts writing a snapshot after any write in progress, and returns a receiver for the result. A newer snapshot
+    /// is not replaced. Fails if the writer is closed or no thread can be started.
     pub fn begin(
         &self,
         last: Option<Id>,
@@ -138,14 +120,13 @@ impl Writer {
             if let Some(before) = before {
                 wait_for(before);
             }
-            // Who asked may be gone.
             let _gone = tell.send(write_newer(&dir, &newest, last, bytes));
         })?;
         *pen = WriterState::Writing(thread);
         Ok(told)
     }
 
-    /// Waits for the one that is being written; there will be no other.
+    /// Waits for the write in progress and refuses further ones.
     pub fn close(&self) {
         let pen = std::mem::replace(&mut *self.pen(), WriterState::Closed);
         if let WriterState::Writing(thread) = pen {
@@ -154,7 +135,7 @@ impl Writer {
     }
 }
 
-/// Each behind the one before it, so that nobody else looks at `newest` meanwhile.
+/// Calls never overlap, so `newest` cannot change during the write.
 fn write_newer(
     dir: &Path,
     newest: &Mutex<Option<Id>>,

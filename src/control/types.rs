@@ -14,14 +14,13 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::{Applied, Command, Refused};
 
-/// Nodes of one control group, voters and learners.
+/// Counts voters and learners.
 const CONTROL_MEMBERS_MAX: usize = 256;
 
-/// The types of our group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Types;
 
-/// What a command came to when it was applied; none for an entry without one.
+/// The result of applying an entry, or `None` if it has no command.
 pub type Outcome = Option<Result<Applied, Refused>>;
 
 impl RaftTypeConfig for Types {
@@ -35,10 +34,10 @@ impl RaftTypeConfig for Types {
     type Responder = OneshotResponder<Self>;
 }
 
-/// Where an entry stands in the log.
+/// The id of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Id {
-    /// Of the leader that proposed it.
+    /// The term of the leader that proposed it.
     pub term: u64,
     pub node: u64,
     /// From 0, without gaps.
@@ -57,7 +56,7 @@ impl From<Id> for LogId<u64> {
     }
 }
 
-/// For whom a node voted last, and whether that one leads.
+/// A node's last vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ballot {
     pub term: u64,
@@ -78,10 +77,9 @@ impl From<Ballot> for Vote<u64> {
     }
 }
 
-/// Who is in the group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// Voters; two sets while one replaces the other, and then a majority of either is needed.
+    /// During a membership change there are two sets, and each needs a majority.
     pub voters: Vec<BTreeSet<u64>>,
     pub learners: BTreeSet<u64>,
 }
@@ -93,7 +91,7 @@ impl Members {
         Self { voters: vec![BTreeSet::from([node])], learners: BTreeSet::new() }
     }
 
-    /// As openraft has it; none where it is not one that a group can have.
+    /// Converts to openraft's type, or returns `None` if the membership is invalid.
     #[must_use]
     pub fn membership(&self) -> Option<Membership<u64, EmptyNode>> {
         let voters: usize = self.voters.iter().map(BTreeSet::len).sum();
@@ -105,13 +103,13 @@ impl Members {
         })
     }
 
-    /// The sets of voters, as cores have them.
+    /// The voter sets as `NodeId`s.
     #[must_use]
     pub fn nodes(&self) -> Vec<BTreeSet<NodeId>> {
         self.voters.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect()
     }
 
-    /// Whether these nodes are a majority of all that count.
+    /// Whether the nodes that `of` accepts are a majority of every voter set.
     #[must_use]
     pub fn is_majority(&self, of: impl Fn(u64) -> bool) -> bool {
         self.voters.iter().all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
@@ -127,13 +125,13 @@ impl From<&Membership<u64, EmptyNode>> for Members {
 /// A membership and the entry that made it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipEntry {
-    /// The entry; none before there is any.
+    /// `None` before the first membership entry.
     pub id: Option<Id>,
     pub members: Members,
 }
 
 impl MembershipEntry {
-    /// As openraft has it; none where it is not one that a group can have.
+    /// Converts to openraft's type, or returns `None` if the membership is invalid.
     #[must_use]
     pub fn stored(&self) -> Option<StoredMembership<u64, EmptyNode>> {
         match self.id {
@@ -149,17 +147,15 @@ impl From<&StoredMembership<u64, EmptyNode>> for MembershipEntry {
     }
 }
 
-/// What an entry holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
-    /// Nothing: a leader's first.
+    /// A new leader's first entry.
     Blank,
     Command(Box<Command>),
-    /// Who is in the group from here on.
     Members(Members),
 }
 
-/// An entry of the log, stored and sent.
+/// A log entry as it is stored and sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
     pub id: Id,
@@ -178,7 +174,7 @@ impl From<&Entry<Types>> for Line {
 }
 
 impl Line {
-    /// As openraft has it; none where it names members that no group can have.
+    /// Converts to openraft's type, or returns `None` if its membership is invalid.
     #[must_use]
     pub fn entry(self) -> Option<Entry<Types>> {
         let payload = match self.content {

@@ -17,12 +17,12 @@ use ringfort_base::time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
 
-/// Bytes of a snapshot of the control state that a node takes from a leader: sixteen times what all limits of its parts
-/// lead to in practice.
+/// The largest snapshot that a node accepts from a leader: sixteen times what the limits of its parts allow in
+/// practice.
 pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 impl Group {
-    /// Answers what came over the lane from this node, whose certificate says who it is.
+    /// Handles a request from `from`, the node that the peer's certificate names.
     pub async fn handle(&self, from: NodeId, body: Vec<u8>) -> Vec<u8> {
         let answer = match RequestFrame::unseal(&body) {
             Some(question) => {
@@ -43,8 +43,8 @@ fn unable(reason: impl ToString) -> Response {
     Response::Unable(reason.to_string())
 }
 
-/// Whether a command is what a node says of itself, given by another one. What somebody ordered is in the audit with their
-/// name and may concern any node; but nobody orders a report.
+/// Whether a command is a node's report about itself but comes from another node. An operator's command is audited
+/// under their name and may concern any node, but it cannot be a report.
 fn speaks_for_another(command: &Command, from: NodeId) -> bool {
     if let Command::Cluster(
         Change::Report { node, .. }
@@ -63,7 +63,6 @@ fn speaks_for_another(command: &Command, from: NodeId) -> bool {
     false
 }
 
-/// A piece of a snapshot.
 struct Piece {
     ballot: Ballot,
     last: Option<Id>,
@@ -137,7 +136,7 @@ impl Inner {
     }
 
     fn contact_of_leader(&self) -> Response {
-        // First how far it is: what is committed later is not promised.
+        // Read the commit index first, because the contact age does not cover later commits.
         let next = self.log.committed().map_or(0, |id| id.index + 1);
         match self.leads().and_then(|_| self.contact()) {
             Some(age) => Response::Contact { age_ms: time::millis(age), next },
@@ -145,7 +144,7 @@ impl Inner {
         }
     }
 
-    /// A leader whose own write does not become durable, or who lost its majority, is none.
+    /// A leader does not count itself if its own writes stall or it has lost its majority.
     pub(super) fn hears_leader(&self) -> bool {
         if self.leads().is_none() {
             return self.campaign().hears_leader(now_ms());
@@ -154,7 +153,7 @@ impl Inner {
         held && self.log.stalled() < CONTROL_STALL_MAX
     }
 
-    /// Notes that a leader was heard; whoever lost its term meanwhile is none.
+    /// Resets the election timer, unless the sender's term is over.
     fn hears(&self, ballot: Ballot) {
         let leads = ballot.committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
         if leads {
@@ -215,7 +214,7 @@ impl Inner {
         }
     }
 
-    /// Asks a leader how far everything acked is committed, as a majority confirms.
+    /// Asks the leader for a read index that a majority has confirmed.
     pub(super) async fn read_index_of(&self, leader: NodeId, within: Duration) -> Option<u64> {
         match self.link.ask(leader, Request::ReadIndex, within).await {
             Ok(Response::ReadIndex(next)) => Some(next),
@@ -225,7 +224,7 @@ impl Inner {
 }
 
 fn meta(last: Option<Id>, membership: &MembershipEntry) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
-    // One without entries would replace nothing.
+    // A snapshot without entries would replace nothing.
     last.and_then(|last| machine::meta(Some(last), membership).ok())
 }
 

@@ -12,18 +12,15 @@ use ringfort_base::time;
 use ringfort_proto::control::voters;
 use ringfort_proto::control::voters::{Candidate, Change, Present};
 
-/// How long one change of the group may take before it is looked at anew.
+/// How long to wait for one membership change before planning again.
 const CONTROL_CHANGE_WAIT: Duration = Duration::from_secs(5);
-/// Entries that a learner may lack and still become a voter: what is under way at any moment.
+/// Entries that a learner may lack and still become a voter, to allow for those in flight.
 const CONTROL_CAUGHT_UP: u64 = 16;
 
 impl Group {
-    /// To be called on every node whenever members or who of them is up changes, and every few seconds: for how long a
-    /// voter is down is counted here. The leader makes the next change towards who should vote, if there is one, and
-    /// returns it.
-    ///
-    /// # Errors
-    /// In words, where the change did not come about in time; it may still.
+    /// Call this on every node every few seconds and whenever members or their liveness change, because it tracks how
+    /// long voters are down. The leader makes the next membership change, if any, and returns it. After an error the
+    /// change may still commit.
     pub async fn reconcile(
         &self,
         members: &BTreeMap<NodeId, Candidate>,
@@ -46,10 +43,7 @@ impl Group {
         }
     }
 
-    /// Whether a node may be removed from the cluster now, as far as the control group goes.
-    ///
-    /// # Errors
-    /// A sentence with the arithmetic.
+    /// Checks that the control group allows removing a node. The error explains the vote count.
     pub fn may_remove(&self, node: NodeId, live: &BTreeSet<NodeId>) -> Result<(), String> {
         let voters: BTreeSet<_> = self.voters().into_iter().collect();
         let down = voters.iter().filter(|voter| **voter != self.0.me && !live.contains(voter)).copied().collect();

@@ -20,7 +20,7 @@ use ringfort_proto::control::{Applied, Command, State};
 impl Consensus for Group {
     fn propose(&self, command: Command) -> Proposal<'_> {
         let inner = Arc::clone(&self.0);
-        // On a task of its own: whoever gave it may go away, the command goes on.
+        // A separate task, so that the command continues if the caller is dropped.
         let under_way = spawn("control command", async move { inner.propose(command).await });
         Box::pin(async move { under_way.await.unwrap_or(Err(ProposeError::Unknown)) })
     }
@@ -40,11 +40,8 @@ impl Consensus for Group {
 }
 
 impl Group {
-    /// Waits until this node has everything that was acked anywhere before this was called.
-    ///
-    /// # Errors
-    /// [`ProposeError::Unavailable`] where no leader with a majority says how far that is, or this node does not come so far
-    /// in time.
+    /// Waits until this node has everything that was acked anywhere before the call. Fails with `Unavailable` if no
+    /// leader with a majority gives a read index, or this node does not reach it in time.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         let inner = &self.0;
         let unavailable = |reason: &str| ProposeError::Unavailable { reason: reason.to_owned() };
@@ -99,7 +96,7 @@ impl Inner {
                 Proposed::Refused(refused) => return Err(ProposeError::Refused(refused)),
                 Proposed::NoSpace => return Err(ProposeError::NoSpace),
                 Proposed::Unavailable(reason) => return Err(ProposeError::Unavailable { reason }),
-                // Nobody took it yet; a leader may be elected in time.
+                // No node has accepted it yet, and a leader may still be elected in time.
                 Proposed::NotLeader if left(deadline).is_zero() => {
                     let reason = if self.hears_leader() { NO_MAJORITY } else { NO_LEADER };
                     return Err(ProposeError::Unavailable { reason: reason.to_owned() });
@@ -109,11 +106,10 @@ impl Inner {
         }
     }
 
-    /// Until another leader is known, but not for long: the same one may be reached again.
+    /// Waits for a new leader, but only briefly, because the old one may become reachable again.
     async fn await_leader(&self, before: Option<u64>, deadline: Instant) {
         let mut metrics = self.raft.metrics();
         let other = metrics.wait_for(|metrics| metrics.current_leader.is_some() && metrics.current_leader != before);
-        // In time, or not.
         let _in_time = timeout(CONTROL_HEARTBEAT.min(left(deadline)), other).await;
     }
 
@@ -128,7 +124,7 @@ impl Inner {
         }
     }
 
-    /// As a leader, for another node: goes on where that one does not wait.
+    /// Handles a forwarded command as the leader. It continues even if the sender stops waiting.
     pub(super) async fn lead_detached(self: &Arc<Self>, command: Command) -> Proposed {
         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return unavailable(TOO_MANY) };
         let inner = Arc::clone(self);
@@ -147,7 +143,7 @@ impl Inner {
         if let Err(not) = self.confirm(deadline).await {
             return not;
         }
-        // Everything that was acked is in this state. Shares with it what the command leaves alone.
+        // This state includes everything acked. The clone shares the parts that the command does not change.
         let (next, mut state) = {
             let view = self.view.borrow();
             (view.next, State::clone(&view.state))
@@ -171,7 +167,7 @@ impl Inner {
                 Some(Err(refused)) => Proposed::Refused(refused),
                 None => Proposed::Unknown,
             },
-            // It may have been logged before the lead was lost, and somebody else may commit it.
+            // It may have been logged before leadership was lost, so another leader may commit it.
             Ok(Err(_)) | Err(_) => Proposed::Unknown,
         }
     }

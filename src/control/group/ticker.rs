@@ -13,13 +13,13 @@ use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX,
 use ringfort_base::time;
 use ringfort_proto::control::election::Step;
 
-/// Between two questions of a node to the leader how far it is: what operators may do needs an answer at most two seconds
-/// old, so three may get lost.
+/// How often a node asks the leader for its progress. Operator access needs a response at most two seconds old, so
+/// three may be lost.
 const CONTROL_CONTACT_EVERY: Duration = Duration::from_millis(500);
-/// The tick of a node that is alone: for it only snapshots are ever due.
+/// A single node only needs to check for snapshots.
 const CONTROL_TICK_ALONE: Duration = Duration::from_millis(500);
 
-/// Keeps a group until it is closed or gone.
+/// Runs until the group is closed or dropped.
 pub async fn keep(group: Weak<Inner>) {
     let mut due = Due::default();
     loop {
@@ -37,7 +37,7 @@ pub async fn keep(group: Weak<Inner>) {
     }
 }
 
-/// When what was done last.
+/// The last known leader, and when each periodic request was last sent.
 #[derive(Default)]
 struct Due {
     leader: Option<u64>,
@@ -55,7 +55,7 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
 }
 
 impl Due {
-    /// Does what is due; how long nothing will be.
+    /// Runs the work that is due, and returns the time until the next tick.
     fn look(&mut self, group: &Arc<Inner>) -> Duration {
         group.snapshot_if_due();
         let leader = group.leader();
@@ -77,7 +77,7 @@ impl Due {
         group.campaign().voted(now_ms(), draw());
         let stalled = group.log.stalled();
         if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled) && is_due(&mut self.told, CONTROL_HEARTBEAT) {
-            // The library sends no heartbeats while it waits for the disk.
+            // openraft sends no heartbeats while it waits for the disk.
             for to in others(group, &members) {
                 tell(group, to, Request::StillLeads(ballot));
             }
@@ -127,7 +127,7 @@ async fn ask_whether_it_hears(group: Arc<Inner>, to: u64, attempt: u64) {
     }
 }
 
-/// The leader heard a majority so long before it was asked, at least.
+/// The age is subtracted from the time of the request, so the contact time is a lower bound.
 async fn ask_contact(group: Arc<Inner>, leader: u64) {
     let asked = time::mono();
     if let Ok(Response::Contact { age_ms, next }) =

@@ -15,7 +15,6 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::durability::VoteGuard;
 
 impl Group {
-    /// Whether others vote besides this node, as far as it knows.
     #[must_use]
     pub fn has_other_voters(&self) -> bool {
         self.0.members().voters != Members::sole(self.0.me.0).voters
@@ -27,19 +26,17 @@ impl Group {
         self.0.log.durable_group()
     }
 
-    /// How it is with this node's promises.
     #[must_use]
     pub fn vote_guard(&self) -> VoteGuard {
         self.0.vote_guard()
     }
 
-    /// From now on it is so.
     pub fn set_vote_guard(&self, vote_guard: VoteGuard) {
         self.0.set_vote_guard(vote_guard);
     }
 
-    /// One more than the highest term of all other voters, once every one of them has told it; none as long as one has not. Who
-    /// votes is told by them as well: this node may know an old group.
+    /// One more than the highest term of all other voters, or `None` unless all of them respond. The voter set also
+    /// comes from them, because this node's may be outdated.
     pub async fn floor(&self, within: Duration) -> Option<u64> {
         let mut told: BTreeMap<NodeId, Status> = BTreeMap::new();
         let mut voters = self.others(&self.0.members());
@@ -52,7 +49,7 @@ impl Group {
                 return None;
             }
             told.extend(heard);
-            // Who knows most says who votes: for one that was replaced nobody waits.
+            // Take the voters from the newest log, so as not to wait for one that was replaced.
             let newest = told.values().max_by_key(|status| status.last)?;
             voters = self.others(&newest.members);
             if voters.iter().all(|node| told.contains_key(node)) {
@@ -78,7 +75,7 @@ impl Inner {
         }
     }
 
-    /// Below this it takes nothing: it may have promised that.
+    /// The lowest ballot that this node accepts, because it may have promised that before the loss.
     pub(super) fn promised(&self) -> Option<Ballot> {
         match self.vote_guard() {
             VoteGuard::CatchingUp { floor } => Some(Ballot { term: floor, node: self.me.0, committed: false }),
@@ -86,7 +83,7 @@ impl Inner {
         }
     }
 
-    /// A voter that is caught up is one like any other.
+    /// Lifts the guard once this voter has caught up.
     pub(super) fn update_vote_guard(&self) {
         let vote_guard = self.vote_guard();
         if matches!(vote_guard, VoteGuard::CatchingUp { .. }) {

@@ -10,20 +10,19 @@ use crate::types::{Ballot, Id, Members, Types};
 use ringfort_store::journal::writer::Sequence;
 use ringfort_store::journal::{JournalError, Position};
 
-/// An entry and where it is.
 struct LoggedEntry {
     entry: Entry<Types>,
     bytes: usize,
     group: Group,
 }
 
-/// The group of the journal that a record is in.
+/// The journal group that holds a record.
 #[derive(Clone, Copy)]
 enum Group {
-    /// The first one that was replayed: where it begins is where the journal begins.
+    /// The first replayed group, which begins where the journal does.
     First,
     At(Position),
-    /// The one that ends with this sequence or a later one.
+    /// The first group that ends at or after this sequence.
     With(Sequence),
     None,
 }
@@ -31,27 +30,23 @@ enum Group {
 #[derive(Default)]
 pub struct LogCache {
     lines: BTreeMap<u64, LoggedEntry>,
-    /// The entries among them that change who is in the group.
+    /// The membership changes among `lines`.
     members: BTreeMap<u64, Members>,
-    /// The last entry that is not kept.
+    /// The last purged entry.
     pub purged: Option<Id>,
-    /// The last vote.
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
     pub committed: Option<Id>,
-    /// Bytes of records since it was last set to 0.
+    /// Bytes of records since the last reset.
     pub logged: u64,
-    /// Where the next group of the journal begins; none before the first one is known.
+    /// Where the next journal group begins, once that is known.
     next: Option<Position>,
-    /// The groups of this open, each with its last sequence and where it begins.
+    /// The last sequence and start position of each group written since the open.
     groups: VecDeque<(Sequence, Position)>,
 }
 
 impl LogCache {
-    /// Takes one group of the journal, at its open.
-    ///
-    /// # Errors
-    /// [`JournalError::Corrupt`].
+    /// Applies one journal group during recovery.
     pub fn replay(&mut self, records: &[&[u8]], behind: Position) -> Result<(), JournalError> {
         let group = self.next.map_or(Group::First, Group::At);
         for bytes in records {
@@ -83,10 +78,7 @@ impl LogCache {
         Ok(())
     }
 
-    /// After the last group: judges whether the log goes on where the snapshot ends.
-    ///
-    /// # Errors
-    /// [`JournalError::Corrupt`] where entries between the two are missing.
+    /// After replay, fails with `Corrupt` if entries are missing between the snapshot and the log.
     pub fn settle(&mut self, snapshot: Option<Id>) -> Result<(), JournalError> {
         let first = self.lines.keys().next().copied();
         if first.is_some_and(|first| first != self.purged.map_or(0, |purged| purged.index + 1)) {
@@ -106,33 +98,32 @@ impl LogCache {
         self.next = Some(position);
     }
 
-    /// A group of this open is durable.
+    /// Records a group that became durable.
     pub fn group_ended(&mut self, last: Sequence, behind: Position) {
         if let Some(begins) = self.next.replace(behind) {
             self.groups.push_back((last, begins));
         }
     }
 
-    /// Entries `first` and following got these sequences.
+    /// Records the journal sequences of the entries from `first` on.
     pub fn placed(&mut self, first: u64, sequences: &[Sequence]) {
         for (place, sequence) in self.lines.range_mut(first..).map(|(_, place)| place).zip(sequences) {
             place.group = Group::With(*sequence);
         }
     }
 
-    /// The last entry.
     #[must_use]
     pub fn last(&self) -> Option<Id> {
         self.lines.values().next_back().map(|place| place.entry.log_id.into()).or(self.purged)
     }
 
-    /// Who is in the group by the entries that are kept; none where they do not say.
+    /// The latest membership in the retained entries, if they have one.
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.values().next_back()
     }
 
-    /// Entries in this range: the first, and further ones up to this many bytes.
+    /// The entries in a range, up to `bytes_max` but at least one.
     #[must_use]
     pub fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Vec<Entry<Types>> {
         let mut bytes = 0;
@@ -147,7 +138,6 @@ impl LogCache {
         entries
     }
 
-    /// Adds entries behind the last one.
     pub fn append(&mut self, entries: impl Iterator<Item = (Entry<Types>, usize)>) {
         for (entry, bytes) in entries {
             self.append_one(entry, bytes, Group::None);
@@ -161,13 +151,13 @@ impl LogCache {
         self.lines.insert(entry.log_id.index, LoggedEntry { entry, bytes, group });
     }
 
-    /// Cuts off this entry and all behind it.
+    /// Removes this entry and all later ones.
     pub fn truncate(&mut self, since: u64) {
         self.lines.split_off(&since);
         self.members.split_off(&since);
     }
 
-    /// Forgets entries up to this one.
+    /// Removes the entries up to and including this one.
     pub fn purge(&mut self, upto: Id) {
         self.purged = self.purged.filter(|known| known.index > upto.index).or(Some(upto));
         self.drop_upto(upto.index);
@@ -178,7 +168,8 @@ impl LogCache {
         self.members = self.members.split_off(&(upto + 1));
     }
 
-    /// Where the journal must be replayed from, now that a record with these sequences says what the ones before said.
+    /// The position from which the journal must be replayed, once the base record with these sequences has replaced
+    /// older ones.
     pub fn oldest_needed(&mut self, base: &[Sequence]) -> Option<Position> {
         let at_base = self.begins(Group::With(*base.first()?))?;
         let needed = match self.lines.values().next() {
