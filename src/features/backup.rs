@@ -1,5 +1,5 @@
-//! Backups: everything that people and devices have put into the cluster, as one stream from any node, while it goes on
-//! serving. What was acknowledged before a backup begins is in it, as it asks as many owners of each key as a read does.
+//! Streams a backup of everything that users and devices have stored, from any node and while it serves. It asks as
+//! many owners of each key as a read does, so it contains every write that was acknowledged before it began.
 
 use std::io;
 use std::sync::Arc;
@@ -59,16 +59,15 @@ pub struct Backups {
     permits: Arc<Permits>,
     stopping: Stopping,
     configuration: Arc<Configuration>,
-    /// When the schedule in force began, by the steady clock.
+    /// When the current schedule began, by the steady clock.
     scheduled_ms: AtomicU64,
-    /// Why the last scheduled one was not made.
+    /// Why the last scheduled backup failed.
     failed: Mutex<Option<String>>,
-    /// When this node last owed no backup, by the steady clock.
+    /// When this node was last up to date with its backups, by the steady clock.
     good_ms: AtomicU64,
     attempts: Attempts,
 }
 
-/// A file with a backup on the disk of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupFile {
     pub name: String,
@@ -110,10 +109,11 @@ impl Backups {
         }
     }
 
-    /// Begins a backup. What fails later breaks the stream off, and a file without its end is none.
+    /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
     pub async fn make(&self, caller: &Caller) -> Result<Pieces, NodeError> {
         let place = Arc::new(self.permits.long_job()?);
-        // Buckets and users of a moment ago are in it, and the audit knows who has it. Values are saved also without a majority.
+        // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
+        // runs.
         if self.control.group.catch_up().await.is_ok() {
             self.control.order_in_words(caller, "makes a backup".to_owned(), Command::Note).await?;
         }
@@ -146,7 +146,7 @@ impl Backups {
         worker::feed("backup", to.clone(), async move {
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for (name, bucket) in state.visible_buckets() {
-                // Half of a bucket would later pass for all of it.
+                // Skip a bucket that is being restored, because a partial one would later look complete.
                 if view.check_open(name).is_err() {
                     continue;
                 }
@@ -162,7 +162,7 @@ impl Backups {
             }
             let last = match async { save_undelivered(saved?, &sinks, &state, &to).await }.await {
                 Ok(writer) => writer.end().map(Into::into),
-                // Whoever reads no more needs no reason.
+                // The client has gone.
                 Err(_) if to.is_closed() => return,
                 Err(error) => {
                     tracing::error!(%error, "a backup broke off");
@@ -187,7 +187,7 @@ fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
     }
 }
 
-/// Writes a bucket. While this node has requests at work, it rests after each piece for as long as that took.
+/// Writes a bucket. While this node is serving requests, it pauses after each piece for as long as the piece took.
 async fn save(
     mut writer: Writer,
     head: Part,

@@ -1,6 +1,6 @@
-//! Exports: a bucket in key order as NDJSON or CSV, in pieces for a body, of what enough owners hold. Each piece is written
-//! in a blocking thread; while the reader takes its time no thread waits with it. What cannot be exported whole breaks off
-//! instead of leaving a row out. A CSV export reads the bucket twice: its header has the columns of all rows.
+//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of owners. Each piece is written on a blocking
+//! thread, and no thread is held while the client reads. An export that cannot be complete aborts instead of skipping a
+//! row. A CSV export reads the bucket twice, because its header lists the columns of all rows.
 
 use std::io;
 use std::sync::Arc;
@@ -32,21 +32,18 @@ use ringfort_runtime::{Runtime, drill, worker};
 mod columns;
 pub mod table;
 
-/// Entries of an export that are looked for at a time on this node: so many that each partition is entered seldom, so few
-/// that they take some MiB at most.
+/// Entries that this node reads ahead: enough to enter each partition seldom, and few enough to take only some MiB.
 const EXPORT_AHEAD: usize = 4 * ROWS_MAX;
 
-/// Bytes gathered before a piece is handed on.
 const PIECE_BYTES: usize = 64 * 1024;
 /// Pieces waiting for a slow reader.
 const PIECES_AHEAD: usize = 1;
-/// Entries looked at before the thread is given back.
+/// Entries to scan before releasing the thread.
 const LOOK_AT: usize = 1000;
 
-/// How rows are written in an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// One JSON value a line, with everything that an import needs.
+    /// One JSON value per line, with everything that an import needs.
     Ndjson,
     /// Columns with a header row.
     Csv(CsvStyle),
@@ -64,8 +61,8 @@ impl Exports {
         Self { control: runtime.control.clone(), keys, permits: runtime.permits.clone() }
     }
 
-    /// Begins an export of the keys that begin with `prefix`. What is wrong with the first piece is an answer; later it
-    /// breaks the stream off.
+    /// Starts an export of the keys that begin with `prefix`. An error in the first piece is returned; a later one
+    /// aborts the stream.
     pub async fn export(&self, name: &str, prefix: Vec<u8>, form: Form) -> Result<Pieces, NodeError> {
         let bucket = self.control.view_with(name).await?.named(name)?.clone();
         let place = Arc::new(self.permits.long_job()?);
@@ -97,7 +94,7 @@ impl Exports {
                     Ok(next) => (piece, job) = next,
                     Err(error) => {
                         tracing::error!(%error, bucket = name, "an export broke off");
-                        // Without its last chunk every client notices.
+                        // Every client notices the missing final chunk.
                         let _gone = to.send(Err(io::Error::other(error))).await;
                         return;
                     }
@@ -107,7 +104,7 @@ impl Exports {
         Ok(pieces)
     }
 
-    /// The columns of all values, those of the bucket's imports in their order first.
+    /// Collects the columns of all values. Imported columns come first, in their order.
     async fn find_columns(&self, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Result<Columns, NodeError> {
         let mut walk = walk_all(&self.keys, bucket, prefix, place);
         let mut columns = Columns::default();
@@ -154,14 +151,13 @@ fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -
 pub struct Lines(Job);
 
 impl Lines {
-    /// The next of them, and the rest; `None` at the end.
+    /// The next piece, or `None` at the end, and the remaining lines.
     pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
         gather(self.0).await.map(|(piece, job)| (piece, Self(job)))
     }
 }
 
-/// The next piece of a job; `None` at the end. Takes a thread only for as long as that takes, none while the reader or
-/// other nodes do.
+/// The next piece of a job, or `None` at the end. It holds no thread while it waits for other nodes.
 async fn gather(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
     let mut piece = Vec::new();
     loop {
@@ -176,14 +172,13 @@ async fn gather(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
     }
 }
 
-/// An export between two pieces.
+/// The state of an export between pieces.
 struct Job {
     text: Text,
     walk: Joined,
     has_begun: bool,
 }
 
-/// How an export is written, with what that needs.
 enum Text {
     /// The definition goes into the first line.
     Lines {
@@ -198,14 +193,14 @@ enum Text {
 
 enum Wants {
     More,
-    /// Another turn of a thread.
+    /// Continue on a new blocking task.
     Thread,
     /// The piece is full, or all is done.
     Nothing,
 }
 
 impl Job {
-    /// Goes on with a piece as far as the entries at hand reach.
+    /// Appends the entries that are already fetched to a piece.
     fn write(&mut self, piece: &mut Vec<u8>) -> Result<Wants, NodeError> {
         if let Text::Table { columns, style } = &self.text
             && !std::mem::replace(&mut self.has_begun, true)
@@ -242,7 +237,7 @@ impl Job {
     }
 }
 
-/// The value of a key for a row of a table.
+/// The value of a key for a CSV row. Fails if it has siblings.
 fn only_value<'o>(key: &Key, object: &'o Object, now_ms: u64) -> Result<Option<&'o [u8]>, NodeError> {
     let mut live = object.live(now_ms);
     let first = live.next().and_then(|sibling| sibling.live(now_ms)).map(|(_, body)| &*body.0);

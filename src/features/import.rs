@@ -1,9 +1,9 @@
-//! Imports: the rows of a file into a bucket, one row one key. The file is taken in whole before anything is changed, into a
-//! file without a name, and read twice: what cannot be read to its end, or would lose rows that nobody knows of, is refused
-//! by the first reading.
+//! Imports the rows of a file into a bucket, one key per row. The whole upload goes into an anonymous file, which is
+//! read twice. The first pass changes nothing, and refuses a file that cannot be read to its end or would silently lose
+//! rows.
 //!
-//! The data itself is the cursor: a row whose value is there already is not written again, so an import can be repeated or
-//! resumed at any time and ends the same. Of rows with one key the last one counts.
+//! A row whose value is already stored is not written again, so an import can be repeated or resumed with the same
+//! result. If several rows have the same key, the last one wins.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -52,10 +52,8 @@ mod wrapper;
 
 pub use text::is_web_page;
 
-/// How an import is to be done.
 #[derive(Debug, Clone)]
 pub struct ImportOptions {
-    /// How the file is written.
     pub shape: Shape,
     /// What happens to keys that have a value.
     pub existing: ExistingRow,
@@ -71,39 +69,38 @@ pub struct RowError {
     pub reason: String,
 }
 
-/// How an import ended. Every row that was read is in one of its numbers.
+/// The result of an import. Each row counts in exactly one of `stored`, `unchanged`, `rejected`, `replaced` and
+/// `expired`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct ImportReport {
     pub bucket: String,
-    /// It was made for this import.
+    /// The import created the bucket.
     pub bucket_made: bool,
     pub rows: u64,
-    /// Rows written, all of them on disk.
+    /// Rows written durably.
     pub stored: u64,
     /// Of those, the rows that replaced another value.
     #[serde(skip)]
     pub changed: u64,
-    /// Rows that were there already.
+    /// Rows whose value was already stored.
     pub unchanged: u64,
-    /// Rows not stored, as something is wrong with them.
+    /// Invalid rows, which were not stored.
     pub rejected: u64,
-    /// Rows not stored, as a later row of the file has the same key.
+    /// Rows skipped because a later row has the same key.
     pub replaced: u64,
-    /// Rows not stored, as their lifetime was over.
+    /// Rows skipped because they had expired.
     pub expired: u64,
-    /// The first that are wrong or replaced.
+    /// The first rejected or replaced rows.
     pub errors: Vec<RowError>,
-    /// What else is worth knowing of the file.
+    /// Other remarks about the file.
     pub notes: Vec<String>,
 }
 
-/// What is told while an import runs.
+/// An event of a running import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImportProgress {
-    /// So many of its rows are done.
     Progress { done: u64, rows: u64 },
-    /// A row is not stored.
     Rejected {
         #[serde(flatten)]
         error: RowError,
@@ -111,10 +108,10 @@ pub enum ImportProgress {
     },
 }
 
-/// An import whose file is there and good.
+/// An import whose file passed the first pass.
 pub struct Import {
     imports: Imports,
-    /// Of the task that runs it.
+    /// The lease of the task that runs it.
     lease: Option<LeaseWatch>,
     caller: Caller,
     bucket: Bucket,
@@ -134,7 +131,7 @@ pub struct Imports {
     pub permits: Arc<Permits>,
 }
 
-/// A file that was read once and found good. Nothing is changed yet.
+/// A file that passed the first pass. Nothing has changed yet.
 pub struct Surveyed {
     options: ImportOptions,
     file: File,
@@ -142,7 +139,7 @@ pub struct Surveyed {
     place: Permit,
 }
 
-/// Which keys a file has, by their digests.
+/// The digests of a file's keys.
 pub(crate) struct FileKeys {
     pub rows: u64,
     pub rejected: u64,
@@ -168,10 +165,7 @@ impl Imports {
         Self { control: runtime.control.clone(), keys, disk: runtime.disk.clone(), permits: runtime.permits.clone() }
     }
 
-    /// Takes a file in, reads it once, and makes the bucket where it is missing.
-    ///
-    /// # Errors
-    /// [`NodeError`]: nothing was changed.
+    /// Receives a file, checks it, and creates the bucket if it is missing. Stores no rows.
     pub async fn begin(
         &self,
         caller: &Caller,
@@ -181,7 +175,7 @@ impl Imports {
     ) -> Result<Import, NodeError> {
         check_bucket_name(name).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))?;
         self.control.view().check_writable(name)?;
-        // Refused before it is sent; but a slow upload takes no place from others.
+        // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
         // First, because lost access is also a reason why an upload breaks off.
@@ -192,12 +186,12 @@ impl Imports {
         // A mirror may have taken the bucket during the upload.
         self.control.view().check_writable(name)?;
         let import = self.prepare(caller, name, surveyed, None).await?;
-        // Before the first row: nothing is imported that the audit does not know of.
+        // Write the audit entry before the first row, so that no import goes unrecorded.
         self.control.order_in_words(caller, format!("imports into bucket `{name}`"), Command::Note).await?;
         Ok(import)
     }
 
-    /// The first reading.
+    /// The first pass.
     pub async fn survey(&self, file: File, options: ImportOptions) -> Result<Surveyed, NodeError> {
         let place = self.permits.long_job()?;
         let shape = options.shape;
@@ -214,7 +208,7 @@ impl Imports {
         Ok(Surveyed { options, file, survey, place })
     }
 
-    /// Makes the bucket where it is missing. With a lease, the import writes only while that lasts.
+    /// Creates the bucket if it is missing. With a lease, the import writes only while that lasts.
     pub async fn prepare(
         &self,
         caller: &Caller,
@@ -259,10 +253,8 @@ impl Imports {
 }
 
 impl Import {
-    /// Stores the rows. Returns when all of them are on disk. Whoever hears no more of it ends it.
-    ///
-    /// # Errors
-    /// [`NodeError`]: the rows before are stored, and doing it again goes on.
+    /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the import. After an error
+    /// the earlier rows are stored, and repeating the import resumes it.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
         let Self { imports, lease, caller, bucket, options, file, survey, report, place } = self;
         let columns = merged(&bucket.columns, &survey.columns);
@@ -281,10 +273,7 @@ impl Import {
         Ok(report)
     }
 
-    /// The same where nobody wants to hear of it on the way.
-    ///
-    /// # Errors
-    /// As [`Import::run`].
+    /// Like [`Import::run`], without progress events.
     pub async fn finish(self) -> Result<ImportReport, NodeError> {
         let (to, mut told) = mpsc::channel(1);
         let listen = async { while told.recv().await.is_some() {} };
@@ -292,14 +281,14 @@ impl Import {
     }
 }
 
-/// The columns of a bucket with those of another file behind them; none where they are all there.
+/// Appends a file's new columns to those of the bucket. Returns `None` if there are none.
 fn merged(known: &[String], new: &[String]) -> Option<Vec<String>> {
     let more: Vec<_> = new.iter().filter(|column| !known.contains(column)).cloned().collect();
     if more.is_empty() {
         return None;
     }
     let all = [known, &more].concat();
-    // An export finds columns that are not noted.
+    // An export discovers columns that are not recorded.
     let fits = rows::check_header(&all).is_ok();
     Some(if fits { all } else { new.to_vec() })
 }
@@ -313,26 +302,25 @@ fn open<'f>(mut file: &'f File, shape: &Shape) -> io::Result<Rows<Box<dyn io::Re
     Rows::open(compressed::gunzipped(file)?, shape, time::wall_ms())
 }
 
-/// What the first reading finds.
+/// The result of the first pass.
 #[derive(Default)]
 struct Survey {
     rows: u64,
     rejected: u64,
     first_error: Option<RowError>,
     columns: Vec<String>,
-    /// Of the bucket that an export was made of.
+    /// The definition of the bucket that an export came from.
     definition: Option<exported::Origin>,
     has_concurrent: bool,
-    /// Makes one file's keys collide in one import at most.
+    /// Random, so that a digest collision does not recur in the next import.
     seed: u64,
-    /// Of all its keys.
+    /// The digests of all keys.
     digests: HashSet<u64>,
-    /// Of each key that several rows have the number and the line of the last one, by a digest of the key. Several rows may
-    /// stand in one line.
+    /// The row number and line of the last row of each repeated key, by digest. One line may hold several rows.
     repeated: HashMap<u64, (u64, u64)>,
-    /// A line whose key was there before, and the key.
+    /// The first line that repeats a key, and that key.
     first_repeated: Option<(u64, String)>,
-    /// Keys with spaces around them, and the line of the first.
+    /// The number of keys with surrounding spaces, and the line of the first.
     spaced: Option<(u64, u64)>,
     /// Which sheet was read, and where its header is.
     layout_notes: Vec<String>,
@@ -404,7 +392,7 @@ impl Survey {
         xxh3_64_with_seed(key, self.seed)
     }
 
-    /// Refuses a file of which nothing could be stored, and one whose key nobody chose and that is none.
+    /// Refuses a file with too few valid rows, or whose default key column is not unique.
     fn check(&self, shape: &Shape) -> Result<(), NodeError> {
         if let Some(RowError { line, column, reason }) = &self.first_error
             && let Some(others) = rows::too_few_fit(self.rows, self.rejected, shape.format)
@@ -425,7 +413,7 @@ impl Survey {
         }
     }
 
-    /// How the bucket is made where it is missing.
+    /// The options for creating a missing bucket.
     fn options(&self) -> BucketOptions {
         let kind = if self.has_concurrent { Kind::Siblings } else { Kind::Lww };
         match &self.definition {
@@ -452,7 +440,7 @@ impl Survey {
     }
 }
 
-/// The second reading.
+/// The second pass.
 fn store_all(mut storing: Storing, survey: &Survey, file: &File, shape: &Shape) -> Result<ImportReport, NodeError> {
     let mut rows = open(file, shape).map_err(|error| unreadable(&error))?;
     let mut number = 0;
@@ -478,10 +466,7 @@ pub(crate) fn needs_no_encoding(mut file: &File) -> io::Result<bool> {
     Ok(text::Text::open(plain, None).and_then(|mut text| io::copy(&mut text, &mut io::sink())).is_ok())
 }
 
-/// Reads a file without a node.
-///
-/// # Panics
-/// Where a row becomes something other than JSON.
+/// Parses a file without a node. Panics if a row's value is not valid JSON.
 pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
     let key_name = key.map(str::to_owned);
     let shape = Shape { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };

@@ -29,7 +29,7 @@ const TAKEOVER_POLL: Duration = Duration::from_millis(100);
 pub(super) struct Attempts(Mutex<BTreeSet<u64>>);
 
 impl Backups {
-    /// Whether nobody works on a restore any more, as this node sees it.
+    /// Whether no node is working on a restore any more, as far as this node knows.
     pub(crate) fn is_interrupted(&self, restore: &Unfinished) -> bool {
         let Some(Attempt { node, number }) = restore.attempt else { return true };
         if node == self.cluster.who.node {
@@ -48,7 +48,7 @@ pub(super) struct Claim {
     backups: Arc<Backups>,
     caller: Caller,
     attempt: Attempt,
-    /// None: see [`Start::Unrecorded`].
+    /// `None` for [`Start::Unrecorded`].
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
     leftovers: BTreeSet<String>,

@@ -57,11 +57,11 @@ pub(super) fn create(path: &Path, is_inside: bool) -> io::Result<File> {
         }
         None => {}
     }
-    // It has hashes of passwords.
+    // A backup contains password hashes.
     fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// Gives a complete backup its name, and removes those that it pushes out.
+/// Renames a complete backup to its final name, and removes those that the schedule no longer keeps.
 pub(super) fn publish(schedule: &Schedule, who: &Who, part: &Path, at_ms: u64) -> io::Result<()> {
     let path = |at_ms| schedule.dir.join(backup::name_of(&who.name, at_ms));
     fs::rename(part, path(at_ms))?;

@@ -1,17 +1,18 @@
-//! A backup as a file: gzip over JSON lines, so that any tool of any year can read it (`gunzip -c FILE | less`).
+//! The backup file format: gzipped JSON lines, so that standard tools can always read it (`gunzip -c FILE | less`).
 //!
 //! ```text
 //! {"backup":{"format":1,"release":"0.2.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
 //! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; more lines for more blocked ids
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
-//! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as an export has them, in any order
+//! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as an export has them, in any
+//! order
 //! {"key":"a","value":1}
 //! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
 //! {"undelivered":{"sink":"erp","bucket":"devices","entry":"…"}}     format 2
-//! {"end":{"lines":4,"sha256":"…"}}                                  of all lines before
+//! {"end":{"lines":4,"sha256":"…"}}                                  covers all earlier lines
 //! ```
-//! Whoever reads one gets to the last line or does not trust it.
+//! A reader must not trust a file until it has checked the last line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -50,10 +51,10 @@ pub const fn of_level(level: Level) -> u32 {
 const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// What a file says of itself.
+/// The first line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// [`FORMAT`].
+    /// See [`FORMAT`].
     pub format: u32,
     /// The release that wrote it.
     pub release: String,
@@ -63,7 +64,7 @@ pub struct Head {
     pub at: String,
 }
 
-/// Who gets in, and what else holds for the whole cluster.
+/// Users, tokens and other cluster-wide configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Access {
     /// By name, with hashes of their passwords.
@@ -106,7 +107,7 @@ pub struct BucketHead {
     pub definition: Definition,
     /// The order of its columns in a CSV export.
     pub columns: Vec<String>,
-    /// Of a register: see `proto::register`.
+    /// Only for a register: see `proto::register`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_floor: Option<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -123,29 +124,28 @@ pub struct End {
     pub sha256: String,
 }
 
-/// A line that is no value.
+/// A line that is not a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
-    /// The first one.
+    /// The first line.
     Backup(Head),
-    /// The second one.
+    /// The second line.
     Access(Access),
     /// These follow the second line.
     Fleet(SavedFleet),
-    /// One version of a document. These stand before the first bucket.
+    /// One version of a document. These come before the first bucket.
     Version(SavedVersion),
     /// Before the values of a bucket.
     Bucket(BucketHead),
     /// After the rows of a register, before its refused states.
     Refused { register: String },
-    /// These stand after the last bucket.
+    /// These follow the last bucket.
     Undelivered(SavedChange),
-    /// The last one.
     End(End),
 }
 
-/// Writes a backup into memory, from where it is taken piece by piece.
+/// Writes a backup into a buffer that the caller drains with [`Writer::take`].
 pub struct Writer {
     gzip: GzEncoder<Vec<u8>>,
     lines: u64,
@@ -154,41 +154,31 @@ pub struct Writer {
 
 impl Default for Writer {
     fn default() -> Self {
-        // More compression would cost the node that serves meanwhile more than the disk gains.
+        // Stronger compression would cost a serving node more than it saves on disk.
         Self { gzip: GzEncoder::new(Vec::new(), Compression::fast()), lines: 0, sum: Running::default() }
     }
 }
 
 impl Writer {
-    /// Writes a line that is no value.
-    ///
-    /// # Errors
-    /// Where it is not JSON.
     pub fn part(&mut self, part: &Part) -> io::Result<()> {
         let mut line = serde_json::to_vec(part)?;
         line.push(b'\n');
         self.lines(&line)
     }
 
-    /// Writes whole lines of an export.
-    ///
-    /// # Errors
-    /// None that memory has.
+    /// Writes complete lines of an export.
     pub fn lines(&mut self, lines: &[u8]) -> io::Result<()> {
         self.lines += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
         self.sum.add(lines);
         self.gzip.write_all(lines)
     }
 
-    /// What is ready to be sent.
+    /// Takes the compressed bytes that are ready.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(self.gzip.get_mut())
     }
 
-    /// Writes the last line; the rest of the file.
-    ///
-    /// # Errors
-    /// As [`Writer::part`].
+    /// Writes the last line and returns the remaining bytes.
     pub fn end(mut self) -> io::Result<Vec<u8>> {
         let end = End { lines: self.lines, sha256: codec::hex(&self.sum.sum()) };
         self.part(&Part::End(end))?;
@@ -196,16 +186,14 @@ impl Writer {
     }
 }
 
-/// A line of a backup.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Line<'l> {
-    /// One that is no value.
     Part(Box<Part>),
-    /// A value, as an export has it.
+    /// A line in the export format.
     Value(&'l [u8]),
 }
 
-/// Reads a backup and checks it on the way.
+/// Reads and verifies a backup. Its errors are sentences for the user.
 pub struct Reader<'r> {
     from: BufReader<Box<dyn Read + 'r>>,
     line: Vec<u8>,
@@ -219,10 +207,7 @@ fn damaged(error: io::Error) -> String {
 }
 
 impl<'r> Reader<'r> {
-    /// Reads a backup as it was written, or one that was unpacked or compressed again on the way.
-    ///
-    /// # Errors
-    /// One sentence: what is wrong with the file.
+    /// Also accepts a backup that was unpacked or compressed again.
     pub fn open(from: impl Read + 'r) -> Result<Self, String> {
         let plain = compressed::unpacked(from).map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { damaged(error) }
@@ -235,10 +220,7 @@ impl<'r> Reader<'r> {
         self.lines
     }
 
-    /// The next line; none behind the last one, where everything was as it was written.
-    ///
-    /// # Errors
-    /// One sentence: what is wrong with the file.
+    /// Returns `None` after the last line, once the checksum has matched.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
         self.line.clear();
         let most = LINE_BYTES_MAX;
@@ -248,7 +230,8 @@ impl<'r> Reader<'r> {
             let what = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
             return Err(what.to_owned());
         }
-        // An unpacked backup may have crossed a Windows machine as text. JSON has no other place for these bytes.
+        // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here is never part of the
+        // JSON.
         if self.line.ends_with(b"\r\n") {
             self.line.remove(self.line.len() - 2);
         }

@@ -27,7 +27,7 @@ impl Backups {
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore.closed)))
-            // The others hear of this node's own only through this alarm.
+            // Prefer this node's restore, because other nodes learn of its interruption only from this alarm.
             .min_by_key(|(node, _)| *node != me)?;
         let cause = format!("A restore was interrupted. These buckets answer 503: {}.", restore::quoted(&closed));
         let to_do = "Run the same `ringfort restore` command again, on any machine. To give up, remove those buckets.";

@@ -1,5 +1,5 @@
-//! Restores: a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
-//! anything is changed, and nothing that is there is replaced. Clients get 503 until all values are back.
+//! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
+//! anything changes, and existing data is never replaced. Clients get 503 until all values are back.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -39,28 +39,26 @@ const LOST_JUMPS_MAX: u64 = 256;
 
 const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
 
-/// What is wanted of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// Only this bucket; none: everything, into a new cluster.
+    /// Restore only this bucket. `None` restores everything into a new cluster.
     pub bucket: Option<String>,
-    /// What it is called here; none: as it was.
+    /// The bucket's new name. `None` keeps the saved one.
     pub called: Option<String>,
 }
 
-/// What a restore did.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RestoreReport {
-    /// When the backup was begun.
+    /// When the backup began.
     pub made: String,
     pub buckets: Vec<String>,
-    /// Values that are stored and on disk.
+    /// Values stored durably.
     pub stored: u64,
-    /// Values whose lifetime was over.
+    /// Values skipped because they had expired.
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
-    /// Users, tokens, tasks and documents of a name that was taken already, and settings that stay as they are here.
+    /// Users, tokens, tasks and documents whose names were already taken, and settings that kept their current values.
     pub kept: Vec<String>,
     /// What the operator has to add.
     pub notes: Vec<String>,
@@ -87,13 +85,12 @@ pub struct Restore {
     claim: Claim,
 }
 
-/// What is in a backup.
 #[derive(Debug, Default)]
 struct Contents {
     head: Option<Head>,
     access: Access,
     buckets: Vec<BucketHead>,
-    /// Values of the buckets that are wanted.
+    /// The number of values in the selected buckets.
     rows: u64,
     has_undelivered: bool,
     fleets: Vec<SavedFleet>,
@@ -116,7 +113,7 @@ impl RestoreOptions {
         !restore::is_marker(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
     }
 
-    /// What a bucket is called here.
+    /// The name under which a bucket is restored.
     fn name_of(&self, bucket: &str) -> String {
         self.called.clone().unwrap_or_else(|| bucket.to_owned())
     }
@@ -127,8 +124,9 @@ impl Contents {
         self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
     }
 
-    /// A jump takes fences ahead of the clock, which then no longer lifts a restore above earlier ones. So the saved fences run on
-    /// with the clock. A whole restore also passes what the lost cluster may have added since.
+    /// A jump puts fences ahead of the clock, so the clock alone cannot lift a restore above earlier ones. The saved
+    /// fences therefore advance by the time since the backup. A full restore also passes what the lost cluster may have
+    /// added since.
     fn advance_fences(&mut self, now_ms: u64, is_whole: bool) {
         let made_ms = time::parse_rfc3339(&self.made()).unwrap_or(now_ms);
         let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
@@ -141,13 +139,13 @@ impl Contents {
         }
     }
 
-    /// The buckets that are wanted, under their names here.
+    /// The selected buckets, under their new names.
     fn wanted(&self, options: &RestoreOptions) -> Vec<BucketHead> {
         let wanted = self.buckets.iter().filter(|head| options.wants(&head.name));
         wanted.map(|head| BucketHead { name: options.name_of(&head.name), ..head.clone() }).collect()
     }
 
-    /// Reads a file to its last line.
+    /// The first pass: reads and verifies the whole file.
     fn of(mut file: &File, options: &RestoreOptions) -> Result<Self, NodeError> {
         file.rewind().map_err(refused)?;
         let mut reader = Reader::open(file).map_err(refused)?;
@@ -187,10 +185,7 @@ impl Contents {
 }
 
 impl Backups {
-    /// Takes a backup in, checks it, and closes its buckets.
-    ///
-    /// # Errors
-    /// [`NodeError`]: nothing was changed.
+    /// Receives a backup, checks it and closes its buckets. Stores no values.
     pub async fn begin_restore(
         self: &Arc<Self>,
         caller: &Caller,
@@ -224,13 +219,11 @@ impl Backups {
 }
 
 impl Restore {
-    /// Puts everything in place, and returns when it is on disk. It stops when the receiver of `to` is gone.
-    ///
-    /// # Errors
-    /// [`NodeError::RestoreStopped`]: the buckets stay closed. [`NodeError::RestoreIncomplete`]: they are open, but lack rows.
+    /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped. After
+    /// `RestoreStopped` the buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
         let (report, rows) = self.fill(to).await.map_err(|error| {
-            // The line of a row means nothing to the reader of a restore.
+            // A line number would not help the user of a restore.
             let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
             NodeError::RestoreStopped(error)
         })?;
@@ -266,7 +259,7 @@ impl Restore {
         let claim = Arc::new(claim);
         let progress = Progress::new(to, contents.rows);
         let stored = worker::block("restoring a backup", {
-            // The attempt lasts as long as this thread, also when the request is gone.
+            // The attempt lasts as long as this thread, even if the request is gone.
             let backups = Arc::clone(&backups);
             let claim = Arc::clone(&claim);
             let buckets = buckets.clone();
@@ -301,10 +294,7 @@ impl Restore {
         Ok((report, stored))
     }
 
-    /// The same where nobody wants to hear of it on the way.
-    ///
-    /// # Errors
-    /// As [`Restore::run`].
+    /// Like [`Restore::run`], without progress events.
     pub async fn finish(self) -> Result<RestoreReport, NodeError> {
         let (to, mut told) = mpsc::channel(1);
         let listen = async { while told.recv().await.is_some() {} };
@@ -346,7 +336,7 @@ impl Backups {
         Ok(file)
     }
 
-    /// It comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    /// A source comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
     async fn restore_source(
         &self,
         caller: &Caller,
@@ -410,7 +400,7 @@ impl Backups {
         .await
     }
 
-    /// Users and tokens of a name that is taken stay as they are here: whoever restores must not lose the way in.
+    /// Existing users and tokens are not overwritten, so that the operator keeps access.
     async fn restore_access(
         &self,
         caller: &Caller,
@@ -422,7 +412,7 @@ impl Backups {
         for (name, user) in access.users {
             self.control.recheck(caller)?;
             match here.users.get(&name) {
-                // An earlier attempt has brought it back.
+                // An earlier attempt restored it.
                 Some(known) if *known == user => report.users += 1,
                 Some(_) => report.kept.push(format!("user {name}")),
                 None => {
@@ -449,7 +439,7 @@ impl Backups {
     }
 }
 
-/// The second reading: values into their buckets, which come in the order of the file.
+/// The second pass: stores the values. `buckets` is in the order of the file.
 fn store(
     backups: &Backups,
     claim: &Claim,
@@ -459,7 +449,7 @@ fn store(
     progress: Progress,
 ) -> Result<ImportReport, NodeError> {
     file.rewind().map_err(refused)?;
-    // Each value has its own lifetime. One that is older than its bucket's `ttl` has none, and gets none.
+    // Each value has its own expiry. One written before its bucket got a `ttl` has none, and must not get one.
     buckets.iter_mut().for_each(|bucket| bucket.definition.ttl_ms = None);
     let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
     let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };

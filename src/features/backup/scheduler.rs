@@ -1,5 +1,5 @@
-//! Backups that this node makes by itself, in a directory of its own choice. Each node that has one takes its turn, so that one
-//! works for it at a time, and every one of their disks has a copy of the whole cluster.
+//! Scheduled backups into this node's backup directory. The nodes take turns, so that only one is busy at a time and
+//! each of their disks holds a copy of the whole cluster.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -22,23 +22,19 @@ use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// How often a node looks whether a backup is due.
+/// How often a node checks whether a backup is due.
 const BACKUP_TICK: Duration = Duration::from_secs(60);
 
 const KEEPING: &str = "keeping a backup";
-/// Bytes read at a time.
 const PIECE_BYTES: u64 = 256 * 1024;
 
 fn is_of_the_disk(error: &NodeError) -> bool {
-    // What broke the stream of a backup off comes as "other".
+    // An error that aborted the backup's stream has the kind `Other`.
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
 }
 
 impl Backups {
-    /// The backups that lie where this node puts its own, the newest first; none where it makes none by itself.
-    ///
-    /// # Errors
-    /// Where the directory cannot be read.
+    /// The backups in this node's directory, newest first. `None` if it has no schedule.
     pub async fn list(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
         let Some(schedule) = self.schedule() else { return Ok(None) };
         let read =
@@ -47,14 +43,11 @@ impl Backups {
         Ok(Some(files.into_iter().map(|(_, kept)| kept).collect()))
     }
 
-    /// Reads one of them.
-    ///
-    /// # Errors
-    /// Where there is none of this name.
+    /// Streams one of the listed backups.
     pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
         let schedule = self.schedule().ok_or_else(missing)?;
-        // Only what the list has: no name leads anywhere else.
+        // Accept only backup names, so that no name can reach another file.
         let known = backup::time_of(name).is_some() && !name.contains('/');
         let path = schedule.dir.join(name);
         let opened = worker::block("opening a backup", move || Ok(known.then(|| File::open(path).ok()).flatten()));
@@ -90,7 +83,7 @@ impl Backups {
         Ok(pieces)
     }
 
-    /// Makes them when they are due, until the node stops.
+    /// Makes backups when they are due, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.configuration.watch();
         while !self.stopping.has_begun() {
@@ -130,7 +123,8 @@ impl Backups {
     async fn take_turn(&self, schedule: &Schedule, tries: &mut u32) {
         let failed = self.back_up_if_due(schedule).await.err();
         *tries = if failed.is_some() { *tries + 1 } else { 0 };
-        // Machines that all start at once do not answer each other yet; a wrong directory is wrong at once.
+        // Ignore a first failure, because nodes that start together cannot reach each other yet. A disk error counts at
+        // once.
         let failed = failed.filter(|error| *tries > 1 || is_of_the_disk(error)).map(|error| error.to_string());
         if let Some(why) = &failed {
             tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
@@ -138,7 +132,7 @@ impl Backups {
         *self.failed.lock() = failed;
     }
 
-    /// Why this node has no good backup of late, where it should have one.
+    /// The directory and the reason, if this node's backup has failed or is overdue.
     pub(crate) fn overdue(&self) -> Option<(PathBuf, String)> {
         let Backups { failed, good_ms, .. } = self;
         let schedule = self.schedule()?;
@@ -160,11 +154,11 @@ impl Backups {
         let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
         let now_ms = time::wall_ms();
         let steady_ms = time::steady_ms().0;
-        // No file is made, and it counts as overdue: other buckets may take writes meanwhile.
+        // Skip the backup but let it become overdue, because other buckets may take writes meanwhile.
         if state.is_being_restored() {
             return Ok(());
         }
-        // This cluster may wait for its restore. The newest file must then stay the one to restore.
+        // An empty cluster may be waiting for a restore, so the newest file must remain the one to restore.
         let is_empty = state.visible_buckets().next().is_none() && state.tasks.all.is_empty();
         if is_empty && count > own.len() {
             self.good_ms.store(steady_ms, Ordering::Relaxed);
@@ -174,12 +168,12 @@ impl Backups {
             return Ok(());
         }
         let name = backup::name_of(&who.name, now_ms);
-        // Always the same one, so that tries that fail do not fill the disk.
+        // A fixed name, so that failed attempts do not fill the disk.
         let part = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
         let file = match self.write_backup(&schedule.dir, &part).await {
             Ok(file) => file,
             Err(error) => {
-                // Its room is for others; where that fails too, the next try writes over it.
+                // Free the space. If that fails too, the next attempt overwrites the file.
                 let _left = worker::block(KEEPING, move || fs::remove_file(part).map_err(failed)).await;
                 return Err(error);
             }
@@ -198,7 +192,7 @@ impl Backups {
         dir == self.disk.dir().join(BACKUPS_INSIDE)
     }
 
-    /// Writes a backup into a file. It is begun only where there is a place for it.
+    /// Creates the file first, so that a backup starts only if the directory is usable.
     async fn write_backup(&self, dir: &Path, part: &Path) -> Result<File, NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
         let is_inside = self.is_inside(dir);

@@ -1,4 +1,4 @@
-//! The automatic backups of all machines, and a trial of their directory.
+//! Lists the scheduled backups of all machines, and tests a backup directory.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ const LISTED_MAX: usize = 100;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineBackups {
     pub machine: String,
-    /// Where its console is.
+    /// The URL of its console.
     pub url: Option<String>,
     /// `None`: it makes no backups.
     pub dir: Option<String>,

@@ -7,29 +7,23 @@ use serde_json::{Map, Value};
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
-/// Columns of a CSV export: those of the largest sheet of a spreadsheet.
+/// The most columns that a spreadsheet can hold.
 const EXPORT_COLUMNS_MAX: usize = 16_384;
 
-/// What a column of keys is called.
 const KEY: &str = "key";
 
-/// The columns of an export.
 #[derive(Debug, Default)]
 pub struct Columns {
-    /// In order.
     names: Vec<String>,
-    /// By name; of each, whether it is the key in all rows so far.
+    /// For each field, whether it has equalled the key in all rows so far.
     known: BTreeMap<String, bool>,
     rows: u64,
-    /// The first column, where the keys are nowhere else.
+    /// The name of an extra first column, if no field holds the key.
     key: Option<String>,
 }
 
 impl Columns {
-    /// Notes the fields of a value.
-    ///
-    /// # Errors
-    /// Where it has none, or all of them are too many.
+    /// Records the fields of a value. Fails if it is not a JSON object or there are too many columns.
     pub fn note(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
         let object = object_of(key, body)?;
         for (name, is_key) in &mut self.known {
@@ -49,7 +43,7 @@ impl Columns {
         Ok(())
     }
 
-    /// Puts those of an import first, as they were there.
+    /// Puts imported columns first, in their original order, and adds a key column if needed.
     #[must_use]
     pub fn in_order(mut self, imported: &[String]) -> Self {
         if self.rows == 0 {
@@ -68,15 +62,12 @@ impl Columns {
         self
     }
 
-    /// All names, that of the keys first where they have a column of their own.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.key.iter().chain(&self.names).map(String::as_str)
     }
 
-    /// A row: text as it is, everything else as JSON, what is missing as empty.
-    ///
-    /// # Errors
-    /// Where the value has no fields, or one that was not there when the columns were found.
+    /// Strings are written as they are, other values as JSON, and missing fields as empty. Fails if the value is not a
+    /// JSON object or has a field that is not a column.
     pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
         let mut object = object_of(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);

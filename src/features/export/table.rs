@@ -1,19 +1,18 @@
-//! Rows of a CSV export, exactly or as a spreadsheet leaves them alone.
+//! Writes the rows of a CSV export, either verbatim or protected from a spreadsheet's automatic conversions.
 
 use crate::export::columns::Columns;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
-/// Letters that a text within a formula may have in Excel.
+/// The most characters that Excel allows in a string within a formula.
 const FORMULA_TEXT_MAX: usize = 255;
 /// Digits of a number that a spreadsheet keeps.
 const DIGITS_MAX: usize = 15;
 
-/// How a table is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CsvStyle {
     pub separator: u8,
-    /// With a mark, and with every text that a spreadsheet would change as a formula that shows it.
+    /// Adds a byte order mark, and writes each text that a spreadsheet would convert as a formula that shows it.
     pub for_spreadsheet: bool,
 }
 
@@ -24,10 +23,6 @@ impl Default for CsvStyle {
 }
 
 impl CsvStyle {
-    /// Writes the header.
-    ///
-    /// # Errors
-    /// Where it cannot be written.
     pub fn header(self, columns: &Columns, to: &mut Vec<u8>) -> Result<(), NodeError> {
         if self.for_spreadsheet {
             to.extend_from_slice("\u{feff}".as_bytes());
@@ -36,10 +31,6 @@ impl CsvStyle {
         if names.is_empty() { Ok(()) } else { self.line(names, to) }
     }
 
-    /// Writes the row of a value.
-    ///
-    /// # Errors
-    /// As [`Columns::row`].
     pub fn row(self, columns: &Columns, key: &Key, body: &[u8], to: &mut Vec<u8>) -> Result<(), NodeError> {
         self.line(columns.row(key, body)?, to)
     }
@@ -74,7 +65,7 @@ pub fn cell(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-/// `="007"`: what shows exactly this text. Spreadsheets save it as the text again.
+/// A formula such as `="007"` that shows exactly this text. Spreadsheets save it as the plain text again.
 #[must_use]
 pub fn as_formula(text: &str) -> String {
     let letters: Vec<char> = text.chars().collect();

@@ -15,11 +15,11 @@ use crate::import::text::{OTHER_SPREADSHEET, ZIP_ARCHIVE, refused};
 use crate::import::workbook::{AS_CSV, damaged};
 use ringfort_base::compressed::ImportLimit;
 
-/// Of the archive's list of parts, which the zip library holds in memory. Tens of thousands of parts fit.
+/// Limits the archive's list of parts, which the zip library holds in memory. Tens of thousands of parts fit.
 const DIRECTORY_BYTES_MAX: u64 = 8 << 20;
-/// Of one tag, text or cell. A spreadsheet's cell has 32,767 characters.
+/// Limits one tag, text or cell. A spreadsheet's cell has at most 32,767 characters.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
-/// Of the path of a part. calamine copies it for each sheet.
+/// Limits the path of a part, which calamine copies for each sheet.
 const PATH_BYTES_MAX: usize = 1024;
 const SHEETS_MAX: usize = 10_000;
 const SHARED_TEXTS_MAX: usize = 3_000_000;
@@ -27,7 +27,7 @@ const SHARED_TEXTS_MAX: usize = 3_000_000;
 const DEPTH_MAX: usize = 64;
 const TAG_NAME_BYTES_MAX: usize = 256;
 const STYLE_TAGS_MAX: usize = 500_000;
-/// Of all styles. calamine copies a font's name and a number format into each style that uses it.
+/// Limits all styles together. calamine copies a font's name and a number format into each style that uses it.
 const STYLE_BYTES_MAX: usize = 96 << 20;
 /// What calamine needs for a style besides those texts, rounded up.
 const STYLE_BYTES: usize = 512;
@@ -61,7 +61,7 @@ impl Role {
 struct Part {
     /// In lower case, as calamine compares it.
     name: String,
-    /// As declared, which may be a lie.
+    /// The declared size, which may be false.
     bytes: u64,
 }
 
@@ -182,11 +182,10 @@ enum Unfit {
     Damaged(String),
 }
 
-/// What is known of a part so far.
 #[derive(Default)]
 struct Sizes {
     tags: usize,
-    /// Of the tags whose texts a style can copy.
+    /// The longest tag whose text a style can copy.
     longest_tag: usize,
     /// Sheets of a workbook, shared texts, or styles.
     items: usize,

@@ -8,9 +8,9 @@ use crate::import::text::refused;
 
 /// In `--key`, the number of the row.
 pub const ROW_NUMBER: &str = ":row";
-/// Stands between the parts of a key.
+/// Separates the parts of a key.
 const JOINT: &str = "/";
-/// Renamed columns that a note names.
+/// The most renamed columns that a note lists.
 const RENAMED_SHOWN: usize = 5;
 
 /// Gives each repeated name the column's number, and returns a note on it. It leaves a row alone that does not look like a
@@ -43,17 +43,13 @@ pub fn make_distinct(columns: &mut [String]) -> Option<String> {
     (!renamed.is_empty()).then(|| format!("{}; if these are values, the file lacks a header row", renamed.join("; ")))
 }
 
-/// A part of a table's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyPart {
     Column(usize),
     RowNumber,
 }
 
-/// Reads `--key`: the name of a column, or else several names with commas between them.
-///
-/// # Errors
-/// The header lacks one of them.
+/// Parses `--key`: the name of a column, or else several names separated by commas. Fails if the header lacks one.
 pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
     let Some(key) = key else { return Ok(vec![KeyPart::Column(0)]) };
     let part = |name: &str| {

@@ -1,12 +1,12 @@
-//! The lines of an export: how they are written, and how an import and a restore read them.
+//! Writes the lines of an export, and parses them for imports and restores.
 //!
 //! ```text
 //! {"key":"a","value":{"x":1}}                                       a JSON value
-//! {"key_b64":"/w==","value_b64":"…","content_type":"image/png"}    bytes; "content_encoding" where they are coded
-//! {"key":"b","value":1,"expires":"2026-12-18T18:00:00.000Z"}        a value that ends by itself
+//! {"key_b64":"/w==","value_b64":"…","content_type":"image/png"}    bytes; "content_encoding" if they are encoded
+//! {"key":"b","value":1,"expires":"2026-12-18T18:00:00.000Z"}        a value that expires
 //! {"key":"c","siblings":[{"value":1},{"value":2}]}                  concurrent values
 //! ```
-//! The first line also has the definition of its bucket, as `"bucket"`, where that is not the usual one.
+//! The first line also has the bucket's definition as `"bucket"`, unless it is the default one.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,7 +25,6 @@ use ringfort_proto::typed_time::{FORMS, Period};
 
 const JSON: &str = "application/json";
 
-/// A line.
 #[derive(Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields)]
 struct Line<'a> {
@@ -58,12 +57,12 @@ pub struct Origin {
     pub strong_fields: BTreeSet<String>,
 }
 
-/// `null` is a value, not the lack of one.
+/// Keeps `null` as a value, distinct from a missing field.
 fn also_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
-/// What becomes of a JSON value that has line ends, or spaces around it.
+/// How to write a JSON value that has line breaks or surrounding spaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Spacing {
     /// It stays JSON, for the programs that read an export.
@@ -72,7 +71,7 @@ pub enum Spacing {
     Exact,
 }
 
-/// Writes the live values of a key; nothing where there are none.
+/// Writes the live values of a key as one line, or nothing if there are none.
 pub fn write(
     key: &Key,
     live: &[&Sibling],
@@ -114,17 +113,14 @@ pub fn write(
     Ok(())
 }
 
-/// A JSON value on one line. Outside of its texts, where none can be, a line end is as good as a space.
+/// A JSON value on one line. JSON strings cannot contain raw line breaks, so replacing them with spaces is safe.
 fn one_line(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
     let json = Some(body).filter(|_| content_type == JSON && sibling.coding().is_empty());
     let json: &RawValue = serde_json::from_slice(json?).ok()?;
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// Refuses a file whose first value is no line of an export: then the name of its key is missing.
-///
-/// # Errors
-/// One sentence with the fields that could be it.
+/// Refuses a file whose first value is not an export line, and lists the fields that `--key` could name.
 pub fn check_first(text: &[u8]) -> io::Result<()> {
     match fields_of(text) {
         Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {
@@ -135,10 +131,7 @@ pub fn check_first(text: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Reads a line, and the definition of its bucket where it has one.
-///
-/// # Errors
-/// Where it is, and what is wrong.
+/// Parses a line, and the bucket's definition if the line has one.
 pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Wrong> {
     let wrong = |reason: &str| (1, reason.to_owned());
     let mut line: Line<'_> = serde_json::from_slice(text)
@@ -156,7 +149,7 @@ pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Wrong> 
     Ok((Entry { key, values }, definition))
 }
 
-/// What is stored of a value; nothing where it has ended.
+/// Returns `None` for an expired value.
 fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Wrong> {
     let wrong = |reason: String| (1, reason);
     let ttl_ms = match &line.expires {
@@ -174,7 +167,7 @@ fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Wrong> {
         (None, Some(value)) => {
             let kind = line.content_type.unwrap_or_default();
             let coding = line.content_encoding.unwrap_or_default();
-            // Checked on its own: with a line feed in it the rest would pass for a coding.
+            // Checked separately, because text after a line feed in it would be read as the encoding.
             check_content_type(&kind).map_err(|bad| wrong(bad.to_string()))?;
             let content_type = coding::join(&kind, &coding).map_err(|bad| wrong(bad.to_string()))?;
             let body = codec::from_base64(&value).ok_or_else(|| wrong("`value_b64` is not base64".to_owned()))?;

@@ -32,7 +32,6 @@ pub struct Sample<'t> {
     pub line: u64,
 }
 
-/// Where the table is.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Layout {
     pub separator: u8,
@@ -109,7 +108,7 @@ impl Sample<'_> {
     fn records(self, separator: u8) -> Vec<Record> {
         let Ok(mut table) = Table::with_header(self.text, separator, 1) else { return Vec::new() };
         let mut records = Vec::new();
-        // What is wrong with the file is reported when it is read.
+        // Parse errors are reported when the rows are read.
         while records.len() <= SAMPLE_ROWS
             && let Ok(Some(_)) = table.next_row()
         {
@@ -130,10 +129,8 @@ impl Sample<'_> {
     }
 }
 
-/// Skips lines, which end with LF, CR LF or CR. A quote in a title line means nothing, but a sheet's row counts as one line.
-///
-/// # Errors
-/// Of the reader.
+/// Skips lines, which end with LF, CR LF or CR. Quotes in a title line are ignored, but a sheet's row counts as one
+/// line.
 pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &Shape) -> io::Result<()> {
     let mut is_quoted = false;
     while lines > 0
@@ -150,10 +147,8 @@ pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &Shape) -> io:
     Ok(())
 }
 
-/// Finds the table in a sample. `separator` is the one that the user or the file named.
-///
-/// # Errors
-/// The sample allows more than one reading.
+/// Finds the table in a sample, or fails if the layout is ambiguous. `separator` is the one that the user or the file
+/// named.
 pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<Layout> {
     let first = separator.map_or_else(|| table::separator_of(sample.text, sample.line), Ok);
     let records = first.as_ref().map(|separator| sample.records(*separator)).unwrap_or_default();
@@ -187,10 +182,8 @@ fn unnamed_columns(records: &[Record], shape: &Shape) -> usize {
     if is_aligned && is_mostly_named { widest.saturating_sub(header.width()) } else { 0 }
 }
 
-/// How many lines at the beginning are comments. They begin with `#`, but so do some headers.
-///
-/// # Errors
-/// Both the last of them and the line below it can be the header.
+/// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the last of them and
+/// the line below it could be the header.
 pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<u32> {
     let mut rest = sample;
     // Each comment line, with the number of lines above it.

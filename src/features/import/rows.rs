@@ -1,4 +1,4 @@
-//! Rows of a file as keys and values: what an import stores, or why it does not.
+//! Turns the rows of a file into keys and values, or into the reason why a row is rejected.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,20 +21,18 @@ use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
-/// Columns of an imported CSV file.
 const IMPORT_COLUMNS_MAX: usize = 1024;
-/// Bytes of their names together: the header is control state, which every node holds whole in memory.
+/// The header is part of the control state, which every node holds in memory.
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// A file is refused if fewer than one in this many of its rows can be stored.
 const ONE_ROW_IN: u64 = 10;
 
-/// How the rows of a file are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// Columns with a header row.
     Csv,
-    /// JSON values, one a line.
+    /// One JSON value per line.
     Ndjson,
 }
 
@@ -51,10 +49,7 @@ impl Format {
         }
     }
 
-    /// The format that the first bytes of a file show.
-    ///
-    /// # Errors
-    /// With advice, if the sample is neither text nor a workbook.
+    /// Detects the format from the first bytes of a file. Fails with advice if they are neither text nor a workbook.
     pub fn by_content(sample: &[u8]) -> io::Result<Self> {
         let head = compressed::head(compressed::gunzipped(sample)?)?;
         if head.starts_with(ZIP_MAGIC) {
@@ -67,7 +62,7 @@ impl Format {
     }
 }
 
-/// What the sender says of a file; the rest is found in the file itself.
+/// What the sender specifies about a file. The rest is detected.
 #[derive(Debug, Clone)]
 pub struct Shape {
     pub format: Format,
@@ -82,35 +77,33 @@ pub struct Shape {
     pub skip_lines: Option<u32>,
 }
 
-/// What a row has for the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub key: Key,
-    /// What is stored: several where an export found concurrent values, none where all of them have ended since.
+    /// Several if an export had concurrent values, and empty if all have expired.
     pub values: Vec<Action>,
 }
 
 /// The column (CSV: the field; JSON: the character; from 1) and the reason why a row is not stored.
 pub type Wrong = (u64, String);
 
-/// A row that was read.
 #[derive(Debug)]
 pub struct Row {
-    /// The line it begins in, from 1, the header included.
+    /// The row's first line, from 1 and counting the header.
     pub line: u64,
     pub entry: Result<Entry, Wrong>,
 }
 
-/// A file, row by row.
+/// Reads a file row by row.
 pub struct Rows<R> {
     source: Source<R>,
-    /// By this the lifetimes of an export's values go.
+    /// The time against which exported values expire.
     now_ms: u64,
-    /// Of the bucket that an export was made of.
+    /// The definition of the bucket that an export came from.
     definition: Option<exported::Origin>,
     /// Lines that were skipped before JSON values, whose reader counts from 1.
     skipped: u64,
-    /// Rows so far, also rejected ones.
+    /// Rows so far, including rejected ones.
     count: u64,
 }
 
@@ -129,19 +122,17 @@ struct Header {
     layout: Layout,
     /// The file begins with comment lines, so more of them may stand between its rows.
     has_comments: bool,
-    /// Nobody said where the table is, so rows of totals are looked for too.
+    /// The user did not give `skip_lines`, so rows of totals are detected too.
     may_guess: bool,
-    /// The fields of the header row, also empty ones. None in a sheet, where each value stands below its own column.
+    /// The number of fields in the header row, including empty ones. `None` for a sheet, whose values are always
+    /// aligned.
     fields: Option<usize>,
-    /// The file has the mark of a spreadsheet, so `="007"` is the text 007.
+    /// The file has a byte order mark, as spreadsheets write it, so `="007"` means the text 007.
     is_marked: bool,
 }
 
 impl<R: Read> Rows<R> {
-    /// Looks at the beginning of a file, and reads the header of a table.
-    ///
-    /// # Errors
-    /// Where it cannot be read, or something that is needed is missing.
+    /// Detects the layout and reads the header of a table.
     pub fn open(from: R, shape: &Shape, now_ms: u64) -> io::Result<Self> {
         let (text, skipped) = open_text(from, shape)?;
         let source = match (shape.format, &shape.key) {
@@ -178,10 +169,7 @@ impl<R: Read> Rows<R> {
         self.definition.take()
     }
 
-    /// The next row that is not empty.
-    ///
-    /// # Errors
-    /// Where the file cannot be read any further.
+    /// The next row that is not empty. An error means that the rest of the file is unreadable.
     pub fn next_row(&mut self) -> io::Result<Option<Row>> {
         let read = match &mut self.source {
             Source::Table { table, header, totals } => next_data_row(table, header, totals)?,
@@ -266,7 +254,7 @@ fn within_limits(entry: Entry) -> Result<Entry, Wrong> {
     }
 }
 
-/// Why a file is refused of which no row or hardly a row can be stored.
+/// The text for refusing a file in which too few rows are valid.
 pub(super) fn too_few_fit(rows: u64, rejected: u64, format: Format) -> Option<String> {
     let advice = if format == Format::Csv { format!("; {SKIP_ADVICE}") } else { String::new() };
     match rows - rejected {
@@ -337,7 +325,7 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
     Ok(Source::Table { table, header, totals: Box::default() })
 }
 
-/// `sep=;`, which some programs write before the header for a spreadsheet, and its length.
+/// Parses the `sep=;` line that some programs write before the header. Returns the separator and the line's length.
 fn named_separator(text: &[u8]) -> (Option<u8>, usize) {
     let Some((first, behind)) = text.split_at_checked(4) else { return (None, 0) };
     match (first.eq_ignore_ascii_case(b"sep="), behind) {
@@ -359,10 +347,7 @@ fn check_size(columns: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether these can be the columns of a bucket.
-///
-/// # Errors
-/// Where there are too many, or two of one name.
+/// Fails if the columns exceed the limits or repeat a name.
 pub fn check_header(columns: &[String]) -> io::Result<()> {
     check_size(columns)?;
     let mut places = BTreeMap::new();
@@ -427,7 +412,6 @@ fn shown(field: &str) -> String {
     text.map_or_else(|| field.to_owned(), |text| text.replace("\"&\"", "").replace("\"\"", "\""))
 }
 
-/// A JSON value as it is stored.
 pub fn json(body: Vec<u8>) -> Action {
     Action::Put { content_type: "application/json".to_owned(), body: Blob(body.into()), ttl_ms: None }
 }
@@ -455,7 +439,6 @@ pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<
 
 type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
 
-/// The fields of a JSON object.
 pub fn fields_of(text: &[u8]) -> Result<JsonFields<'_>, Wrong> {
     serde_json::from_slice(text).map_err(|error| {
         let what = if error.is_data() { "not a JSON object" } else { "not JSON" };
@@ -476,7 +459,7 @@ fn find<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
 fn scalar(value: &RawValue) -> Option<String> {
     match serde_json::from_str(value.get()).ok()? {
         Value::String(text) => Some(text),
-        // As written: a whole number may have more digits than any type of ours.
+        // Keep the digits as written, because the number may not fit an integer type.
         Value::Number(_) if value.get().bytes().all(|byte| byte.is_ascii_digit()) => Some(value.get().to_owned()),
         Value::Number(number) => Some(number.to_string()),
         Value::Object(object) => match object.into_iter().next()? {

@@ -1,4 +1,4 @@
-//! Entries of a file on their way to the owners, at the pace of the disk and the index.
+//! Writes the entries of a file to their owners, throttled by the disk and the index.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -27,15 +27,12 @@ const IMPORT_ERRORS_MAX: usize = 100;
 /// What an object stores for a sibling beside its bytes: the dot, the stamp and the operation.
 const SIBLING_BYTES: usize = 160;
 
-/// Between two words of progress.
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
-/// How long it waits for the index before it looks again.
 const INDEX_WAIT: Duration = Duration::from_millis(100);
 
-/// The text of a row, for whoever mends the file.
+/// Returns the text of a row, to help the user fix the file.
 type RowText<'t> = &'t dyn Fn() -> String;
 
-/// Tells how far the work has come.
 pub struct Progress {
     to: mpsc::Sender<ImportProgress>,
     done: u64,
@@ -48,7 +45,7 @@ impl Progress {
         Self { to, done: 0, rows, told: time::mono() }
     }
 
-    /// One more row. Whoever hears no more of it ends it.
+    /// Counts a row. Fails if the receiver is gone, which ends the import.
     fn step(&mut self, in_flight: usize) -> Result<(), NodeError> {
         self.done += 1;
         if self.told.elapsed() < PROGRESS_EVERY {
@@ -58,7 +55,7 @@ impl Progress {
         let done = self.done.saturating_sub(in_flight as u64);
         match self.to.try_send(ImportProgress::Progress { done, rows: self.rows }) {
             Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unknown),
-            // The next one has newer numbers.
+            // The next event has newer numbers.
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
         }
     }
@@ -69,7 +66,7 @@ pub(crate) struct Storing {
     kv: Keys,
     bucket: Bucket,
     existing: ExistingRow,
-    /// With their lines and weights.
+    /// The pending writes, with their lines and weights.
     in_flight: VecDeque<(u64, usize, RowWrite)>,
     /// The sum of those weights.
     weight: usize,
@@ -88,27 +85,27 @@ impl Storing {
         Self { lease, ..self }
     }
 
-    /// Waits for the last of them.
+    /// Waits for all pending writes.
     pub fn finish(mut self) -> Result<ImportReport, NodeError> {
         self.wait_until(0)?;
         Ok(self.report)
     }
 
-    /// Goes on with another bucket.
+    /// Waits for pending writes, then switches to another bucket.
     pub(crate) fn turn_to(&mut self, bucket: Bucket) -> Result<(), NodeError> {
         self.wait_until(0)?;
         self.bucket = bucket;
         Ok(())
     }
 
-    /// A row that is none.
+    /// Counts an invalid row.
     pub fn rejected(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
         self.report.rejected += 1;
         self.list(error, text())
     }
 
-    /// A row whose key a later one has.
+    /// Counts a row whose key a later row repeats.
     pub fn replaced(&mut self, line: u64, last: u64, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
         self.report.replaced += 1;
@@ -125,12 +122,12 @@ impl Storing {
         }
     }
 
-    /// Stores a row of a backup, also one that only a merge can produce.
+    /// Stores a row of a backup, even one that only a merge can produce.
     pub fn restored(&mut self, line: u64, bucket: &str, entry: Entry) -> Result<(), NodeError> {
         self.count()?;
         let key = entry.key.clone();
         match self.fitted(entry) {
-            // A write would take two equal siblings for one.
+            // A normal write would collapse two equal siblings into one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
                 let bytes = entry.values.iter().map(stored_bytes).sum::<usize>();
@@ -165,13 +162,13 @@ impl Storing {
             self.store(line, &key, value, ExistingRow::Beside)?;
             self.wait_until(0)?;
         }
-        // It is one row.
+        // All siblings count as one row.
         (self.report.stored, self.report.changed, self.report.unchanged) = (stored, changed, unchanged);
         Ok(())
     }
 
-    /// The row as its bucket would give it back, so that a second import finds it unchanged; and the limit of a write that
-    /// it exceeds. The error says why the bucket cannot hold it at all.
+    /// Normalizes a row to what its bucket would return, so that a second import finds it unchanged. Also returns the
+    /// write limit that it exceeds, if any. Fails if the bucket cannot hold it at all.
     fn fitted(&self, mut entry: Entry) -> Result<(Entry, Option<String>), String> {
         let kind = self.bucket.definition.kind;
         let count = entry.values.len();
@@ -199,7 +196,7 @@ impl Storing {
             return Err(format!("the value expires, but {why}"));
         }
         let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
-        // The merged fields and the strong ones each have the limits for themselves.
+        // The limits apply separately to the merged fields and the strong ones.
         let within_limits = match view.state.strong_fields(self.bucket.id) {
             Some((names, _)) => {
                 let (merged, strong) = map::split(&json, names);
@@ -252,9 +249,9 @@ impl Storing {
         Ok(())
     }
 
-    /// Waits for the oldest rows until so much weight is left.
+    /// Waits for the oldest rows until at most `left` weight is in flight.
     fn wait_until(&mut self, left: usize) -> Result<(), NodeError> {
-        // Two passes, so that rows which need another try get it side by side.
+        // Two passes, so that retries run concurrently.
         let mut oldest = Vec::new();
         while self.weight > left
             && let Some((line, weight, row)) = self.in_flight.pop_front()
@@ -289,7 +286,7 @@ impl Storing {
     }
 }
 
-/// Of a value in its object, rather too many.
+/// An upper estimate of a value's size in its object.
 fn stored_bytes(value: &Action) -> usize {
     if let Action::Put { content_type, body, .. } = value {
         content_type.len() + body.0.len() + SIBLING_BYTES
@@ -298,7 +295,7 @@ fn stored_bytes(value: &Action) -> usize {
     }
 }
 
-/// Why writes cannot put these values side by side.
+/// Why normal writes could not store these siblings.
 fn excess_of(siblings: &[Action]) -> Option<String> {
     let count = siblings.len();
     let bytes = siblings.iter().map(stored_bytes).sum::<usize>();

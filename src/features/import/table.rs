@@ -1,5 +1,5 @@
-//! Rows of a CSV file. A reader of our own: the crate `csv` takes a quote that is never closed, or text behind a closing
-//! one, for content without a word, and names the wrong line where lines end with CR LF.
+//! Our own CSV reader. The `csv` crate silently accepts an unclosed quote or text after a closing one, and reports
+//! wrong line numbers with CR LF.
 
 use std::io;
 use std::io::BufRead;
@@ -8,28 +8,26 @@ use crate::import::layout::SKIP_ADVICE;
 use crate::import::text::refused;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
-/// What may stand between columns.
 pub const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
 /// Rows of a sample that are compared.
 pub const SAMPLE_ROWS: usize = 50;
 
-/// A file of rows.
 pub struct Table<R> {
     from: R,
     separator: u8,
-    /// Of the next byte, from 1.
+    /// The line of the next byte, from 1.
     line: u64,
-    /// The last byte was a CR, which ended a row: a LF behind it belongs to it.
+    /// A CR ended the last row, so a following LF is skipped.
     after_cr: bool,
-    /// A space stands behind each separator and belongs to no field.
+    /// A space follows each separator and is not part of a field.
     is_spaced: bool,
-    /// Rows of a sheet are counted, not lines.
+    /// `line` counts the rows of a sheet, ignoring line breaks in cells.
     is_sheet: bool,
     fields: Fields,
 }
 
-/// The fields of one row, one behind the other.
+/// The fields of one row, concatenated.
 #[derive(Debug, Default)]
 pub struct Fields {
     text: Vec<u8>,
@@ -38,23 +36,19 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// One of them.
     pub fn get(&self, at: usize) -> Option<&str> {
         let begin = at.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied())?;
         std::str::from_utf8(self.text.get(begin..*self.ends.get(at)?)?).ok()
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         (0..self.len()).filter_map(|at| self.get(at))
     }
 
-    /// Whether the first one was in quotes.
     pub fn begins_quoted(&self) -> bool {
         self.begins_quoted
     }
@@ -76,21 +70,19 @@ enum State {
     Begin,
     Plain,
     Quoted,
-    /// Behind a quote that closes the field, or is the first of two.
+    /// After a quote that either closes the field or begins an escaped quote.
     Closed,
 }
 
-/// A row that was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row {
-    /// The line it begins in.
+    /// The row's first line.
     pub line: u64,
-    /// Its fields have more bytes than a row may have, and are left out.
+    /// The row exceeds the size limit, and its fields were dropped.
     pub is_too_long: bool,
 }
 
 impl<R: BufRead> Table<R> {
-    /// Reads rows with this separator, from this line on.
     pub fn new(from: R, separator: u8, line: u64) -> Self {
         Self { from, separator, line, after_cr: false, is_spaced: false, is_sheet: false, fields: Fields::default() }
     }
@@ -100,10 +92,7 @@ impl<R: BufRead> Table<R> {
         Self { is_sheet: true, ..Self::new(from, b',', row) }
     }
 
-    /// The same from the header row of a file, which shows whether people put a space behind each separator.
-    ///
-    /// # Errors
-    /// Where the file cannot be read.
+    /// Like [`Self::new`], starting at the header row, which shows whether a space follows each separator.
     pub fn with_header(mut from: R, separator: u8, line: u64) -> io::Result<Self> {
         let header = from.fill_buf()?.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
         let mut behind = header.split(|byte| *byte == separator).skip(1).peekable();
@@ -111,7 +100,6 @@ impl<R: BufRead> Table<R> {
         Ok(Self { is_spaced, ..Self::new(from, separator, line) })
     }
 
-    /// What stands between columns.
     pub fn separator(&self) -> u8 {
         self.separator
     }
@@ -126,14 +114,11 @@ impl<R: BufRead> Table<R> {
         &self.fields
     }
 
-    /// Reads the next row that has any text.
-    ///
-    /// # Errors
-    /// Where the file cannot be read, or its quotes leave open what belongs to which row.
+    /// Reads the next row that has any text. Fails if its quotes leave the end of the row unclear.
     pub fn next_row(&mut self) -> io::Result<Option<Row>> {
         loop {
             let row = self.read_row()?;
-            // A spreadsheet leaves rows of separators where there was something once, and people spaces.
+            // Skip rows of only separators, which spreadsheets leave for cleared cells, or of only spaces.
             if row.is_none_or(|row| row.is_too_long) || !self.fields.text.trim_ascii().is_empty() {
                 return Ok(row);
             }
@@ -211,17 +196,14 @@ impl<R: BufRead> Table<R> {
     }
 }
 
-/// What stands between the columns, by the beginning of a file: that which splits the header, and each row like it.
-///
-/// # Errors
-/// Where it could be more than one, or the first row is a title and no header.
+/// Detects the separator that splits the header and the rows alike. Fails if several fit, or the first row is a title.
 pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
     let mut fits: Vec<(u8, usize, bool)> = Vec::new();
     let mut below_a_title = None;
     for separator in SEPARATORS {
         let mut table = Table::new(sample, separator, 1);
         let mut columns = Vec::new();
-        // A sample may end within a row; what is wrong with the file is said when it is read.
+        // A sample may end within a row. Parse errors are reported when the rows are read.
         while let Ok(Some(_)) = table.next_row()
             && columns.len() < SAMPLE_ROWS
         {
@@ -258,7 +240,7 @@ pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
     }
 }
 
-/// A separator as people read it.
+/// A separator as shown in messages.
 pub fn shown(separator: u8) -> String {
     match separator {
         b'\t' => "tab".to_owned(),

@@ -1,5 +1,5 @@
-//! The text of an imported file. People save files in many encodings; whatever can be told for certain is read as UTF-8 from
-//! here on, and everything else is refused with the place of its first odd byte and what to do.
+//! Decodes an imported file to UTF-8. If its encoding is neither named nor certain, the file is refused with advice and
+//! the position of the first invalid byte.
 
 use std::io;
 use std::io::{BufRead, Read};
@@ -11,21 +11,18 @@ use ringfort_base::compressed;
 /// Bytes read and decoded at a time.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// The upper half of the code page of DOS in Western Europe. "CSV (MS-DOS)" of a spreadsheet has it; the Encoding Standard, and
-/// with it `encoding_rs`, does not.
+/// The upper half of the Western European DOS code page. Spreadsheets use it for "CSV (MS-DOS)", but the Encoding
+/// Standard and `encoding_rs` lack it.
 const CODE_PAGE_850: &str = "ÇüéâäàåçêëèïîìÄÅÉæÆôöòûùÿÖÜø£Ø×ƒáíóúñÑªº¿®¬½¼¡«»░▒▓│┤ÁÂÀ©╣║╗╝¢¥┐└┴┬├─┼ãÃ╚╔╩╦╠═╬¤ðÐÊËÈıÍÎÏ┘┌█▄¦Ì▀ÓßÔÒõÕµþÞÚÛÙýÝ¯´\u{ad}±‗¾¶§÷¸°¨·¹³²■\u{a0}";
 
-/// How a file's letters are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
-    /// One of the Encoding Standard.
     Standard(&'static encoding_rs::Encoding),
-    /// That of DOS in Western Europe.
     CodePage850,
 }
 
 impl Encoding {
-    /// By one of its names, such as `windows-1252`, `latin1` or `cp850`.
+    /// Looks up a name such as `windows-1252`, `latin1` or `cp850`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         match name.trim().to_ascii_lowercase().as_str() {
@@ -43,7 +40,7 @@ pub(super) const OTHER_SPREADSHEET: &str =
 const WEB_PAGE: &str = "this is a web page (HTML or XML), not a file of rows; a download that needs a login often gives \
                         such a page";
 
-/// What a file begins with when it is no text, and what to do with it.
+/// Signatures of binary files, with advice for each.
 const NO_TEXT: [(&[u8], &str); 2] = [
     (ZIP_MAGIC, ZIP_ARCHIVE),
     (
@@ -72,29 +69,26 @@ pub fn is_web_page(head: &[u8]) -> bool {
     ["!doctype", "?xml", "!--"].iter().any(|name| tag.starts_with(name.as_bytes())) || PAGE_TAGS.iter().any(is_tag)
 }
 
-/// A file as UTF-8 text, without the mark that it may begin with.
+/// A file as UTF-8 text, without its byte order mark.
 pub struct Text<R> {
     from: R,
     decoder: Result<Decoder, [char; 128]>,
-    /// Whether it begins with a mark, as spreadsheets write it.
+    /// The file begins with a byte order mark, as spreadsheets write it.
     is_marked: bool,
     raw: Vec<u8>,
     raw_at: usize,
     ended: bool,
-    /// All of it is decoded.
+    /// The whole file is decoded.
     finished: bool,
     text: Vec<u8>,
     text_at: usize,
-    /// Of the first letter that is not decoded yet, from 1.
+    /// The position of the next character to decode, from 1.
     line: u64,
     column: u64,
 }
 
 impl<R: Read> Text<R> {
-    /// Looks at how a file begins. A mark counts for more than the encoding that was named.
-    ///
-    /// # Errors
-    /// Where it cannot be read, or is no text.
+    /// Chooses the decoder from the first bytes, or fails if they are not text. A byte order mark overrides `named`.
     pub fn open(from: R, named: Option<Encoding>) -> io::Result<Self> {
         let mut text = Self {
             from,
@@ -120,7 +114,7 @@ impl<R: Read> Text<R> {
             return Err(refused(WEB_PAGE.to_owned()));
         }
         text.is_marked = encoding_rs::Encoding::for_bom(&text.raw).is_some();
-        // Letters of two bytes each, the upper ones zero: nothing else looks like this.
+        // UTF-16LE without a byte order mark: no other text has zeros in these positions.
         let is_wide = matches!(text.raw.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
         text.decoder = match named {
             _ if is_wide => Ok(UTF_16LE.new_decoder()),
@@ -134,15 +128,12 @@ impl<R: Read> Text<R> {
         Ok(text)
     }
 
-    /// Whether the file begins with a mark.
+    /// Whether the file begins with a byte order mark.
     pub fn is_marked(&self) -> bool {
         self.is_marked
     }
 
     /// The text ahead, and whether the file ends with it. Unlike `fill_buf`, it is not short at the end of a piece.
-    ///
-    /// # Errors
-    /// The file cannot be read or decoded.
     pub fn sample(&mut self) -> io::Result<(&[u8], bool)> {
         self.fill_buf()?;
         if self.text_at > 0 && !self.finished {
@@ -156,7 +147,7 @@ impl<R: Read> Text<R> {
     fn read_piece(&mut self) -> io::Result<()> {
         self.raw.resize(PIECE_BYTES, 0);
         let mut len = 0;
-        // The first bytes tell what the file is, so they have to be there.
+        // Fill the buffer, because the file type is detected from the first bytes.
         while let Some(free) = self.raw.get_mut(len..).filter(|free| !free.is_empty()) {
             match self.from.read(free) {
                 Ok(0) => {
@@ -173,7 +164,6 @@ impl<R: Read> Text<R> {
         Ok(())
     }
 
-    /// Decodes some of what was read.
     fn decode(&mut self) -> io::Result<()> {
         let raw = self.raw.get(self.raw_at..).unwrap_or_default();
         self.text_at = 0;
@@ -211,7 +201,7 @@ impl<R: Read> Text<R> {
         for letter in &self.text {
             match letter {
                 b'\n' => (self.line, self.column) = (self.line + 1, 1),
-                // The second and further bytes of a letter.
+                // UTF-8 continuation bytes.
                 0x80..0xc0 => {}
                 _ => self.column += 1,
             }
@@ -230,7 +220,7 @@ impl<R: Read> Text<R> {
     }
 }
 
-/// The file is not what it has to be; the sentence goes to whoever sent it.
+/// An error about the file's content, which is shown to its sender.
 pub fn refused(sentence: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, sentence)
 }

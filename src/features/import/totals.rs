@@ -32,7 +32,7 @@ const LABEL_BYTES_MAX: usize = 24;
 #[derive(Default)]
 pub struct Totals {
     all: Sums,
-    /// Of the rows below the last total.
+    /// The sums of the rows since the last total.
     group: Sums,
     left_out: Found,
     stored: Found,

@@ -20,10 +20,8 @@ pub(crate) struct Unpacked {
     pub notes: Vec<String>,
 }
 
-/// Converts a workbook to a temporary CSV file, and passes any other file through. It blocks.
-///
-/// # Errors
-/// The file unpacks beyond the limit or is damaged, the sheet is missing, or the disk is full.
+/// Converts a workbook to a temporary CSV file, and passes any other file through. Blocks. Fails if the file unpacks
+/// beyond the limit or is damaged, the sheet is missing, or the disk is full.
 pub fn unpack(file: File, shape: Shape, disk: &DataDisk) -> Result<Unpacked, NodeError> {
     prepare(file, shape, disk).map_err(|error| match error.downcast::<NodeError>() {
         Ok(error) => error,

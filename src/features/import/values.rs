@@ -1,5 +1,5 @@
-//! Values of a JSON file: one a line, as imports want them, or an array, or values over several lines, as other programs write
-//! them. The array may be a field of an object around it.
+//! Splits a JSON file into values: one per line, the elements of an array, or values that span lines. The array may be
+//! a field of an enclosing object.
 
 use std::io;
 use std::io::BufRead;
@@ -13,21 +13,20 @@ use crate::import::wrapper::Wrapper;
 /// Where one value ends and the next begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Layout {
-    /// With the line. A line that is no JSON costs only itself.
+    /// At the end of the line, so an invalid line affects no other.
     Lines,
-    /// Where its brackets close; what stands between values is left out.
+    /// Where its brackets close. Separators between values are skipped.
     Brackets,
 }
 
-/// A file of values.
 pub struct Values<R> {
     from: R,
-    /// Bytes that a value may have.
+    /// The size limit of one value.
     bytes_max: usize,
     layout: Layout,
-    /// The bracket of an array around all values, which is not one of them.
+    /// The opening bracket of the enclosing array is still to be skipped.
     in_array: bool,
-    /// Of the next byte, from 1.
+    /// The line of the next byte, from 1.
     line: u64,
     text: Vec<u8>,
     inside: Option<Inside>,
@@ -35,7 +34,7 @@ pub struct Values<R> {
 
 /// Where the reader is in a file whose rows are inside an object.
 struct Inside {
-    /// Of the array with the rows, such as `data.items`.
+    /// The path of the array with the rows, such as `data.items`.
     path: String,
     wrapper: Wrapper,
     is_open: bool,
@@ -43,10 +42,7 @@ struct Inside {
 }
 
 impl<R: BufRead> Values<R> {
-    /// Looks at the beginning of a file for how its values are laid out.
-    ///
-    /// # Errors
-    /// Where it cannot be read.
+    /// Detects the layout from the beginning of the file.
     pub fn open(mut from: R, bytes_max: usize) -> io::Result<Self> {
         let sample = from.fill_buf()?;
         let in_array = sample.trim_ascii_start().starts_with(b"[");
@@ -99,10 +95,7 @@ impl<R: BufRead> Values<R> {
         self.text.trim_ascii()
     }
 
-    /// Reads the next value, or what stands in its place.
-    ///
-    /// # Errors
-    /// Where the file cannot be read.
+    /// Reads the text of the next value without validating it.
     pub fn next_value(&mut self) -> io::Result<Option<Row>> {
         loop {
             if !self.find_element()? {
@@ -195,13 +188,13 @@ impl<R: BufRead> Values<R> {
     }
 }
 
-/// Whether the first line is the beginning of a value that goes on in the next ones.
+/// Whether the first line begins a value that continues on the next lines.
 fn is_cut(sample: &[u8]) -> bool {
     let mut lines = sample.trim_ascii_start().split(|byte| *byte == b'\n');
     let first = lines.next().unwrap_or_default();
     let second = lines.next();
     let is_open = serde_json::from_slice::<IgnoredAny>(first).is_err_and(|error| error.is_eof());
-    // A line that is broken has whole ones behind it.
+    // A line that is merely broken is followed by a complete one.
     is_open
         && second.is_some_and(|line| !(line.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(line).is_ok()))
 }

@@ -14,11 +14,11 @@ use crate::import::text::refused;
 
 /// The advice for a workbook beyond a limit.
 pub const AS_CSV: &str = "save the sheet as \"CSV UTF-8\"";
-/// Columns of a sheet, by the format.
+/// The limit of the file format.
 const COLUMNS_MAX: usize = 16_384;
 /// Rows are padded to at most this many fields, so that one stray cell far to the right does not inflate every row.
 const PADDED_FIELDS_MAX: usize = 2048;
-/// Of the texts in one row. A longer row could not be stored, and they are held in memory.
+/// Limits the text of one row, which is held in memory. A longer row could not be stored.
 const ROW_BYTES_MAX: usize = 16 << 20;
 /// A cover page has at most so many rows with text.
 const COVER_ROWS_MAX: usize = 30;
@@ -37,10 +37,8 @@ pub fn damaged(cause: impl Display) -> io::Error {
     refused(format!("the workbook is damaged ({cause}); open it and save it again"))
 }
 
-/// Writes the named sheet, or else the first visible one with data. Returns its name and a note for the report.
-///
-/// # Errors
-/// The workbook is damaged, the sheet is missing or empty, or the writer failed.
+/// Writes the named sheet, or else the first visible one with data. Returns its name and a note for the report. Fails
+/// if the sheet is missing or empty.
 pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
     let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged)?;
     let sheets = workbook.sheets_metadata().iter().filter(|sheet| sheet.typ == SheetType::WorkSheet);

@@ -38,9 +38,6 @@ pub struct Wrapper {
 impl Wrapper {
     /// Reads past the `[` of the next array, and returns its path. The caller reads up to its `]`, or calls
     /// [`Self::skip_array`].
-    ///
-    /// # Errors
-    /// The file cannot be read, or is cut off.
     pub fn next_array(&mut self, from: &mut impl BufRead, line: &mut u64) -> io::Result<Option<String>> {
         loop {
             let chunk = from.fill_buf()?;
@@ -117,10 +114,8 @@ fn arrays_of_objects(mut from: impl BufRead) -> io::Result<Vec<String>> {
     Ok(if wrapper.objects == 1 { paths } else { Vec::new() })
 }
 
-/// For a file that is one object without the key: the `--key` that reads the rows inside it, if it has any.
-///
-/// # Errors
-/// The file cannot be read, several arrays fit, or the key is missing.
+/// For a file that is one object without the key: the `--key` that reads the rows inside it, if it has any. Fails if
+/// several arrays fit or the key is missing.
 pub fn key_inside<R: BufRead>(open: impl Fn() -> io::Result<R>, key: Option<&str>) -> io::Result<Option<String>> {
     let paths = arrays_of_objects(open()?)?;
     let mut fitting = Vec::new();
