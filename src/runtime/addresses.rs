@@ -1,4 +1,4 @@
-//! The URLs at which this node serves devices and people.
+//! The URLs at which this node serves clients.
 
 use std::sync::OnceLock;
 
@@ -15,20 +15,20 @@ impl Addresses {
         let _already_set = self.0.set(urls);
     }
 
-    /// The URLs of the listeners, which may have a wildcard for their host.
+    /// The URLs of the listeners. Their host may be a wildcard address.
     #[must_use]
     pub fn listening(&self) -> &[String] {
         self.0.get().map_or(&[], Vec::as_slice)
     }
 
-    /// The same as URLs that a client can open.
+    /// The listeners' URLs in a form that a client can open.
     #[must_use]
     pub fn to_open(&self) -> Vec<String> {
         let mine = interfaces::addresses();
         self.listening().iter().map(|url| listen::to_open(url, &mine)).collect()
     }
 
-    /// The one to show: the first that other machines reach, if there is one.
+    /// The URL to display: the first that other machines can reach, or else the first of all.
     #[must_use]
     pub fn first_to_open(&self) -> Option<String> {
         let all = self.to_open();

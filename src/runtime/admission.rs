@@ -1,5 +1,6 @@
-//! What this node has a bounded number of: requests at work, room for bodies, turns for lists and long jobs. A permit is given
-//! back when dropped; whoever does the work holds it, so that a client that went away frees nothing too early.
+//! Limits a node's concurrent work: running requests, memory for bodies, lists, streams and long jobs. A permit is
+//! released when dropped. The code that does the work holds it, so that a client that disconnects does not release it
+//! early.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,51 +19,51 @@ use ringfort_proto::access::audit::Via;
 
 pub mod share;
 
-/// Streams of events at once: a few programs of each operator. Apart from the console's, so that neither takes the other's.
+/// Concurrent event streams: a few programs for each operator. The console has its own pool, so neither starves the
+/// other.
 pub const EVENT_STREAMS_MAX: usize = 64;
-/// Logs that are looked through at a time on one node: each reads a disk and uses a core for a moment.
+/// Concurrent log searches. Each reads the disk and briefly uses a core.
 const LOG_SEARCHES_MAX: usize = 4;
-/// Streams through the control socket, of events and of live pages. A stream holds its connection as long as somebody looks, so these leave
-/// as many connections again to what the owner wants to know or do meanwhile, the long jobs among it.
+/// Event and live-page streams on the control socket. A stream keeps its connection while someone watches, so half of
+/// the connections are left for the owner's other requests, including long jobs.
 pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
-/// Requests at work at once. Further ones wait in line.
+/// Requests that run at once. Further ones are queued.
 pub const REQUESTS_MAX: usize = 1024;
-/// Requests that wait in line. Further ones get 503 at once, because their turn would not come in time.
+/// Queued requests. Further ones get 503 at once, because their turn would not come in time.
 const REQUESTS_WAITING_MAX: usize = 10_000;
-/// How long a request waits in line before it gets 503. A refusal costs about as much as a write, and many clients ask again
-/// at once: without the wait a node would do little else than refuse.
+/// How long a request is queued before it gets 503. A refusal costs about as much as a write, and many clients retry at
+/// once, so without the wait a node would do little but refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a request of a device waits for its own earlier ones. It may send all that it has at once, as after an outage.
+/// How long a device's request waits for that device's earlier ones. A device may send its whole backlog after an
+/// outage.
 const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Lists being made at once: each asks all partitions and keeps a thread meanwhile; further ones wait for their turn.
+/// Concurrent lists. Each scans all partitions and occupies a thread. Further ones wait.
 const LISTS_MAX: usize = 32;
-/// Questions of other nodes for rows that are answered at once, apart from lists of this node's own: were they to wait for
-/// the same turns, two nodes full of lists would wait for each other.
+/// Concurrent row requests from other nodes. If they shared a pool with this node's own lists, two nodes full of lists
+/// would wait for each other.
 const ROWS_ANSWERED_MAX: usize = 32;
-/// Exports, imports and examinations at once: long work must not keep all threads from short work.
+/// Concurrent exports, imports and examinations. Long jobs must leave threads for short work.
 const LONG_JOBS_MAX: usize = 16;
 /// Bytes of all small request bodies held in memory at once.
 const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
 /// Bytes of all other request bodies held in memory at once.
 const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
-/// A place, room or turn.
 pub type Permit = OwnedSemaphorePermit;
 
-/// The place of a request at work.
+/// The permits of a running request.
 pub struct Slot {
     _of_all: Permit,
     _of_share: Option<Permit>,
 }
 
-/// The place of a long poll or a stream.
+/// The permits of a long poll or a stream.
 pub struct WaitPlace {
     _of_all: Permit,
     _of_share: Option<Part>,
 }
 
-/// All of them.
 pub struct Permits {
     pub connections: ConnectionLimits,
     pub shares: Shares,
@@ -81,11 +82,10 @@ pub struct Permits {
 }
 
 impl Permits {
-    /// All free.
     #[must_use]
     pub fn new(connections: ConnectionLimits) -> Self {
         let free = |places| Arc::new(Semaphore::new(places));
-        // They leave a twentieth of the connections to other requests.
+        // Long polls and streams leave a twentieth of the connections to other requests.
         let waits = connections.all - connections.all.div_ceil(20);
         Self {
             shares: Shares::new(connections.all, waits),
@@ -105,7 +105,8 @@ impl Permits {
         }
     }
 
-    /// `pauses` counts the pauses of the process. After one the client may have written a newer value through another node.
+    /// `pauses` counts the pauses of the process. A request that waited through one is refused, because its client may
+    /// have written a newer value through another node.
     async fn wait_in_line(&self, pauses: impl Fn() -> u64) -> Result<Permit, NodeError> {
         let _in_line = take(&self.waiting, 1)?;
         let before = pauses();
@@ -120,40 +121,27 @@ fn take(places: &Arc<Semaphore>, many: usize) -> Result<Permit, NodeError> {
 }
 
 impl Permits {
-    /// A place for one live stream of the console.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where all are taken.
+    /// A permit for one live stream of the console.
     pub fn enter_live(&self, caller: &Caller) -> Result<Permit, NodeError> {
         take(self.streams_of(caller, &self.live), 1)
     }
 
-    /// A place for a long poll or a stream of changes.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where all are taken, and [`NodeError::ShareUsedUp`].
+    /// A permit for a long poll or a change stream. It also counts against the caller's share.
     pub fn enter_long_poll(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
         let of_share = caller.share.as_ref().map(|share| share.take(Pool::Waits, 1)).transpose()?;
         Ok(WaitPlace { _of_all: take(&self.long_polls, 1)?, _of_share: of_share })
     }
 
-    /// A turn to look through a log.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where all are taken.
     pub fn enter_log_search(&self) -> Result<Permit, NodeError> {
         take(&self.log_searches, 1)
     }
 
-    /// A place for one stream of events.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where all are taken.
+    /// A permit for one event stream.
     pub fn enter_events(&self, caller: &Caller) -> Result<Permit, NodeError> {
         take(self.streams_of(caller, &self.events), 1)
     }
 
-    /// The owner's streams are apart: nobody takes the owner's, and the owner's leave room on the control socket.
+    /// The owner's streams have their own pool. Others cannot exhaust it, and it leaves room on the control socket.
     fn streams_of<'a>(&'a self, caller: &Caller, others: &'a Arc<Semaphore>) -> &'a Arc<Semaphore> {
         if caller.via == Via::Local { &self.owner_streams } else { others }
     }
@@ -162,17 +150,15 @@ impl Permits {
         REQUESTS_MAX.saturating_sub(self.requests.available_permits())
     }
 
-    /// A place for one request; none where it has to wait.
+    /// A slot for one request, or `None` if the request has to wait.
     #[must_use]
     pub fn enter(&self, share: Option<&Share>) -> Option<Slot> {
         let of_share = share.map(|share| take(&share.at_work, 1)).transpose().ok()?;
         Some(Slot { _of_all: take(&self.requests, 1).ok()?, _of_share: of_share })
     }
 
-    /// The same after a short wait: first for the caller's own requests, then in the line of all.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where the line is full or too slow, and [`NodeError::ShareUsedUp`].
+    /// Waits briefly for a slot: first behind the caller's own requests ([`NodeError::ShareUsedUp`] on a timeout), then
+    /// in the common queue ([`NodeError::Busy`] if it is full or too slow).
     pub async fn wait_to_enter(self: Arc<Self>, share: Option<Arc<Share>>) -> Result<Slot, NodeError> {
         let pauses = pulse::standstills();
         let mut of_share = None;
@@ -187,42 +173,30 @@ impl Permits {
         Ok(Slot { _of_all: self.wait_in_line(pulse::standstills).await?, _of_share: of_share })
     }
 
-    /// Whether the line is full.
+    /// Whether the request queue is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.waiting.available_permits() == 0
     }
 
-    /// Room for so many more bytes of a request's body, of which there are `before` in memory.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where all of it is taken.
+    /// Reserves `more` bytes for a request body that already has `before` bytes in memory.
     pub fn reserve_body(&self, before: usize, more: usize) -> Result<Permit, NodeError> {
         take(if before + more <= SMALL_BYTES { &self.small_bodies } else { &self.bodies }, more)
     }
 
-    /// A turn to list keys, waited for.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where it does not come in time.
+    /// Waits for a permit to list keys.
     pub async fn list_turn(&self) -> Result<Permit, NodeError> {
         let turn = timeout(OPERATION_BUDGET, Arc::clone(&self.lists).acquire_owned());
         turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
     }
 
-    /// A turn to tell another node rows, waited for.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where it does not come before the other node gives up.
+    /// Waits for a permit to send rows to another node, for as long as that node waits.
     pub async fn rows_turn(&self) -> Result<Permit, NodeError> {
         let turn = timeout(ROWS_BUDGET, Arc::clone(&self.rows).acquire_owned());
         turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
     }
 
-    /// A place for an export, an import or an examination.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where all are taken.
+    /// A permit for an export, an import or an examination.
     pub fn long_job(&self) -> Result<Permit, NodeError> {
         take(&self.long_jobs, 1)
     }

@@ -1,5 +1,5 @@
-//! Tells the program its commit, and whether it is linked statically: the recipe of `.cargo/config.toml` is not in force for
-//! `cargo install`, nor where `RUSTFLAGS` stands in the environment.
+//! Gives the program its commit and target, and whether it is linked statically. The flags in `.cargo/config.toml` do
+//! not apply to `cargo install`, or when `RUSTFLAGS` is set.
 
 use std::env;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Who sends a request, and what they may do.
+//! The sender of a request, and its rights.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,25 +18,23 @@ use ringfort_proto::control::{SessionKey, State};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
-/// Who asks. Cheap to make and to clone: every request has one.
+/// Cheap to create and to clone, because every request has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// For logs, the audit and, with `via`, the owner of idempotency keys.
+    /// Appears in logs and the audit. Together with `via`, it scopes idempotency keys.
     pub name: Arc<str>,
-    /// What the caller may do.
     pub scopes: Arc<[Scope]>,
-    /// The data that the caller reaches; empty for all.
+    /// The data that the caller may access. Empty means all.
     pub only: Arc<[Area]>,
     pub via: Via,
-    /// Where they ask from; none through the control socket.
+    /// The client's address. `None` for the control socket.
     pub from: Option<IpAddr>,
-    /// Which session, where they came in with one.
     pub session: Option<SessionKey>,
-    /// The number of their token, if they sent one.
+    /// The id of the token, if the caller sent one.
     pub token: Option<u64>,
-    /// Which device, if they sent the token of a fleet. It decides what they reach, not `only`.
+    /// Set for a fleet token. The device then decides what the caller may access, instead of `only`.
     pub device: Option<Arc<Device>>,
-    /// What bounds a device or a device token at this node.
+    /// The limits of a device or a device token on this node.
     pub share: Option<Arc<Share>>,
 }
 
@@ -47,7 +45,6 @@ impl Caller {
         Self { name: "local owner".into(), scopes: [Scope::Admin].into(), via: Via::Local, ..Self::anonymous(None) }
     }
 
-    /// Nobody in particular.
     #[must_use]
     pub fn anonymous(from: Option<IpAddr>) -> Self {
         Self {
@@ -77,16 +74,12 @@ impl Caller {
         Maker::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(revoked)
     }
 
-    /// Whether this caller may.
     #[must_use]
     pub fn may(&self, need: Need) -> bool {
         (need == Need::Owner && self.via == Via::Local) || need.met_by(&self.scopes)
     }
 
-    /// Refuses what this caller may not.
-    ///
-    /// # Errors
-    /// [`NodeError::Forbidden`], which names the scopes that are needed and those that the caller has.
+    /// Fails with a [`NodeError::Forbidden`] that names the required scopes and the caller's own.
     pub fn check(&self, need: Need) -> Result<(), NodeError> {
         if self.may(need) {
             return Ok(());
@@ -104,13 +97,14 @@ impl Caller {
         }))
     }
 
-    /// Whether this caller reaches only a part of the data.
+    /// Whether this caller may access only a part of the data.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.device.is_some() || !self.only.is_empty()
     }
 
-    /// Whether this caller reaches a key, or all keys with a prefix. A device reads and writes in different places.
+    /// Whether this caller may access a key, or all keys with a prefix. A device has separate areas for reads and
+    /// writes.
     #[must_use]
     pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         match &self.device {
@@ -119,13 +113,13 @@ impl Caller {
         }
     }
 
-    /// Whether this caller has the scope, and reaches the key.
+    /// Whether this caller has the scope and may access the key.
     #[must_use]
     pub fn may_at(&self, need: Need, bucket: &str, key: &Key) -> bool {
         self.may(need) && self.reaches(need, bucket, Target::Key(key.as_bytes()))
     }
 
-    /// Whether this caller reaches anything in a bucket, so that it may know how the bucket is.
+    /// Whether this caller may access anything in a bucket, and so may see its definition.
     #[must_use]
     pub fn reaches_into(&self, bucket: &str) -> bool {
         !self.is_limited() || self.only.iter().any(|area| area.bucket == bucket)
@@ -137,10 +131,7 @@ impl Caller {
         !self.only.is_empty() && self.only.iter().all(|area| matches!(area.subject(), Subject::Sink(_)))
     }
 
-    /// Refuses a patch whose `least` or `most` would tell this caller a number that it may not read.
-    ///
-    /// # Errors
-    /// [`NodeError::Forbidden`].
+    /// Refuses a patch whose `least` or `most` would reveal a number that this caller may not read.
     pub fn check_bounds(&self, action: &Action, bucket: &str, key: &Key) -> Result<(), NodeError> {
         if matches!(action, Action::Patch(patch) if patch.has_bound()) && !self.may_at(Need::ReadValues, bucket, key) {
             let why = "`least` and `most` need the right to read this key, because their answer tells of its value";
@@ -149,7 +140,7 @@ impl Caller {
         Ok(())
     }
 
-    /// What a caller is told who does not reach what it asked for.
+    /// The error for a request outside this caller's areas.
     #[must_use]
     pub fn out_of_reach(&self, why: &str) -> NodeError {
         let limits = self.device.as_ref().map_or_else(
@@ -159,16 +150,13 @@ impl Caller {
         NodeError::Forbidden(format!("{limits}; {why}"))
     }
 
-    /// As the audit names it, now.
+    /// This caller as recorded in the audit, with the current time.
     pub fn by(&self) -> By {
         By { name: self.name.to_string(), via: self.via, from: self.from, at_ms: time::wall_ms() }
     }
 }
 
-/// 256 random bits: a secret that nobody guesses.
-///
-/// # Errors
-/// Where the kernel has no entropy yet.
+/// 256 random bits. Fails if the kernel has no entropy yet.
 pub fn random_secret() -> Result<[u8; 32], NodeError> {
     rng::array().map_err(|source| NodeError::Io { doing: "asking for randomness", source })
 }

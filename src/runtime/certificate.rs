@@ -1,4 +1,4 @@
-//! The cluster's certificate authority, and a certificate as people see it.
+//! The cluster's certificate authority, and the summary of a certificate that users see.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use ringfort_base::{codec, time};
 use ringfort_store::identity::{IdentityError, server};
 
-/// A customer's certificate that ends sooner than this is an alarm: time for an authority made of people.
+/// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be a manual process.
 const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Issued by the cluster's authority.
@@ -22,30 +22,28 @@ pub const FILE: &str = "file";
 
 pub const UPLOADED: &str = "uploaded";
 
-/// A certificate for people.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertificateView {
     /// `own`, issued by the cluster's authority; or the customer's, as `file` or `uploaded`.
     pub origin: &'static str,
-    /// Names and addresses it is made out for.
+    /// The names and addresses that it is issued for.
     pub names: Vec<String>,
     pub issuer: String,
     /// Milliseconds since 1970.
     pub not_before_ms: u64,
     /// Milliseconds since 1970.
     pub not_after_ms: u64,
-    /// SHA-256 of it.
+    /// SHA-256 of the certificate.
     pub fingerprint: String,
 }
 
 impl CertificateView {
-    /// Whether the cluster's authority issued it.
     #[must_use]
     pub fn is_own(&self) -> bool {
         self.origin == OWN
     }
 
-    /// A sentence where it is a customer's and will not last much longer. An own one is renewed by itself.
+    /// A warning if a customer's certificate expires soon. The cluster renews its own certificates automatically.
     #[must_use]
     pub fn warning(&self, now_ms: u64) -> Option<String> {
         let left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
@@ -65,13 +63,13 @@ impl CertificateView {
     }
 }
 
-/// The authority of this node's cluster, for people and clients that want to trust it.
+/// The cluster's certificate authority, for users and clients that want to trust it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority {
     pub pem: String,
-    /// SHA-256 of it.
+    /// SHA-256 of the certificate.
     pub fingerprint: String,
-    /// The same, as bytes.
+    /// The same hash as bytes.
     pub sha256: [u8; 32],
 }
 

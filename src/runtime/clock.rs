@@ -14,25 +14,23 @@ use ringfort_base::{checksum, time};
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 use ringfort_store as store;
 
-/// How often it is looked at the clock.
 const CLOCK_TICK: Duration = Duration::from_secs(1);
-/// How often it is written down what is known of the clock: what a kill takes of it counts as time for which the machine was
+/// How often the clock state is saved. After a kill, the time since the last save counts as time that the machine was
 /// off.
 const CLOCK_KEPT_EVERY: Duration = Duration::from_secs(3600);
 
-/// What is done about once an hour.
 const KEEPING: &str = "keeping what is known of the clock";
 
-/// The clock of this machine.
 pub struct WallClock {
     dir: PathBuf,
-    /// Which start of the machine this is.
+    /// Identifies the machine's current boot.
     boot: u64,
     known: Mutex<Clock>,
 }
 
 impl WallClock {
-    /// As it was kept in a directory. Else it is judged by the last start of the node; none: it starts for the first time.
+    /// Loads the saved state from `dir`. Without one, it judges the clock by the node's last start, which is `None` at
+    /// the first start.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let name = procfs::boot();
         let boot = if name.is_empty() { 0 } else { checksum::sha256_u64(&[name.as_bytes()]) };
@@ -45,10 +43,10 @@ impl WallClock {
         Ok(Self { dir: dir.to_owned(), boot, known: Mutex::new(known) })
     }
 
-    /// As of now.
+    /// Reads the clocks, and returns the updated state.
     fn look(&self) -> Clock {
         let mut known = self.known.lock();
-        // Read under the lock: a later look is of a later time.
+        // Read under the lock, so that readings are applied in order.
         let jumped_ms = known.look(read(self.boot));
         let clock = *known;
         drop(known);
@@ -58,17 +56,17 @@ impl WallClock {
         clock
     }
 
-    /// By which time something may be removed for its age.
+    /// The time that decides whether something is old enough to remove.
     pub fn time_to_remove(&self) -> Time {
         self.look().time()
     }
 
-    /// By how many milliseconds this machine's clock jumped of late.
+    /// The size of a recent jump of this machine's clock.
     pub fn jumped_ms(&self) -> Option<i64> {
         self.look().jumped_ms()
     }
 
-    /// Looks at the clock, and keeps what is known of it, until the node stops.
+    /// Checks the clock and saves its state until the node stops.
     pub async fn run(self: Arc<Self>, stopping: Stopping) {
         let mut kept = None;
         loop {

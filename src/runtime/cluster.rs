@@ -1,5 +1,5 @@
-//! The cluster as subsystems use it: who this node is, whether it may serve, what it sees of the others, how it sends
-//! them requests, and what time they agree on.
+//! The cluster as subsystems use it: this node's identity, whether it may serve, the status of its peers, requests to
+//! them, and the time that they agree on.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,28 +35,27 @@ pub mod questions;
 pub mod status;
 pub mod view;
 
-/// Gossip brings the clocks of other nodes this late. A node's own clock is the better one while it is as near to their median.
+/// Clock reports arrive by gossip up to this late. A node prefers its own clock while that is this close to the median.
 const CLOCK_REPORT_LAG_MS: u64 = 1000;
-/// How long a node that did not answer is asked last: it may be back the next second.
+/// How long a node that did not answer is asked last. It is short, because the node may return at any moment.
 const SILENCE_REMEMBERED: Duration = Duration::from_secs(1);
 
-/// Who this node is.
+/// This node's identity.
 #[derive(Debug, Clone)]
 pub struct Who {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Its name for people.
     pub name: String,
 }
 
 /// The logical clock of the log. Messages carry its stamps, so that the logs of all nodes merge in causal order.
 pub trait LogClock: Send + Sync {
     fn stamp(&self) -> u64;
-    /// Lines that are logged from now on come after this stamp.
+    /// Lines logged after this call sort after `stamp`.
     fn hear(&self, stamp: u64);
 }
 
-/// This node's place in the cluster. The drivers of the crate `cluster` keep its fields up to date.
+/// This node's state in the cluster. The drivers in the `cluster` crate keep its fields up to date.
 pub struct Cluster {
     pub who: Who,
     pub started: Instant,
@@ -64,9 +63,9 @@ pub struct Cluster {
     stopping: Stopping,
     wire: OnceLock<Arc<dyn Wire>>,
     log_clock: OnceLock<Arc<dyn LogClock>>,
-    /// What this node remembers of its part in the ring.
+    /// This node's durable record of its part in the ring.
     pub marks: MarksFile,
-    /// Held while the marks are written. Without it, writers would wait on a thread each.
+    /// Held while the marks are written. Without it, each waiting writer would occupy a thread.
     marks_turn: tokio::sync::Mutex<()>,
     /// How far the journals of this node and of the others were durable.
     pub memory: MemoryFile,
@@ -75,9 +74,8 @@ pub struct Cluster {
     met: AtomicBool,
     report: Mutex<OwnReport>,
     pub hints: Hints,
-    /// What is seen of the others.
     peer_status: watch::Sender<Arc<PeerStatuses>>,
-    /// By how many milliseconds this node's clock is behind the median, where that is worth an alarm; else 0.
+    /// How far this node's clock is behind the median, if that is enough for an alarm. Otherwise 0.
     pub behind_ms: AtomicU64,
     forwards: Mutex<BTreeMap<u64, mpsc::Sender<EndedBy>>>,
     next_job: AtomicU64,
@@ -85,7 +83,7 @@ pub struct Cluster {
     caught_up: AtomicBool,
 }
 
-/// A forward that waits for its end; forgotten when dropped.
+/// A forwarded write that waits for its result. Dropping it unregisters the job.
 pub struct Forwarding {
     cluster: Arc<Cluster>,
     pub job: u64,
@@ -130,13 +128,13 @@ impl Cluster {
         })
     }
 
-    /// The way to others, once there is one; the first word counts.
+    /// Sets the transport to other nodes. Only the first call counts.
     pub fn joins_by(&self, wire: Arc<dyn Wire>) {
         let _already_there = self.wire.set(wire);
     }
 
-    /// Whether this node has what it said it had, and its view has come as far as it had already said: before that it may not
-    /// answer for what it owns.
+    /// Whether this node may answer for the partitions that it owns. It must hold all that it has acknowledged, and its
+    /// view must have reached the layout that it last adopted.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         if self.control.cast_out.get().is_some() || !self.is_whole() {
@@ -152,7 +150,7 @@ impl Cluster {
         serving
     }
 
-    /// The nodes of a list in the order in which they should be asked: this one first, those that were silent last.
+    /// Sorts owners into the order in which to ask them: this node first, recently silent ones last.
     pub fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
         let me = self.who.node;
         let now = time::mono();
@@ -161,12 +159,12 @@ impl Cluster {
         owners
     }
 
-    /// A word came from this node.
+    /// Notes that a message arrived from a node.
     pub fn heard(&self, from: NodeId) {
         self.silent.lock().remove(&from);
     }
 
-    /// Whether nothing came back from it lately.
+    /// Whether a recent request to the node got no answer.
     pub fn is_silent(&self, node: NodeId) -> bool {
         self.silent.lock().get(&node).is_some_and(|until| *until > time::mono())
     }
@@ -175,7 +173,7 @@ impl Cluster {
         self.silent.lock().insert(node, time::mono() + SILENCE_REMEMBERED);
     }
 
-    /// A request about a partition, with the purge floor from before its objects were read.
+    /// Encodes a request about a partition. `floor` is the purge floor from before its objects were read.
     pub fn question_at(
         &self,
         view: &View,
@@ -206,10 +204,10 @@ impl Cluster {
             match answer.await {
                 Ok(bytes) => {
                     this.heard(to);
-                    // What does not decode is of another release or no answer at all.
+                    // An answer that does not decode is from another release, or is empty.
                     let answer = ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
                     this.hear_stamp(answer.stamp);
-                    // Before anybody counts it.
+                    // This must happen before the answer counts towards a quorum.
                     if let Some(durable_positions) = answer.durable_positions {
                         this.note_durable_positions(to, durable_positions);
                     }
@@ -223,7 +221,7 @@ impl Cluster {
         })
     }
 
-    /// Sends a request that concerns no partition; none without an answer.
+    /// Sends a request that concerns no partition. `None` if no answer comes.
     pub async fn request(self: &Arc<Self>, to: NodeId, request: Request, within: Duration) -> Option<Response> {
         let view = self.control.view().index;
         let steady_ms = time::steady_ms().0;
@@ -232,7 +230,7 @@ impl Cluster {
         Some(self.ask(to, Lane::Requests, frame.encode(), within).await.ok()?.response)
     }
 
-    /// Whether a node is this one, or not known to have failed or stopped.
+    /// Whether a node is this one, or gossip reports it as up or suspect.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.who.node
             || self
@@ -242,7 +240,7 @@ impl Cluster {
                 .is_some_and(|peer| matches!(peer.status, Status::Up | Status::Suspect))
     }
 
-    /// The owners of a place that are up, in the same order on all nodes.
+    /// The owners of a key that are up, in the same order on all nodes.
     pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let view = self.control.view();
         let owners =
@@ -256,57 +254,55 @@ impl Cluster {
         }
     }
 
-    /// How long the smallest question to another node and its answer take of late.
+    /// The recent round-trip time to another node.
     pub fn round_trip(&self, to: NodeId) -> Option<Duration> {
         self.wire.get()?.round_trip(to)
     }
 
-    /// The last pings to another node.
     pub fn pings(&self, to: NodeId) -> Pings {
         self.wire.get().map(|wire| wire.pings(to)).unwrap_or_default()
     }
 
-    /// Whether anything comes from another node, on whatever connection: who hears nobody says little of itself, and its
-    /// connections still ask for signs of life.
+    /// Whether anything arrived from a node recently, on any connection. A node that receives nothing sends little
+    /// gossip, but its connections still ping.
     pub fn hears(&self, from: NodeId) -> bool {
         let ago = self.wire.get().and_then(|wire| wire.heard_ago(from));
         ago.is_some_and(|ago| ago < HEARD_LATELY)
     }
 
-    /// Bytes that wait to be written to all others.
+    /// Bytes queued for all other nodes.
     pub fn waiting_for_others(&self) -> usize {
         self.wire.get().map_or(0, |wire| wire.waiting_bytes())
     }
 
-    /// A member answered there, as somebody says.
+    /// Adds an address at which a member was found.
     pub fn call_at(&self, node: NodeId, address: String) {
         if let Some(wire) = self.wire.get() {
             wire.find(node, address);
         }
     }
 
-    /// A name for a forward, under which its end is told.
+    /// Registers a forwarded write under a new job id, with which the owner reports the result.
     pub fn begin_forward(self: &Arc<Self>) -> Forwarding {
         let job = self.next_job.fetch_add(1, Ordering::Relaxed);
-        // One for each owner that may be asked: those of two lists.
+        // One slot for each owner that may be asked. A moving partition has two lists of owners.
         let (ends, ended) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
         self.forwards.lock().insert(job, ends);
         Forwarding { cluster: Arc::clone(self), job, ended }
     }
 
-    /// What this node sees of the others.
     #[must_use]
     pub fn peer_status(&self) -> Arc<PeerStatuses> {
         Arc::clone(&self.peer_status.borrow())
     }
 
-    /// An owner missed a key; it is told when it is back.
+    /// Records a hint: an owner missed a write, and gets the key when it returns.
     pub fn missed(&self, node: NodeId, key: &IndexKey) {
-        // Whether the disk has to know, the keeper of the ring sees.
+        // The task of `Handoff` writes new marks to disk.
         let _marked_soon = self.hints.miss(node, key);
     }
 
-    /// Another node says how far its journals are durable.
+    /// Records how far another node reports its journals to be durable, and notifies it if it reported more before.
     pub fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
         if let Some(refuted) = self.memory.hear(from, said) {
             tracing::warn!(%from, "this node speaks of less than it had before; it is told");
@@ -314,26 +310,26 @@ impl Cluster {
         }
     }
 
-    /// A stamp for what this node says to another one now.
+    /// The log clock's stamp for an outgoing message.
     pub fn stamp(&self) -> u64 {
         self.log_clock.get().map_or(0, |clock| clock.stamp())
     }
 
-    /// Another node said something then: what is logged here from now on is later.
+    /// Advances the log clock past the stamp of an incoming message.
     pub fn hear_stamp(&self, stamp: u64) {
         if let Some(clock) = self.log_clock.get() {
             clock.hear(stamp);
         }
     }
 
-    /// Why devices are asked to go elsewhere, where they are.
+    /// This node's drain, if one is in force.
     #[must_use]
     pub fn diverted(&self) -> Option<Drain> {
         let state = self.control.state();
         state.member(self.who.node).and_then(drain_of)
     }
 
-    /// Whether devices are asked to go to other nodes: because somebody wants it, or because this one stops.
+    /// Whether devices are asked to use other nodes, because this one is drained or stopping.
     #[must_use]
     pub fn sends_away(&self) -> bool {
         self.stopping.has_begun() || self.diverted().is_some()
@@ -379,7 +375,7 @@ impl Cluster {
         .await
     }
 
-    /// Whether this node still has all that it acknowledged. It serves only then.
+    /// Whether this node still has all that it has acknowledged. It serves only then.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.is_whole.load(Ordering::Acquire)
@@ -389,18 +385,18 @@ impl Cluster {
         self.is_whole.store(is_whole, Ordering::Release);
     }
 
-    /// The connections to the other nodes; none before the node is open.
+    /// The connections to the other nodes. `None` until the node is open.
     #[must_use]
     pub fn wire(&self) -> Option<&Arc<dyn Wire>> {
         self.wire.get()
     }
 
-    /// From now on, messages carry a stamp of this clock.
+    /// Sets the clock whose stamps messages carry.
     pub fn stamp_with(&self, clock: Arc<dyn LogClock>) {
         let _already_set = self.log_clock.set(clock);
     }
 
-    /// Another node reports how a write ended that this one had forwarded to it.
+    /// Delivers the result of a write that this node forwarded.
     pub fn forward_ended(&self, job: u64, from: NodeId, ended: Ended) {
         let waiting = self.forwards.lock().get(&job).cloned();
         if let Some(waiting) = waiting {

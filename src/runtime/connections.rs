@@ -1,19 +1,19 @@
-//! How many connections of devices this machine takes.
+//! Computes how many client connections this machine accepts.
 
 use ringfort_base::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS};
 use ringfort_base::{cgroup, open_files};
 use ringfort_config::Config;
 
-/// Open files that are not connections: segments, tables of the index, sockets of our own.
+/// Files reserved for other uses: journal segments, index tables and the node's own sockets.
 const OPEN_FILES_RESERVE: usize = 512;
-/// What a connection costs at most while it waits, over TLS and with its socket in the kernel.
+/// The most memory that an idle connection takes, including TLS and its socket in the kernel.
 const CONNECTION_BYTES: u64 = 40 * 1024;
-/// Connections may take one part in so many of the memory.
+/// Connections may take this fraction of the memory (one in N).
 const MEMORY_SHARE: u64 = 3;
-/// Also on a small machine: earlier releases took so many.
+/// The minimum even on a small machine, because earlier releases accepted this many.
 const BY_MEMORY_MIN: usize = 10_000;
 
-/// Past either limit, the connection that has rested longest makes room.
+/// At either limit, the longest idle connection is closed to make room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
     pub all: usize,
@@ -49,7 +49,7 @@ impl ConnectionLimits {
 
 fn most(configured: Option<usize>, memory: Option<u64>, files: usize) -> usize {
     let by_memory = usize::try_from(memory.unwrap_or(0) / MEMORY_SHARE / CONNECTION_BYTES).unwrap_or(CONNECTIONS_MAX);
-    // A small limit of files is shared evenly.
+    // A small file limit is split evenly between connections and the rest.
     let by_files = files.saturating_sub(OPEN_FILES_RESERVE).max(files / 2);
     configured.unwrap_or(by_memory.clamp(BY_MEMORY_MIN, CONNECTIONS_MAX)).min(by_files)
 }

@@ -31,7 +31,7 @@ pub mod edits;
 /// This node's access to the control group.
 pub struct Control {
     pub group: Group,
-    /// Why this node is out of the cluster, once it is.
+    /// Why this node is no longer a member, once it has left or was removed.
     pub cast_out: OnceLock<String>,
     view: RwLock<Arc<View>>,
     /// The index of `view`.
@@ -39,7 +39,7 @@ pub struct Control {
     catch_ups: CatchUps,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started: Instant,
-    /// Until when the last contact with the control group counts; see [`Self::age`].
+    /// Until when the last contact with the control group is recent enough. See [`Self::age`].
     contact_until_ms: AtomicU64,
 }
 
@@ -65,7 +65,7 @@ impl Control {
         self.group.state()
     }
 
-    /// The control state as this node knows it, with what is looked up in it often.
+    /// This node's copy of the control state, with its lookup tables.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         let (index, state) = self.group.view();
@@ -75,7 +75,7 @@ impl Control {
         }
         let next = Arc::new(View::new(index, state));
         let mut view = self.view.write();
-        // Two may have read it in this order and come here in the other.
+        // Two threads may arrive here in the opposite order of their reads.
         if index >= view.index {
             *view = Arc::clone(&next);
             self.moved.send_if_modified(|moved| std::mem::replace(moved, index) != index);
@@ -83,8 +83,8 @@ impl Control {
         next
     }
 
-    /// The control state as this node knows it, with this bucket in it. One that is not there may have been made on another
-    /// node a moment ago: before it is said to be missing, this node comes as far as who leads, where it can.
+    /// A view that contains this bucket. An unknown bucket may just have been created on another node, so this node
+    /// tries to catch up with the leader before it reports the bucket as missing.
     pub async fn view_with(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
         let view = self.view();
         if view.named(bucket).is_ok() {
@@ -96,18 +96,18 @@ impl Control {
         Ok(view)
     }
 
-    /// Comes as far as the leader, where there is one. Callers that ask at the same time share one question.
+    /// Catches up with the leader, if there is one. Concurrent callers share one request.
     pub async fn catch_up_if_possible(&self) {
         let ask = async {
             if let Err(error) = self.group.catch_up().await {
                 tracing::debug!(%error, "what is not known here is taken for missing");
             }
         };
-        // Boxed, as each request would carry its size.
+        // Boxed, or the future of every request would include its size.
         Box::pin(self.catch_ups.after_now(ask)).await;
     }
 
-    /// Takes up every view as it comes, so that those who wait for one hear of it.
+    /// Builds the view after every change of the control state, which wakes the tasks that wait for it.
     pub async fn follow_views(self: Arc<Self>) {
         let mut views = self.group.watch();
         while views.changed().await.is_ok() {
@@ -119,7 +119,7 @@ impl Control {
         self.moved.subscribe()
     }
 
-    /// Waits until this node's view has come so far; whether it has in time.
+    /// Waits until this node's view reaches `index`. Returns false at the deadline.
     pub async fn reach(&self, index: u64, until_ms: u64) -> bool {
         if self.view().index >= index {
             return true;
@@ -129,18 +129,12 @@ impl Control {
         tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index)).await.is_ok_and(|moved| moved.is_ok())
     }
 
-    /// One bucket, as this node's copy has it.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`].
+    /// Looks up a bucket in this node's copy of the control state.
     pub fn bucket_here(&self, name: &str) -> Result<Bucket, NodeError> {
         self.view().defined(name).cloned()
     }
 
-    /// The same; one that is not known here may have been made elsewhere a moment ago, and is waited for.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`].
+    /// Like [`Self::bucket_here`], but catches up with the leader if the bucket is unknown.
     pub async fn bucket_view(&self, name: &str) -> Result<Bucket, NodeError> {
         match self.view_with(name).await {
             Ok(view) => view.defined(name).cloned(),
@@ -148,23 +142,21 @@ impl Control {
         }
     }
 
-    /// Commits a command in a caller's name, with an entry in the audit where it changes something.
+    /// Commits a command in a caller's name, with an audit entry if it changes something.
     pub async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
         let what = command.in_words_at(&self.state());
         self.order_in_words(caller, what, command).await
     }
 
-    /// The same in words of the caller's own choice.
+    /// [`Self::order`] with `what` as the text of the audit entry.
     pub async fn order_in_words(&self, caller: &Caller, what: String, command: Command) -> Result<Applied, NodeError> {
         Box::pin(self.require_level(caller, command.level())).await?;
         self.commit(caller, what, command).await
     }
 
     /// The gate for new formats: raises the cluster to this level if it is below. Call it before a feature stores or
-    /// sends anything that the previous release cannot read. [`Self::order`] does so for commands.
-    ///
-    /// # Errors
-    /// A 409 while a machine is away or runs an older release, or the way back to one is open.
+    /// sends anything that the previous release cannot read. [`Self::order`] does so for commands. Fails with a 409
+    /// while a machine is down or runs an older release, or a rollback to one is still possible.
     pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
         let Some(format) = level.format().filter(|_| self.state().level() < level) else { return Ok(()) };
         // Checked here too, because an older release cannot even decode the command.
@@ -175,14 +167,15 @@ impl Control {
         self.commit(caller, command.in_words(), command).await.map(drop)
     }
 
-    /// For a feature that works below this level too, but better at it. Returns whether the cluster has the level.
+    /// Raises the level if possible, for a feature that also works without it. Returns whether the cluster has the
+    /// level.
     pub async fn try_level(&self, caller: &Caller, level: Level) -> bool {
         let state = self.state();
         let may_raise = || level.format().is_some_and(|format| state.check_raise(&format).is_ok());
         state.level() >= level || may_raise() && self.require_level(caller, level).await.is_ok()
     }
 
-    /// A machine that is away may have missed `finish`, and could still fall back to a release below the level.
+    /// A machine that is down may have missed `finish`, and could still fall back to a release below the level.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
@@ -199,17 +192,11 @@ impl Control {
     }
 
     /// Checks that the caller of an open request has not lost access since the request began.
-    ///
-    /// # Errors
-    /// [`NodeError::Forbidden`] or [`NodeError::NotAMember`].
     pub fn recheck(&self, caller: &Caller) -> Result<(), NodeError> {
         caller.credential().map_or(Ok(()), |credential| self.check_credential(&credential))
     }
 
-    /// The same for a credential alone.
-    ///
-    /// # Errors
-    /// As [`Self::recheck`].
+    /// [`Self::recheck`] for a credential alone.
     pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
         self.check_membership()?;
         if credential.is_valid(&self.state(), time::wall_ms()) { Ok(()) } else { Err(revoked()) }
@@ -233,10 +220,7 @@ impl Control {
         }
     }
 
-    /// A node by its number, or by its name as long as it is in.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Finds a node by its id, or a current member by its name.
     pub fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
         let by_number = which.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
@@ -245,7 +229,7 @@ impl Control {
         found.ok_or_else(|| NodeError::NotFound { what: "node", name: which.to_owned() })
     }
 
-    /// What all nodes are called, also those that are removed.
+    /// The names of all nodes, including removed ones.
     #[must_use]
     pub fn node_names(&self) -> BTreeMap<NodeId, String> {
         self.state().members.iter().map(|(node, member)| (*node, member.name.clone())).collect()

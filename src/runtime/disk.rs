@@ -18,24 +18,24 @@ use ringfort_store::space::Space;
 /// Pieces of a body that are written together.
 const PIECES_AT_ONCE: usize = 16;
 
-/// What was found at the last look.
+/// The result of the last disk check.
 #[derive(Debug, Clone, Default)]
 pub struct Health {
     pub space: Option<Space>,
-    /// A directory of this node that is not there any more, as a sentence begins.
+    /// A directory of this node that has disappeared, worded as the start of a sentence.
     pub gone: Option<String>,
     /// A single file that the next start needs and will not find.
     pub taken: Option<Taken>,
-    /// Less is free than is kept in reserve, bytes or files.
+    /// Free bytes or inodes are below the reserve.
     pub disk_full: bool,
-    /// The index hangs on one step.
+    /// The index is stuck on one step.
     pub index_slow: bool,
-    /// The index failed, and there was no room when it did.
+    /// The index failed while the disk was full.
     pub index_lacked_room: bool,
 }
 
 impl Health {
-    /// What is written now would be found by no next start.
+    /// Whether new writes would be lost at the next start.
     pub fn keeps_nothing(&self) -> bool {
         self.gone.is_some() || matches!(self.taken, Some(Taken::Journal(_)))
     }
@@ -60,10 +60,7 @@ impl DataDisk {
         Self { dir, reserve: AtomicU64::new(reserve), health: RwLock::default() }
     }
 
-    /// Refuses new data while free space is below the reserve.
-    ///
-    /// # Errors
-    /// [`NodeError::DiskFull`], [`NodeError::NoFiles`], [`NodeError::FilesGone`].
+    /// Refuses new data while free bytes or inodes are below the reserve, or the node's files are gone.
     pub fn check_space(&self) -> Result<(), NodeError> {
         let health = self.health();
         if health.keeps_nothing() {
@@ -89,7 +86,7 @@ impl DataDisk {
         self.reserve.load(Ordering::Relaxed)
     }
 
-    /// Changes them; the next look at the disk, half a second later at most, goes by them.
+    /// Takes effect at the next disk check, within half a second.
     pub fn set_reserve(&self, bytes: u64) {
         self.reserve.store(bytes, Ordering::Relaxed);
     }
@@ -99,7 +96,7 @@ impl DataDisk {
         data_dir::unnamed(&self.dir)
     }
 
-    /// Keeps a body in a file without a name, which is gone with the last who has it open.
+    /// Writes a body to an unnamed file, which disappears when it is closed.
     pub async fn take_in(&self, mut body: Pieces) -> Result<File, NodeError> {
         let failed = |source| NodeError::Io { doing: "keeping the upload", source };
         let dir = self.dir.clone();

@@ -20,20 +20,25 @@ pub mod spare;
 
 pub use fail::{meet_body, meet_feed, meet_request};
 
-/// The longest file that cuts lanes in a drill: the names of four lanes.
 const CUT_FILE_BYTES_MAX: u64 = 1024;
 
-/// Names the file.
+/// The environment variable that names the file.
 pub const CUT_FILE: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// Lines of a storm between two looks at the clock: a hundred looks a second at the most that tests ask for.
+/// Lines of a log storm between two clock checks. That is 100 checks a second at the highest rate that tests use.
 const STORM_AT_ONCE: u32 = 1000;
 
-/// Begins to look at the file, where one is named: what it lists (`control`, `gossip`, `requests`, `bulk`, between blanks)
-/// is cut for all other nodes, with `loss=50` half of all messages that come is lost, and with `storm=1000` so many lines a
-/// second are logged, with `clock=32400` the wall clock is so many seconds ahead, and with `no-box` and `no-seats` (see
-/// `spare`) what they name is off; without the file nothing is. `abort@2` and other such words make node 2 fail, see `fail`;
-/// with `@2` each of the others is for node 2 only as well.
+/// Starts to poll the drill file, if the environment names one. A missing file injects nothing. Its words are separated
+/// by whitespace:
+///
+/// - `control`, `gossip`, `requests` and `bulk` cut that lane to all other nodes.
+/// - `loss=50` drops half of the incoming messages.
+/// - `storm=1000` logs that many lines a second.
+/// - `clock=32400` moves the wall clock ahead by that many seconds.
+/// - `no-box` and `no-seats` turn parts off (see `spare`).
+/// - `abort` and similar words make the node fail (see `fail`).
+///
+/// A suffix such as `@2` limits a word to that node.
 pub fn begin(peers: &Peers, node: NodeId) {
     let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else { return };
     tracing::error!(
@@ -77,7 +82,7 @@ async fn follow(peers: Peers, node: NodeId, path: PathBuf) {
     }
 }
 
-/// Words for a node: those for every one, and those that end with its number.
+/// The words that apply to a node: those without a suffix, and those with its id.
 fn said_to(node: NodeId, text: &str) -> String {
     let words = text.split_whitespace().filter_map(|word| match word.split_once('@') {
         Some((word, number)) => (number == node.to_string()).then_some(word),
@@ -86,17 +91,17 @@ fn said_to(node: NodeId, text: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Lanes that a text names; other words are passed over.
+/// The lanes that the text names.
 fn listed(text: &str) -> BTreeSet<&'static str> {
     let named = |lane: &Lane| text.split_whitespace().any(|word| word == lane.name());
     Lane::ALL.into_iter().filter(named).map(Lane::name).collect()
 }
 
-/// Logs for a tenth of a second, so many lines a second, from several places: what one that has gone wrong does.
+/// Logs at this rate for a tenth of a second, from several call sites, as a failing node would.
 fn storm(lines_per_s: u32) {
     let begun = time::mono();
     for line in 0..lines_per_s / 10 {
-        // As evenly as whoever fails at each request would.
+        // Spread the lines evenly, like errors that occur on each request.
         if line % STORM_AT_ONCE == 0 {
             let due = Duration::from_secs(1) * line / lines_per_s;
             std::thread::park_timeout(due.saturating_sub(begun.elapsed()));
@@ -110,19 +115,19 @@ fn storm(lines_per_s: u32) {
     }
 }
 
-/// The number behind a word, 0 where it is not there.
+/// The number after a prefix, or 0 if the prefix is absent.
 fn number_of(text: &str, word: &str) -> u32 {
     let said = text.split_whitespace().find_map(|given| given.strip_prefix(word));
     said.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// By how many seconds a text says that the wall clock is ahead; behind where it is negative.
+/// The wall clock's offset in seconds. Negative means behind.
 fn clock_of(text: &str) -> i64 {
     let said = text.split_whitespace().find_map(|word| word.strip_prefix("clock="));
     said.and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
 }
 
-/// How many of a hundred messages a text says are lost.
+/// The percentage of messages to drop.
 fn loss_of(text: &str) -> u8 {
     let said = text.split_whitespace().find_map(|word| word.strip_prefix("loss="));
     said.and_then(|percent| percent.parse().ok()).unwrap_or(0)
@@ -131,7 +136,7 @@ fn loss_of(text: &str) -> u8 {
 fn read(path: &Path) -> String {
     let mut text = Vec::new();
     let file = std::fs::File::open(path);
-    // What cannot be read names nothing.
+    // An unreadable file counts as empty.
     let _read = file.and_then(|file| file.take(CUT_FILE_BYTES_MAX).read_to_end(&mut text));
     String::from_utf8_lossy(&text).into_owned()
 }

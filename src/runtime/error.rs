@@ -16,12 +16,11 @@ use ringfort_proto::message::Failure;
 use ringfort_proto::tasks::TaskError;
 use ringfort_store::partition::StoreError;
 
-/// Why the node refuses.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error("this node has as many requests as it takes; nothing was changed; try again in a moment")]
     Busy,
-    /// `has` says what the caller holds already.
+    /// `has` describes what the caller already holds.
     #[error("this {} has {has} at this machine, which is its share; nothing was changed", if *is_device { "device" } else { "token" })]
     ShareUsedUp { is_device: bool, has: String },
     #[error(
@@ -30,29 +29,24 @@ pub enum NodeError {
         if *is_device { "its fleet's `volume`" } else { "`token_volume` in the configuration" }
     )]
     VolumeUsedUp { is_device: bool, volume: String, wait_s: u64 },
-    /// The bucket is not there.
     #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
     NoSuchBucket { name: String },
     #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
     Restoring { name: String },
     #[error("the restore stopped ({}); run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
     RestoreStopped(Box<NodeError>),
-    /// `named` has the first of them, each with its reason.
+    /// `named` lists the first of those keys, each with its reason.
     #[error("the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}", named.join(". "))]
     RestoreIncomplete { count: u64, named: Vec<String> },
-    /// The caller's rights are not enough; says which would be, and which there are.
+    /// The text names the required rights and the caller's own.
     #[error("{0}")]
     Forbidden(String),
-    /// The key is not one.
     #[error("{0}; nothing was changed")]
     BadKey(#[from] KeyError),
-    /// The context is not one.
     #[error("{0}; nothing was changed")]
     BadContext(#[from] BadContext),
-    /// The content type is not one.
     #[error("{0}; nothing was changed")]
     BadContentType(#[from] BadContentType),
-    /// A parameter is out of its range.
     #[error("{field}: {reason}; nothing was changed")]
     OutOfRange { field: &'static str, reason: String },
     #[error("{0}; nothing was changed")]
@@ -65,16 +59,13 @@ pub enum NodeError {
     Field { named: String, fault: Fault },
     #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
     IndexBuilding(String),
-    /// What is stored for this key is damaged; it is not served and not replaced.
+    /// The damaged object is neither served nor replaced.
     #[error("what is stored for this key is damaged: {detail}")]
     Corrupt {
-        /// What does not fit.
         detail: String,
     },
-    /// The values of a key together are too large.
     #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
     TooLarge {
-        /// Bytes.
         len: usize,
     },
     #[error("this node is stopping; nothing was changed; use another")]
@@ -85,33 +76,29 @@ pub enum NodeError {
     /// The index cannot be read.
     #[error("{detail}; nothing was changed; the node starts anew and rebuilds it")]
     IndexFailed { detail: String },
-    /// The node ended in between.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
     Unknown,
     #[error("{}", whole(.0))]
     Control(Refused),
-    /// Too few owners answered.
     #[error(
         "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
     )]
     TooFewOwners { answered: usize, need: usize },
-    /// What was read could not be put on enough owners in time.
+    /// A read could not write its result back to enough owners in time.
     #[error("the value is on too few machines to be safe, and could not be copied to more in time; try again")]
     NotSettled,
-    /// Too few owners said in time that they hold it.
     #[error(
         "too few owners (machines that store this key) confirmed the write in time ({}); it may or may not be stored; repeat \
          it with the same Idempotency-Key",
         those(acked_by)
     )]
     OutcomeUnknown { acked_by: Vec<NodeId> },
-    /// The control group takes no changes.
     #[error(
         "the control group, which keeps the settings, cannot change them now: {reason}; nothing was changed, and values are \
          read and written as before; try again when more machines are up (`ringfort members` shows them)"
     )]
     NoControl { reason: String },
-    /// What may have been taken from the caller meanwhile is not known here.
+    /// This node cannot know whether the caller's rights have been revoked.
     #[error(
         "this machine has had no contact with the machines that decide on settings for {}, so it cannot check whether you \
          may still do this; nothing was changed, and values are read and written as before; use another machine, or run \
@@ -119,38 +106,33 @@ pub enum NodeError {
         age.map_or_else(|| "as long as it runs".to_owned(), |age| format!("{:.1} s", age.as_secs_f64()))
     )]
     NoContact {
-        /// How long ago it had; none: not since its start.
+        /// The time since the last contact. `None` if there was none since the start.
         age: Option<Duration>,
     },
-    /// The control group could lose its majority by it.
+    /// The change could cost the control group its majority.
     #[error("{0}")]
     FewVoters(String),
-    /// Whoever is up leaves, and is not struck off.
+    /// A node that is up must leave instead of being removed.
     #[error("node {0} is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others")]
     StillUp(NodeId),
-    /// It may be back in a moment, and would be refused for ever.
+    /// The node may return soon, and would then be refused for ever.
     #[error("{}; nothing was changed; {}", may_return(*node, *why), instead(*node, *why))]
     MayReturn { node: NodeId, why: MayReturn },
-    /// More replicas were asked for than there are owners.
     #[error("{wanted} copies were asked for, but only {owners} machine(s) store this key; nothing was changed")]
     NoQuorum { wanted: u8, owners: u8 },
-    /// Free space is below the reserve.
     #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
     DiskFull { reserve_mib: u64 },
     #[error(
         "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up (`ringfort sink ls`)"
     )]
     LogFull,
-    /// Next to no file can be made.
     #[error(
         "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads and deletes \
          go on; remove files that are not needed, and it goes on by itself"
     )]
     NoFiles {
-        /// How many can still be made.
         left: u64,
     },
-    /// Its directories were removed or renamed.
     #[error(
         "the files of this machine were removed or renamed while Ringfort runs; nothing was stored; use another machine; the \
          alarm `files_gone` says what to do"
@@ -162,30 +144,25 @@ pub enum NodeError {
     /// The index did not catch up within the budget.
     #[error("the list could not be completed within {} s; nothing was changed; try again", budget.as_secs())]
     TooSlow { budget: Duration },
-    /// Something is not there.
     #[error("there is no {what} `{name}`; nothing was changed")]
     NotFound { what: &'static str, name: String },
-    /// Another node does not say what it was asked.
     #[error("node {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
     NotTold { node: NodeId, why: &'static str },
-    /// The second site refused, or was not reached.
+    /// The second site refused the request, or was unreachable.
     #[error("{0}")]
     OtherSite(String),
     /// An import or export cannot be done as asked.
     #[error("{0}")]
     Unsuitable(String),
-    /// An import stopped at some row.
     #[error("line {line}: {source}; the rows before it are stored; repeat the import to go on")]
     Interrupted { line: u64, source: Box<NodeError> },
-    /// The configuration is not good.
     #[error("the new configuration is not used: {0}; the old one stays in use")]
     BadConfig(String),
-    /// A part of the machine failed.
     #[error("{doing}: {source}; nothing was changed")]
     Io { doing: &'static str, source: std::io::Error },
 }
 
-/// Some refusals say what to do behind it.
+/// Appends "nothing was changed", unless the refusal already has it before its advice.
 fn whole(refused: &Refused) -> String {
     let text = refused.to_string();
     if text.contains("nothing was changed") { text } else { format!("{text}; nothing was changed") }
@@ -202,7 +179,7 @@ fn may_return(node: NodeId, why: MayReturn) -> String {
     }
 }
 
-/// What to do where a node is not to be given up.
+/// The advice for a node that should not be removed yet.
 fn instead(node: NodeId, why: MayReturn) -> String {
     match why {
         MayReturn::IsUp | MayReturn::Restarts => {
@@ -236,7 +213,7 @@ impl From<StoreError> for NodeError {
             StoreError::Corrupt { detail } => Self::Corrupt { detail },
             StoreError::Busy => Self::Busy,
             StoreError::TooLarge { len } => Self::TooLarge { len },
-            // The next try goes by what is there now.
+            // A retry uses the new floor.
             StoreError::BelowFloor => Self::Busy,
             StoreError::NoSpace => Self::NoSpace,
             StoreError::Adrift => Self::FilesGone,

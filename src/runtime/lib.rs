@@ -47,7 +47,7 @@ pub struct Runtime {
     pub permits: Arc<Permits>,
     pub store: Arc<DiskStore>,
     pub telemetry: Arc<Telemetry>,
-    /// Begins when the node takes no new work: `readyz` answers 503, and streams end.
+    /// Begins when the node stops taking new work: `readyz` answers 503, and streams end.
     pub stopping: Stopping,
     /// Begins later, when no request is left. Gossip and the black box go on until then.
     pub closing: Stopping,

@@ -1,5 +1,4 @@
-//! What the kernel says of a process, as far as this one may read it. Nothing
-//! here is needed: what cannot be read is left out of a report.
+//! Reads what the kernel reports about a process. All of it is optional: a report omits what cannot be read.
 
 use std::fs;
 use std::io::Read;
@@ -11,16 +10,16 @@ use ringfort_base::cgroup::{Group, number, read};
 use ringfort_base::limits::CRASH_ROWS;
 use ringfort_proto::diagnostics::crash::Memory;
 
-/// Records of the kernel's log that are looked through: all of a full one.
+/// Enough to scan a full kernel log.
 const KERNEL_RECORDS_MAX: usize = 100_000;
 
-/// Which start of the machine this is; empty where the kernel does not say.
+/// The id of the machine's current boot. Empty if the kernel does not provide it.
 #[must_use]
 pub fn boot() -> String {
     read("/proc/sys/kernel/random/boot_id").trim().to_owned()
 }
 
-/// Processes that the kernel has killed for memory since the machine started; none where it does not say.
+/// The number of OOM kills since the machine booted, if the kernel provides it.
 #[must_use]
 pub fn oom_kills() -> Option<u64> {
     number(&read("/proc/vmstat"), "oom_kill")
@@ -32,7 +31,6 @@ pub fn no_oom_kill_since(before: Option<u64>) -> bool {
     before.is_some() && before == oom_kills()
 }
 
-/// Memory of a process as the kernel sees it.
 #[must_use]
 pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
     let status = read(format!("/proc/{pid}/status"));
@@ -45,37 +43,35 @@ pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
     }
 }
 
-/// Bytes of addresses that a process may have; `None` where there is no limit.
+/// A process's address space limit in bytes. `None` if there is none.
 #[must_use]
 pub fn address_limit(pid: u32) -> Option<u64> {
     soft_limit(&read(format!("/proc/{pid}/limits")), "Max address space")
 }
 
-/// The number behind a name in a table of limits; `None` is no limit.
+/// The soft limit with this name in a `limits` table. `None` if there is none.
 fn soft_limit(limits: &str, name: &str) -> Option<u64> {
     limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-/// Memory of this process that is on a disk.
+/// The paging activity of this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Paging {
-    /// How often it waited for a page to come from a disk, so far.
+    /// Major page faults so far.
     pub faults: u64,
     /// Bytes in swap.
     pub swapped: u64,
 }
 
-/// That of this process.
 #[must_use]
 pub fn paging() -> Option<Paging> {
     let stat = read("/proc/self/stat");
-    // Field 12 of the line; the state behind the name is the third.
+    // Field 12 of the line. The first field after the name is field 3.
     let faults = stat.rsplit_once(')')?.1.split_whitespace().nth(9)?.parse().ok()?;
     let swapped = number(&read("/proc/self/status"), "VmSwap").unwrap_or(0).saturating_mul(1024);
     Some(Paging { faults, swapped })
 }
 
-/// How many files a process has open.
 #[must_use]
 pub fn open_files(pid: u32) -> Option<u64> {
     fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|files| files.count() as u64)
@@ -85,7 +81,7 @@ pub fn open_files(pid: u32) -> Option<u64> {
 #[must_use]
 pub fn is_stopped(pid: u32) -> bool {
     let stat = read(format!("/proc/{pid}/stat"));
-    // The name in parentheses may have blanks and parentheses in it.
+    // The name in parentheses may itself contain spaces and parentheses.
     let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.trim_start().chars().next());
     matches!(state, Some('T' | 't'))
 }
@@ -117,21 +113,21 @@ pub fn threads(pid: u32) -> Vec<String> {
     threads
 }
 
-/// What the kernel's log says about the end of this process for memory; empty where that may not be read.
+/// The kernel's log lines about the OOM kill of a process. Empty if the log cannot be read.
 #[must_use]
 pub fn kernel_on_memory(pid: u32) -> Vec<String> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0);
     let Ok(mut log) = fs::OpenOptions::new().read(true).custom_flags(flags).open("/dev/kmsg") else {
         return Vec::new();
     };
-    // One record for each read; those are shorter.
+    // Each read returns one record, which fits into this buffer.
     let mut record = vec![0; 8192];
     let mut lines = Vec::new();
     let ours = format!("Killed process {pid} (");
     for _ in 0..KERNEL_RECORDS_MAX {
         let read = match log.read(&mut record) {
             Ok(read @ 1..) => read,
-            // Overwritten while it was read: the next one is there.
+            // The record was overwritten before it was read. Continue with the next one.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::PIPE.raw_os_error()) => continue,
             Ok(_) | Err(_) => break,
         };

@@ -1,13 +1,12 @@
-//! Facts about this build, and how its processes know each other.
+//! Facts about this build, and the variable by which a worker knows its supervisor.
 
-/// The commit it was built from.
 pub const COMMIT: &str = env!("RINGFORT_COMMIT");
 
-/// What it was built for.
+/// The target triple.
 pub const TARGET: &str = env!("RINGFORT_TARGET");
 
 /// `static`, or `dynamic` for a build that needs the C library of its system.
 pub const LINKED: &str = env!("RINGFORT_LINKED");
 
-/// Tells a process that it is the worker, and of which supervisor.
+/// The environment variable that marks a process as the worker, and names its supervisor.
 pub const WORKER_OF: &str = "RINGFORT_WORKER_OF";

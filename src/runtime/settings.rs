@@ -27,33 +27,32 @@ use ringfort_config::shared::short;
 use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
 use ringfort_proto::kv::backup::Schedule;
 
-/// Wishes that wait: one is read at a time, and a second one would find the same.
+/// Queued reload requests. They run one at a time, and more of them would only read the same files.
 const RELOADS_WAITING: usize = 4;
 
-/// One key of the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ConfigEntry {
     pub key: &'static str,
     pub value: String,
-    /// Where that came from: `default`, `FILE:LINE`, a variable or a flag.
+    /// The origin of the value: `default`, `FILE:LINE`, a variable or a flag.
     pub source: String,
-    /// What was read since and waits for a restart.
+    /// A newer value that needs a restart to take effect.
     pub pending: Option<String>,
     /// Whether a reload changes it without a restart.
     pub live: bool,
     pub help: &'static str,
 }
 
-/// What is in force on this machine.
+/// The settings in force on this machine.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// Names of this node besides its own, as configured.
+    /// Further configured names of this node.
     pub names: Vec<String>,
-    /// `HOST:PORT` of what tasks may call besides this machine.
+    /// The `HOST:PORT` addresses that tasks may call besides this machine.
     pub may_call: Vec<String>,
     /// The directory whose files sources may import.
     pub import_dir: Option<PathBuf>,
-    /// The most that change logs take; none: a share of the disk.
+    /// The size limit of change logs. `None` means a share of the disk.
     pub log_bytes_max: Option<u64>,
     /// Origins of web pages that may use the data routes.
     pub cors_origins: Vec<String>,
@@ -62,17 +61,16 @@ pub struct Settings {
     pub backups: Option<Schedule>,
     pub mail: Option<MailOptions>,
     pub support: Support,
-    /// Where releases come from.
     pub vendor: Option<Vendor>,
-    /// Keys of vendors, or files with one.
+    /// Vendors' public keys, or files that contain one.
     pub update_keys: Vec<String>,
     /// The socket of this machine's `snmpd`.
     pub snmp: Option<PathBuf>,
-    /// For people, without secrets.
+    /// For display, without secrets.
     pub config: Vec<ConfigEntry>,
-    /// What is shown to clients; none where nothing speaks HTTPS.
+    /// The certificate presented to clients. `None` if no listener uses HTTPS.
     pub certificate: Option<CertificateView>,
-    /// Why what was configured last is not in force.
+    /// Why the last configuration was rejected.
     pub refused: Option<String>,
 }
 
@@ -80,23 +78,22 @@ pub struct Settings {
 #[derive(Debug, Clone)]
 pub struct Machine {
     pub in_force: Config,
-    /// As read last: it differs where a restart is needed.
+    /// The configuration as last read. It differs from `in_force` where a restart is needed.
     pub read: Config,
     pub certificate: Option<CertificateView>,
     pub refused: Option<String>,
 }
 
-/// What a reload did.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Reloaded {
     /// Keys with a new value in force.
     pub changed: Vec<&'static str>,
-    /// The same with their old and new values, for the audit.
+    /// The changed keys with their old and new values, for the audit.
     #[serde(skip)]
     pub changes: Vec<String>,
     /// Keys whose new value needs a restart.
     pub needs_restart: Vec<&'static str>,
-    /// Whether another certificate is shown now.
+    /// Whether clients get a different certificate.
     pub certificate_changed: bool,
     pub warnings: Vec<String>,
 }
@@ -106,11 +103,11 @@ pub struct Reloaded {
 pub enum Reload {
     All,
     Certificate,
-    /// Reads all, and changes nothing: would a start succeed?
+    /// Reads everything and changes nothing, to check whether a start would succeed.
     Check,
 }
 
-/// The answer is what was done, or why nothing was.
+/// The reply says what changed, or why nothing did.
 pub type ReloadRequest = (Reload, oneshot::Sender<Result<Reloaded, String>>);
 
 /// Combines the machine's configuration with the cluster's settings, and changes the latter.
@@ -141,7 +138,7 @@ impl Configuration {
         self.in_force.subscribe()
     }
 
-    /// Puts the result in force, together with the latest settings of the cluster.
+    /// Changes the machine's configuration, combines it with the cluster's latest settings, and publishes the result.
     pub fn change_machine(&self, change: impl FnOnce(&mut Machine)) {
         // Held to the end, so that an older result never replaces a newer one.
         let mut machine = self.machine.lock();
@@ -178,15 +175,14 @@ impl Configuration {
         }
     }
 
-    /// Wishes come here from now on; the first caller hears them.
+    /// The queue of reload requests. Only the first caller's receiver gets any.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let (sender, receiver) = mpsc::channel(RELOADS_WAITING);
         let _already_heard = self.reloads.set(sender);
         receiver
     }
 
-    /// # Errors
-    /// [`NodeError::BadConfig`]: then everything is as before.
+    /// Has `app` read the configuration again. After [`NodeError::BadConfig`] nothing has changed.
     pub async fn reload(&self, what: Reload) -> Result<Reloaded, NodeError> {
         let (request, answer) = oneshot::channel();
         let reloads = self.reloads.get().ok_or(NodeError::Stopping)?;
@@ -221,7 +217,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         live: row.live,
         help: row.help,
     });
-    // A relative path in a machine's file starts at the working directory, as it always has.
+    // For compatibility, a relative path in a machine's file starts at the working directory.
     let base = if config.is_of_cluster("backup_dir") { data } else { Path::new("") };
     Settings {
         names: config.names(),

@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-/// Its clones are the same signal.
+/// Clones share the signal.
 #[derive(Debug, Clone, Default)]
 pub struct Stopping(watch::Sender<bool>);
 

@@ -1,5 +1,5 @@
-//! What a subsystem tells the diagnostics. `node/assemble.rs` lists the subsystems once; metrics, alarms and bundles
-//! read that list.
+//! The interface through which a subsystem reports to the diagnostics. `node/assemble.rs` lists the subsystems once,
+//! and metrics, alarms and bundles read that list.
 
 use std::sync::Arc;
 
@@ -11,25 +11,25 @@ use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
 
-/// A subsystem leaves out the methods for which it has nothing.
+/// A subsystem implements only the methods for which it has something to report.
 pub trait Subsystem: Send + Sync {
     /// Its rows of `/metrics`.
     fn gauges(&self) -> Vec<Gauge> {
         Vec::new()
     }
 
-    /// What is wrong with this machine, which is `me`. The alarm puts the machine's name before each cause. It is called
-    /// every second, so it must not wait.
+    /// Problems of this machine, which is `me`. The alarm puts the machine's name before each cause. It is called every
+    /// second, so it must not block.
     fn own_findings(&self, _me: Subject) -> Vec<Finding> {
         Vec::new()
     }
 
-    /// The same for findings whose cause says itself what it is about.
+    /// Like [`Self::own_findings`], for findings whose cause already names its subject.
     fn findings(&self) -> Vec<Finding> {
         Vec::new()
     }
 
-    /// Its file in a support bundle. It must hold no data of the customer.
+    /// Its file in a support bundle. It must hold no customer data.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         None
     }

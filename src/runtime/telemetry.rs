@@ -1,10 +1,9 @@
-//! What a node counts about itself, and its rendering for Prometheus. Labels are closed enums, never user input.
+//! A node's request counters, and their rendering for Prometheus. Labels are closed enums, never user input.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// What a request asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     Get,
@@ -15,7 +14,6 @@ pub enum Operation {
     Other,
 }
 
-/// How many operations are told apart.
 pub const OPERATION_COUNT: usize = 6;
 
 /// All operations with their names, in the order in which they are shown.
@@ -31,7 +29,7 @@ pub const OPERATIONS: [(Operation, &str); OPERATION_COUNT] = [
 /// Response classes counted: 1xx to 5xx.
 const CLASSES: usize = 5;
 
-/// Powers of two of microseconds that latencies are told apart by: up to 2^23 (8.4 s).
+/// The latency histogram reaches 2^23 microseconds (8.4 s).
 const LATENCY_POWERS: usize = 23;
 /// Steps between two powers: a quantile read from the histogram is off by an eighth at most.
 const LATENCY_STEPS: usize = 4;
@@ -51,7 +49,7 @@ impl Default for PerOperation {
     }
 }
 
-/// The bucket of a latency: four to each power of two, from 0 µs on.
+/// The histogram bucket of a latency. Each power of two has four buckets.
 fn bucket_of(us: u64) -> usize {
     let Some(power) = us.checked_ilog2().filter(|power| *power >= 2) else { return usize::try_from(us).unwrap_or(0) };
     let step = (us >> (power - 2)) & 3;
@@ -67,16 +65,15 @@ pub fn bucket_floor_us(bucket: usize) -> u64 {
     if power == 0 { step } else { (4 + step) << (power - 1) }
 }
 
-/// What one operation has counted since the start.
+/// The counts of one operation since the start.
 #[derive(Debug, Clone, Copy)]
 pub struct Counts {
-    /// Answers by class, 1xx to 5xx.
+    /// Responses by class, 1xx to 5xx.
     pub classes: [u64; CLASSES],
-    /// Answers by [`bucket_floor_us`].
+    /// Responses by latency bucket. See [`bucket_floor_us`].
     pub latency: [u64; LATENCY_BUCKETS],
 }
 
-/// Counters of one node.
 #[derive(Default)]
 pub struct Telemetry {
     operations: [PerOperation; OPERATION_COUNT],
@@ -86,13 +83,11 @@ pub struct Telemetry {
 pub struct Gauge {
     /// `ringfort_<noun>_<unit>[_total]`.
     pub name: &'static str,
-    /// For people.
     pub help: &'static str,
     pub value: u64,
 }
 
 impl Telemetry {
-    /// Counts one answered request.
     pub fn answered(&self, operation: Operation, status: u16, took: Duration) {
         let at = OPERATIONS.iter().position(|(known, _)| *known == operation);
         let Some(counters) = at.and_then(|at| self.operations.get(at)) else { return };
@@ -114,14 +109,14 @@ impl Telemetry {
         classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
-    /// Requests for values among them.
+    /// Requests answered so far, without [`Operation::Other`].
     #[must_use]
     pub fn of_values(&self) -> u64 {
         let values = OPERATIONS.iter().zip(&self.operations).filter(|((known, _), _)| *known != Operation::Other);
         values.flat_map(|(_, counters)| &counters.classes).map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
-    /// What was counted so far, in the order of [`OPERATIONS`].
+    /// The counts so far, in the order of [`OPERATIONS`].
     #[must_use]
     pub fn counts(&self) -> [Counts; OPERATION_COUNT] {
         self.operations.each_ref().map(|counters| Counts {
@@ -154,7 +149,7 @@ impl Telemetry {
             let mut sum = 0;
             let mut power = 0;
             for (bucket, counter) in counters.latency.iter().enumerate() {
-                // Prometheus gets the powers only: four times as many series would tell an alert nothing more.
+                // Export only the powers of two. Four times as many series would not help an alert.
                 while bucket_floor_us(bucket) >= 1 << power {
                     let le = micros(1 << power);
                     writeln!(text, "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{le}\"}} {sum}")?;
@@ -175,7 +170,7 @@ impl Telemetry {
     }
 }
 
-/// Seconds with six digits.
+/// Formats microseconds as seconds with six decimals.
 fn micros(us: u64) -> String {
     format!("{}.{:06}", us / 1_000_000, us % 1_000_000)
 }

@@ -1,5 +1,6 @@
-//! The vendor's list of releases, where the site allows to ask for it: a static file beside the releases (`manifest` of
-//! self_update), through a proxy and with the site's own authority where they are named. What comes is checked like any file.
+//! An HTTP client for the vendor's servers. It reads the list of releases (a static file beside them, in the `manifest`
+//! format of self_update), downloads a release and uploads bundles. It uses the site's proxy and certificate authority
+//! if they are set. A downloaded release is verified like any other file.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,7 +25,7 @@ use ringfort_net::{call, resolve, roots};
 /// For a whole download over a slow line.
 const PATIENCE: Duration = Duration::from_secs(3600);
 const CONNECT_PATIENCE: Duration = Duration::from_secs(20);
-/// For the head of a response. A server that says nothing for so long will not answer.
+/// The timeout for a response's head. A server that is silent for this long will not answer.
 const RESPONSE_PATIENCE: Duration = Duration::from_secs(60);
 /// Thousands of releases fit.
 const LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -33,38 +34,39 @@ const LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
     Stable,
-    /// Also those such as `0.4.0-rc.1`.
+    /// Includes versions such as `0.4.0-rc.1`.
     PreReleases,
 }
 
-/// Where releases come from.
+/// A server of the vendor, and how to reach it.
 #[derive(Debug, Clone, Default)]
 pub struct Vendor {
-    /// Of the list.
+    /// The address of the release list, or of the upload.
     pub url: String,
     pub proxy: Option<String>,
-    /// Authorities that the server is checked by; those of the system where none are named.
+    /// The authorities that verify the server. `None` for those of the system.
     pub authorities: Option<String>,
     /// A setting of the cluster that does not apply, because it could reveal the owner's secret.
     pub ignored: Option<&'static str>,
 }
 
 impl Vendor {
-    /// Adds to a failure what may have caused it.
+    /// Redacts secrets in a failure's text, and adds a likely cause.
     fn explained(&self, failure: &str) -> String {
         let failure = redact::addresses(failure);
         let Some(key) = self.ignored else { return failure };
         format!("{failure}; this machine's own address has a secret, so set `{key}` in its file too")
     }
 
-    /// The newest release that is newer than `than`, written to `to`; none where there is none. Blocks.
+    /// Writes the newest release that is newer than `than` to `to`, and returns its version. `None` if there is none.
+    /// Blocks.
     pub fn fetch(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
         // The libraries' messages quote addresses too.
         let failed = |error: String| self.explained(&format!("{} failed: {error}; nothing was changed", self.url));
         self.download(than, channel, to).map_err(failed)
     }
 
-    /// Reads the list. Blocks.
+    /// Tests the connection by reading the list. Blocks.
     pub fn try_list(&self) -> Result<String, String> {
         let releases = self.agent().and_then(|agent| self.releases(&agent)).map_err(|why| self.explained(&why))?;
         let newest = releases.iter().map(Release::version).max_by(|one, other| release::compare(one, other));
@@ -74,7 +76,8 @@ impl Vendor {
         ))
     }
 
-    /// Uploads nothing, because a signed address may take only one file. Any answer shows that the way is open. Blocks.
+    /// Tests the connection without an upload, because a signed address may take only one file. Any response counts as
+    /// success. Blocks.
     pub fn try_upload(&self) -> Result<String, String> {
         let answer = self.agent()?.head(&self.url).config().max_redirects(0).build().call();
         let url = redact::addresses(&self.url);
@@ -85,7 +88,8 @@ impl Vendor {
 
     fn releases(&self, agent: &Agent) -> Result<Vec<Release>, String> {
         let mut response = get(agent, &self.url)?;
-        // File names are relative to where the list was found in the end. A query may have slashes.
+        // File names are relative to the list's URL after redirects. The query is cut off because it may contain
+        // slashes.
         let found_at = response.get_uri().to_string();
         let list = response.body_mut().with_config().limit(LIST_BYTES_MAX).read_to_string().map_err(words)?;
         let releases = parse_manifest(&list, found_at.split('?').next().unwrap_or_default());
@@ -110,7 +114,7 @@ impl Vendor {
         Ok(Some(newest.version().to_owned()))
     }
 
-    /// Uploads a file: to a signed address as it is given, else below the address by this name. Blocks.
+    /// Uploads a file to a signed address exactly as given, or else as `name` below the address. Blocks.
     pub fn send(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
         // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
         let (place, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
@@ -118,7 +122,7 @@ impl Vendor {
         let target = if is_exact { self.url.clone() } else { format!("{}/{name}{query}", place.trim_end_matches('/')) };
         let url = redact::addresses(&target);
         let agent = self.agent().map_err(|error| format!("{url}: {error}; nothing was sent"))?;
-        // What is sent to this host goes to no other one.
+        // No redirects: the file must not go to another host.
         // Azure refuses a PUT without the header, and other servers ignore it.
         let request = agent.put(&target).header("x-ms-blob-type", "BlockBlob").config().max_redirects(0).build();
         let answer = request.send(bytes).map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?;
@@ -160,7 +164,7 @@ fn words(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Names without libc.
+/// Resolves host names without libc.
 #[derive(Debug)]
 struct Names(Handle);
 
@@ -170,7 +174,7 @@ impl Resolver for Names {
         let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 });
         let found = self.0.block_on(resolve::resolve(host, port));
         let found: Vec<SocketAddr> = found.map_err(|error| Error::Io(std::io::Error::other(error)))?;
-        // Also after a redirect.
+        // This check also covers redirects.
         if found.iter().any(call::is_link_local) {
             return Err(Error::Io(io::Error::other(format!(
                 "{host} has a link-local address, which Ringfort does not call"

@@ -22,18 +22,17 @@ tokio::task_local! {
     static NAME: &'static str;
 }
 
-/// The name of the task that runs here, where it is one of ours.
+/// The name of the current task, if this module started it.
 #[must_use]
 pub fn name() -> Option<&'static str> {
     NAME.try_with(|name| *name).ok()
 }
 
-/// Runs something under a name of its own.
+/// Runs a future under its own name.
 pub async fn named<T>(name: &'static str, task: impl Future<Output = T>) -> T {
     NAME.scope(name, task).await
 }
 
-/// Tasks running now.
 #[must_use]
 pub fn running() -> usize {
     tasks::running()
@@ -50,8 +49,8 @@ fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<
     tokio::spawn(NAME.scope(name, task))
 }
 
-/// Runs a task that feeds somebody with pieces: where it panics, they hear of it before their pieces end. An end without a
-/// word would be taken for a whole.
+/// Runs a task that sends pieces to `to`. If it panics, the receiver gets an error, so that it does not take the
+/// truncated stream for a complete one.
 pub fn feed<P: Send + 'static>(
     name: &'static str,
     to: mpsc::Sender<io::Result<P>>,
@@ -59,15 +58,15 @@ pub fn feed<P: Send + 'static>(
 ) -> JoinHandle<()> {
     spawn(name, async move {
         if let Err(panic) = Caught::new(task).await {
-            // Who takes no more pieces needs no reason.
+            // A receiver that has gone needs no error.
             let _gone = to.send(Err(io::Error::other("this node failed in the middle of it"))).await;
             resume_unwind(panic);
         }
     })
 }
 
-/// Runs a task for as long as the node does: it is begun again after a panic. One that fails too often ends the process.
-/// It is over when what was begun ends without one.
+/// Runs a long-lived task, and restarts it after a panic. Too many panics end the process. A task that returns normally
+/// is not restarted.
 pub fn keep<F>(name: &'static str, begin: impl Fn() -> F + Send + 'static) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
@@ -92,22 +91,19 @@ where
     start(name, Metered::new(tasks::enter(group), kept))
 }
 
-/// Runs a task without which the node is none and that cannot be begun again: a panic in it ends the process.
+/// Runs a task that the node needs and cannot restart. A panic in it ends the process.
 pub fn vital<T: Send + 'static>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let gone = |name, why: &str| end(name, why, "failed, and the node cannot be without it");
     start(name, tasks::vital(name, task, gone))
 }
 
-/// The supervisor begins anew what a part of it cannot mend.
+/// Ends the process, so that the supervisor restarts it.
 fn end(name: &'static str, why: &str, what: &'static str) -> ! {
     tracing::error!(task = name, why, "task {name} {what}; the process ends and starts anew");
     exit::die(Exit::Internal)
 }
 
-/// Runs something that blocks on a thread of its own.
-///
-/// # Errors
-/// [`NodeError::Io`] where it panicked or the runtime is ending.
+/// Runs blocking work on a separate thread. Fails with [`NodeError::Io`] if it panics or the runtime is shutting down.
 pub fn block<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
@@ -120,7 +116,7 @@ pub fn block<T: Send + 'static>(
     }
 }
 
-/// Without type parameters: the runtime's code for a task is compiled once for each type.
+/// Not generic, because tokio's task code is compiled once for each type.
 async fn blocked(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
     let counted = tasks::enter(tasks::group_named(name, Kind::Blocking));
     let done = tokio::task::spawn_blocking(move || {

@@ -1,7 +1,8 @@
-//! One caller's share of what a node has a bounded number of, so that one device cannot stop the others.
+//! Limits each caller to a share of a node's pools, so that one device cannot starve the others.
 //!
-//! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a million devices, so it gets most
-//! of each pool, and leaves the rest to other callers. Programs and people have no share: an admin has trusted them with more.
+//! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a million devices, so it
+//! gets most of each pool, and leaves the rest to other callers. Programs and people are not limited, because an admin
+//! has trusted them with more.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,14 +22,13 @@ use ringfort_base::{checksum, size, time};
 use ringfort_proto::access::fleet::{Pace, Volume};
 
 const MIB: usize = 1024 * 1024;
-/// What a write takes on disk beside its key and value.
+/// Bytes that a write takes on disk in addition to its key and value.
 const WRITE_WEIGHT: usize = 256;
-/// Devices that have written much lately. Their shares stay while they are idle, or a pause would give them a new volume.
+/// How many heavy writers are remembered. Their shares outlive idle periods, or a pause would reset their volume.
 const WRITERS_MAX: usize = 16_384;
-/// A device counts among them from this part of its volume on.
+/// A caller is a heavy writer once it has used this fraction of its volume.
 const WRITER_FROM_ONE_IN: u64 = 64;
 
-/// Whose share it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Owner {
     /// The hash of its fleet and id, so that all tokens of a device have one share.
@@ -43,19 +43,19 @@ impl Owner {
     }
 }
 
-/// What a caller holds for a while.
+/// The resources that a share limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
-    /// Requests that arrive, wait in line or are at work.
+    /// Requests that are arriving, queued or running.
     Requests,
     /// Long polls and streams.
     Waits,
-    /// Watched buckets whose watch it has started.
+    /// Bucket watches that the caller has started.
     Watches,
     /// The first bytes of each body.
     SmallBodies,
     Bodies,
-    /// Bytes of large answers that it has not taken yet.
+    /// Bytes of large responses that the caller has not read yet.
     Answers,
 }
 
@@ -77,7 +77,6 @@ impl Pool {
     }
 }
 
-/// The limits of one kind of owner.
 struct Limits {
     requests: usize,
     at_work: usize,
@@ -90,18 +89,18 @@ struct Limits {
 
 impl Limits {
     fn of_device(waits_of_all: usize) -> Self {
-        // All that one connection of HTTP/2 can ask at once.
+        // As many as one HTTP/2 connection can have open.
         let requests = 128;
         Self {
             requests,
-            // Half of the turns for lists.
+            // Half of the list permits.
             at_work: 16,
             waits: (waits_of_all / 4).clamp(1, 64),
             // One for each pattern.
             watches: 16,
             small_bodies: requests * SMALL_BYTES,
             bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
-            // The largest answer of a batch fits.
+            // The largest batch response fits.
             answers: ANSWER_BYTES_IN_FLIGHT_MAX / 4,
         }
     }
@@ -112,7 +111,7 @@ impl Limits {
             requests: most(connections).max(REQUESTS_WAITING_MAX),
             at_work: most(REQUESTS_MAX),
             waits: most(waits_of_all),
-            // Of 64. Presence may need 16.
+            // Out of 64. Presence may need 16.
             watches: 40,
             small_bodies: most(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             bodies: most(BODY_BYTES_IN_FLIGHT_MAX),
@@ -198,7 +197,7 @@ pub struct Share {
     table: Arc<Table>,
     writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
     held: Held,
-    /// Further requests wait for it, and not in the line of all callers.
+    /// Further requests of this owner wait here, and not in the common queue.
     pub(super) at_work: Arc<Semaphore>,
     rates: Mutex<Rates>,
 }
@@ -213,7 +212,7 @@ struct Held {
     answers: AtomicUsize,
 }
 
-/// Of a device, with its fleet's limits as its latest request found them.
+/// The owner's rate state, with the limits that applied to its latest request.
 #[derive(Default)]
 struct Rates {
     requests_per_s: u32,
@@ -229,7 +228,7 @@ impl Share {
         matches!(self.owner, Owner::Device(_))
     }
 
-    /// Names the owner in tables that have many rows.
+    /// A compact id of the owner, for large tables.
     pub fn number(&self) -> NonZeroU64 {
         let (Owner::Device(number) | Owner::Token(number)) = self.owner;
         NonZeroU64::MIN.saturating_add(number)
@@ -246,14 +245,12 @@ impl Share {
         }
     }
 
-    /// # Errors
-    /// [`NodeError::ShareUsedUp`].
     pub fn take(self: &Arc<Self>, pool: Pool, amount: usize) -> Result<Part, NodeError> {
         let mut part = self.overdraw(pool, 0);
         part.grow(amount).map(|()| part)
     }
 
-    /// For what cannot be refused any more. It counts against what follows.
+    /// Takes an amount that can no longer be refused, even beyond the limit. It counts against later requests.
     #[must_use]
     pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> Part {
         self.held(pool).fetch_add(amount, Ordering::Relaxed);
@@ -264,7 +261,7 @@ impl Share {
         self.table.refusals.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a refusal. `has` says what the owner has already.
+    /// Counts a refusal and returns its error. `has` describes what the owner already holds.
     pub fn refuse(&self, has: &str) -> NodeError {
         self.count_refusal();
         NodeError::ShareUsedUp { is_device: self.is_of_device(), has: has.to_owned() }
@@ -274,10 +271,8 @@ impl Share {
         self.refuse(&format!("{} requests at work", self.table.limits(self.owner).at_work))
     }
 
-    /// Counts one request of a device, under the present limits of its fleet.
-    ///
-    /// # Errors
-    /// The seconds until the device is within its rate again.
+    /// Counts one request of a device under its fleet's current limits. The error is the number of seconds until the
+    /// device is within its rate again.
     pub fn admit_request(&self, requests_per_s: u32, bytes_per_hour: u64) -> Result<(), u64> {
         let mut rates = self.rates.lock();
         if std::mem::replace(&mut rates.requests_per_s, requests_per_s) != requests_per_s {
@@ -287,15 +282,12 @@ impl Share {
         rates.pace.admit(1, requests_per_s, now_us())
     }
 
-    /// Of a token, which has no fleet to say it. 0 is no limit.
+    /// Sets the volume of a token, which has no fleet to set it. 0 is no limit.
     pub fn set_volume(&self, bytes_per_hour: u64) {
         self.rates.lock().bytes_per_hour = bytes_per_hour;
     }
 
-    /// Counts a request that was let in as so many operations instead of one.
-    ///
-    /// # Errors
-    /// As [`Self::admit_request`].
+    /// Counts an admitted request as this many operations instead of one. Fails like [`Self::admit_request`].
     pub fn admit_operations(&self, operations: usize) -> Result<(), u64> {
         let mut rates = self.rates.lock();
         let rate = rates.requests_per_s;
@@ -303,18 +295,12 @@ impl Share {
         rates.pace.admit(operations.max(1) as u64, rate, now_us())
     }
 
-    /// Refuses a write before its body is sent for nothing.
-    ///
-    /// # Errors
-    /// [`NodeError::VolumeUsedUp`].
+    /// Refuses a write early if the volume is used up, so that its body is not sent in vain.
     pub fn check_volume(self: &Arc<Self>) -> Result<(), NodeError> {
         self.use_volume(0)
     }
 
-    /// Counts a write whose key and value have so many bytes.
-    ///
-    /// # Errors
-    /// [`NodeError::VolumeUsedUp`].
+    /// Counts a write against the volume. `bytes` is the size of its key and value.
     pub fn admit_write(self: &Arc<Self>, bytes: usize) -> Result<(), NodeError> {
         self.use_volume((bytes + WRITE_WEIGHT) as u64)
     }
@@ -348,7 +334,7 @@ fn now_us() -> u64 {
 impl Drop for Share {
     fn drop(&mut self) {
         let mut by_owner = self.table.by_owner.lock();
-        // A new request may have put another share there since the last reference to this one went.
+        // A new request may have inserted another share since the last reference to this one was dropped.
         if by_owner.get(&self.owner).is_some_and(|share| share.strong_count() == 0) {
             by_owner.remove(&self.owner);
         }
@@ -369,7 +355,7 @@ impl PartialEq for Share {
 
 impl Eq for Share {}
 
-/// Some of a share, given back when dropped.
+/// An amount taken from a share, released when dropped.
 pub struct Part {
     share: Arc<Share>,
     pool: Pool,
@@ -377,8 +363,7 @@ pub struct Part {
 }
 
 impl Part {
-    /// # Errors
-    /// [`NodeError::ShareUsedUp`]; it keeps what it had.
+    /// Keeps its previous amount if the share is used up.
     pub fn grow(&mut self, more: usize) -> Result<(), NodeError> {
         let Self { share, pool, amount } = self;
         let limit = share.table.limits(share.owner).of(*pool);

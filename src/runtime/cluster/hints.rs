@@ -10,27 +10,24 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::marks::MarksFile;
 
-/// Keys that one node remembers one by one for another that missed them; beyond it they are found by comparing whole
-/// partitions. About 8 MiB for one silent node.
+/// Individual keys remembered for one node, about 8 MiB. Beyond that, whole partitions are compared.
 const HINTS_MAX: usize = 100_000;
 
-/// What one node missed.
 #[derive(Debug, Default)]
 struct Missed {
-    /// Keys by partition; a partition without an entry here is known only as a whole.
+    /// The missed keys of the partitions that are not in `whole`.
     keys: BTreeMap<PartitionId, HashSet<IndexKey>>,
-    /// Partitions whose keys are not known.
+    /// Partitions whose missed keys are unknown.
     whole: BTreeSet<PartitionId>,
-    /// Partitions that are on disk, or on their way there.
+    /// Partitions that are marked on disk, or are about to be.
     marked: BTreeSet<PartitionId>,
-    /// How many keys there are.
+    /// The total number of `keys`.
     count: usize,
 }
 
-/// What is to be told a node next.
+/// What to deliver to a node next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Due {
-    /// These keys of a partition.
     Keys(PartitionId, Vec<IndexKey>),
     Whole(PartitionId),
 }
@@ -39,7 +36,7 @@ pub enum Due {
 pub struct Hints(Mutex<BTreeMap<NodeId, Missed>>);
 
 impl Hints {
-    /// What an earlier life left.
+    /// Starts with the partitions that an earlier run marked on disk.
     #[must_use]
     pub fn new(marks: &MarksFile) -> Self {
         let missed = marks.read(|marks| marks.missed.clone());
@@ -55,7 +52,7 @@ impl Hints {
         self.0.lock()
     }
 
-    /// A node missed a key. Returns whether the partition has to be marked on disk.
+    /// Records that a node missed a key. Returns whether the partition has to be marked on disk.
     pub fn miss(&self, node: NodeId, key: &IndexKey) -> bool {
         let mut hints = self.lock();
         let missed = hints.entry(node).or_default();
@@ -72,7 +69,7 @@ impl Hints {
         missed.marked.insert(partition)
     }
 
-    /// All that is marked, for the disk.
+    /// The marks to write to disk.
     #[must_use]
     pub fn marked(&self) -> BTreeMap<NodeId, BTreeSet<PartitionId>> {
         let marked = |(node, missed): (&NodeId, &Missed)| (*node, missed.marked.clone());
@@ -85,13 +82,13 @@ impl Hints {
         self.lock().keys().copied().collect()
     }
 
-    /// How many keys a node missed, as far as they are known, and how many partitions beside them.
+    /// The number of known keys that a node missed, and the number of whole partitions.
     #[must_use]
     pub fn waiting(&self, node: NodeId) -> (usize, usize) {
         self.lock().get(&node).map_or((0, 0), |missed| (missed.count, missed.whole.len()))
     }
 
-    /// Whether a key is one that a node missed, as far as this is known.
+    /// Whether a node may have missed this key.
     #[must_use]
     pub fn is_pending(&self, node: NodeId, key: &IndexKey) -> bool {
         let hints = self.lock();
@@ -100,7 +97,8 @@ impl Hints {
         known || missed.whole.contains(&key.partition())
     }
 
-    /// Takes what a node is to be told next; what fails is put back with [`Hints::miss`] or [`Hints::miss_all`].
+    /// Takes the next hints for a node. After a failed delivery, put them back with [`Hints::miss`] or
+    /// [`Hints::miss_all`].
     #[must_use]
     pub fn take(&self, node: NodeId, at_most: usize) -> Option<Due> {
         let mut hints = self.lock();
@@ -117,7 +115,7 @@ impl Hints {
         missed.whole.pop_first().map(Due::Whole)
     }
 
-    /// A partition has to be compared as a whole.
+    /// Records that a partition has to be compared as a whole.
     pub fn miss_all(&self, node: NodeId, partition: PartitionId) {
         let mut hints = self.lock();
         let missed = hints.entry(node).or_default();
@@ -125,7 +123,7 @@ impl Hints {
         missed.marked.insert(partition);
     }
 
-    /// Drops the marks of partitions that a node has been told all about. Returns whether the disk has to be told.
+    /// Drops the marks of partitions whose hints are all delivered. Returns whether the disk has to be updated.
     pub fn settle(&self, node: NodeId) -> bool {
         let mut hints = self.lock();
         let Some(missed) = hints.get_mut(&node) else { return false };
@@ -139,7 +137,7 @@ impl Hints {
         changed
     }
 
-    /// A node is gone for ever.
+    /// Drops the hints for a node that has left for good. Returns whether there were any.
     pub fn forget(&self, node: NodeId) -> bool {
         self.lock().remove(&node).is_some()
     }

@@ -1,4 +1,5 @@
-//! Asks machines a [`Question`], whose answer travels as JSON, and names those that give none.
+//! Sends diagnostic requests to one node or to all, and names those that do not answer. The answer to a [`Question`] is
+//! JSON.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
 
-/// For an answer from memory: a page waits.
+/// The timeout for an answer from memory. It is short because a console page waits.
 pub const ASK_WITHIN: Duration = Duration::from_millis(1500);
 
 const NOT_UNDERSTOOD: &str = "its answer is not understood";
@@ -139,7 +140,7 @@ impl Cluster {
         }
     }
 
-    /// The machines that this one reaches and that answer requests for data, itself included if it does.
+    /// The nodes that this one can reach and that serve data, including itself if it serves.
     pub fn serving(&self) -> BTreeSet<NodeId> {
         let serves = |seen: &PeerState| {
             let says_so =

@@ -33,9 +33,9 @@ pub struct LoadReport {
     pub requests_per_s: u32,
     pub disk: DiskNews,
     pub handoff: HandoffNews,
-    /// What it holds, in short; none before it has looked.
+    /// Digests of the data that it holds. `None` until it has computed them.
     pub digests: Option<Digests>,
-    /// The wall clock then.
+    /// The node's wall clock at the time of the report.
     pub wall_ms: u64,
 }
 
@@ -52,12 +52,12 @@ impl LoadReport {
 pub(super) struct OwnReport {
     load: LoadReport,
     alarms: CodeSet,
-    /// Nodes that are up, and whose broken link to this one is an alarm.
+    /// Nodes that are up, but whose link to this one is broken and has raised an alarm.
     not_reached: BTreeSet<NodeId>,
 }
 
 impl Cluster {
-    /// Nodes that are there, this one among them.
+    /// The nodes that are up or suspect, including this one.
     #[must_use]
     pub fn live(&self) -> BTreeSet<NodeId> {
         let there =
@@ -65,15 +65,15 @@ impl Cluster {
         self.peer_status().iter().filter_map(there).chain([self.who.node]).collect()
     }
 
-    /// Those of them that are reached from here: others may see one whose link to this node is broken for long.
+    /// The live nodes that this one can reach. A node can be up for others while its link to this one stays broken.
     #[must_use]
     pub fn reached(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
         self.live().into_iter().filter(|node| !broken.contains(node)).collect()
     }
 
-    /// Nodes that are there and not reached from here, where this one refuses for want of them what others take: devices
-    /// are served better elsewhere. Empty where it is not so.
+    /// The unreachable nodes, if their absence makes this node refuse requests that other nodes can serve. Devices are
+    /// then better served elsewhere. Otherwise empty.
     #[must_use]
     pub fn misses(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
@@ -84,7 +84,7 @@ impl Cluster {
         if lacks { broken } else { BTreeSet::new() }
     }
 
-    /// Whether this node was once, since its start, together with most of those who own data: before that it has nobody to
+    /// Whether this node has seen a majority of the data owners up since it started. Until then it has too few nodes to
     /// ask.
     #[must_use]
     pub fn has_met(&self) -> bool {
@@ -101,13 +101,12 @@ impl Cluster {
         met
     }
 
-    /// Hears of changes of it.
     #[must_use]
     pub fn peer_status_changes(&self) -> watch::Receiver<Arc<PeerStatuses>> {
         self.peer_status.subscribe()
     }
 
-    /// What a node says of how it does; none where it never did.
+    /// A node's last load report. `None` if it has sent none.
     #[must_use]
     pub fn load_of(&self, node: NodeId) -> Option<LoadReport> {
         if node == self.who.node {
@@ -135,7 +134,7 @@ impl Cluster {
         self.report.lock().load = load;
     }
 
-    /// Takes all alarms that this node has raised.
+    /// Updates this node's report from the full list of alarms that it has raised.
     pub fn publish_alarms(&self, raised: &[Alarm]) {
         let own = raised.iter().filter(|alarm| alarm.subject == Subject::Node(self.who.node));
         let broken = raised.iter().filter(|alarm| alarm.code == Code::LinkBroken);
@@ -144,7 +143,7 @@ impl Cluster {
         report.not_reached = broken.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Wakes those who watch [`Self::peer_status_changes`], if anything changed.
+    /// Wakes the subscribers of [`Self::peer_status_changes`] if anything changed.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
         self.peer_status.send_if_modified(|shown| {
             let changed = **shown != peer_status;
@@ -156,18 +155,18 @@ impl Cluster {
     }
 }
 
-/// The loss of how many more machines no request notices, with these there; `None` where nothing is placed.
+/// How many more machines can fail before a request does, if the nodes in `there` are up. `None` if no data is placed.
 pub fn margin(state: &State, there: &BTreeSet<NodeId>) -> Option<Margin> {
     survives::survives(&state.layout, there, &state.user_numbers()).strict.map(|margins| margins.machines)
 }
 
-/// Whether all owners have what they are to have.
+/// Whether every owner is synced and no partition is moving.
 pub fn is_synced(state: &State) -> bool {
     let whole = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
     state.layout.assignments().all(|(_, assignment)| assignment.next.is_none() && whole(&assignment.now))
 }
 
-/// What sends devices away from a node now: the one that knows the time it ends is the one that is asked.
+/// A member's drain, unless it has expired by this node's wall clock.
 pub fn drain_of(member: &Member) -> Option<Drain> {
     let lasts = |drain: &&Drain| drain.until_ms.is_none_or(|until| until > time::wall_ms());
     member.drain.as_ref().filter(lasts).cloned()

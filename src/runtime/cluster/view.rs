@@ -28,60 +28,57 @@ use ringfort_proto::message::Ended;
 use ringfort_proto::site::exchange;
 use ringfort_proto::sources::definition::Mode;
 
-/// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotAnswered {
-    /// It never left this machine: nothing was done.
+    /// The request never left this machine, so it had no effect.
     NotSent,
-    /// Nobody knows whether it was done.
+    /// The request may or may not have had an effect.
     Silent,
 }
 
-/// An answer on its way.
 pub type Waiting<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Which questions do not wait for which.
+/// Requests on one lane never wait behind those on the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
-    /// Devices wait for it.
+    /// Requests that a client waits for.
     Requests,
-    /// Partitions on their way, and what was missed.
+    /// Large transfers, such as moving partitions and hints.
     Bulk,
 }
 
-/// The way to other nodes.
+/// The transport to other nodes.
 pub trait Wire: Send + Sync + 'static {
-    /// Asks a node; the answer comes within the time, or not at all.
+    /// Sends a request. The answer arrives within the time, or not at all.
     fn ask(&self, to: NodeId, lane: Lane, body: &[u8], within: Duration) -> Waiting<Result<Vec<u8>, NotAnswered>>;
-    /// Tells a node something, as well as can be.
+    /// Sends a one-way message, best effort.
     fn say(&self, to: NodeId, body: Vec<u8>);
 
-    /// Calls a member at these addresses from now on.
+    /// Sets the addresses at which to call a member.
     fn look_for(&self, node: NodeId, addresses: Vec<String>);
 
-    /// A member may be at this address too.
+    /// Adds an address at which a member may be.
     fn find(&self, node: NodeId, address: String);
 
-    /// Where a member is reached now; none where it is not.
+    /// The address at which a member is connected, if it is.
     fn reaches_at(&self, node: NodeId) -> Option<String>;
 
-    /// How long the smallest question to a member and its answer take of late; none where that is not known.
+    /// The recent round-trip time to a member, if known.
     fn round_trip(&self, to: NodeId) -> Option<Duration>;
 
     /// The last pings to a member.
     fn pings(&self, to: NodeId) -> Pings;
 
-    /// How long ago anything came from a member; none where nothing ever did.
+    /// The time since anything arrived from a member. `None` if nothing ever did.
     fn heard_ago(&self, from: NodeId) -> Option<Duration>;
 
-    /// Bytes that wait to be written to all members.
+    /// Bytes queued for all members.
     fn waiting_bytes(&self) -> usize;
 }
 
-/// A bucket, for those who know only its number.
+/// A bucket's kind and quorum numbers, for lookups by id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Known {
-    /// How concurrent writes are settled.
     pub kind: Kind,
     pub numbers: BucketNumbers,
 }
@@ -104,7 +101,7 @@ pub struct View {
 }
 
 impl View {
-    /// Of this state, behind so many entries.
+    /// `index` is the position of `state` in the control log.
     pub fn new(index: u64, state: Arc<State>) -> Self {
         let known = |bucket: &Bucket| Known { kind: bucket.definition.kind, numbers: bucket.numbers };
         let buckets = state.buckets.values().map(|bucket| (bucket.id, known(bucket))).collect();
@@ -119,7 +116,7 @@ impl View {
         Self { index, logs: state.logs(), state, buckets, name_hashes, linked, closed, mirrors }
     }
 
-    /// For how much longer the second site needs this tombstone, even if it has got it.
+    /// How much longer the second site needs this tombstone kept, even if it has received it.
     pub fn tombstone_kept_ms(&self, key: &IndexKey, object: &Object, time: Time) -> u64 {
         let written_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
         if self.linked.contains(&key.bucket()) {
@@ -129,8 +126,8 @@ impl View {
         }
     }
 
-    /// The bytes that make an `Idempotency-Key` that of one key. They come from the bucket's name, so that a second site
-    /// recognises a retry. A bucket from below level 2 keeps its number, or a retry across the update would count twice.
+    /// The bytes that scope an `Idempotency-Key` to one key. They come from the bucket's name, so that a second site
+    /// recognises a retry. A bucket from below level 2 uses its id, or a retry across the update would count twice.
     pub fn operation_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name) => [&name.to_le_bytes(), key.user_key()].concat(),
@@ -138,7 +135,7 @@ impl View {
         }
     }
 
-    /// Refuses a write that would go round the fences of a register.
+    /// Refuses a write that would bypass the fences of a register.
     pub fn check_no_register(&self, bucket: &str) -> Result<(), NodeError> {
         if self.state.sections.fences.floors.is_empty() {
             return Ok(());
@@ -154,65 +151,56 @@ impl View {
         Err(Reason::Conflict.because(why).into())
     }
 
-    /// The log of a bucket, and the sinks that get a change which is made now.
+    /// The log of a bucket, and the sinks that a new change goes to.
     pub fn log_of(&self, bucket: BucketId) -> Option<(BucketId, Addressees)> {
         let log = self.logs.get(&bucket)?;
         Some((log.id, log.sinks.addressees()?))
     }
 
-    /// Who owns a partition.
     #[must_use]
     pub fn assignment(&self, partition: PartitionId) -> &Assignment {
         self.state.layout.assignment(partition)
     }
 
-    /// A bucket whose keys may be read and written.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`], [`NodeError::Restoring`].
+    /// A bucket whose keys may be read and written. Fails if it does not exist or is being restored.
     pub fn named(&self, bucket: &str) -> Result<&Bucket, NodeError> {
         self.check_open(bucket)?;
         self.defined(bucket)
     }
 
-    /// # Errors
-    /// [`NodeError::Restoring`].
+    /// Refuses a bucket that is being restored.
     pub fn check_open(&self, bucket: &str) -> Result<(), NodeError> {
         if self.closed.contains(bucket) { Err(NodeError::Restoring { name: bucket.to_owned() }) } else { Ok(()) }
     }
 
-    /// A bucket, also while a restore fills it.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`].
+    /// A user's bucket, even while it is being restored.
     pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
         let known =
             self.state.buckets.get(bucket).filter(|_| !key::is_internal_bucket(bucket) && !restore::is_marker(bucket));
         known.ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
     }
 
-    /// A bucket by its number.
     #[must_use]
     pub fn bucket(&self, id: BucketId) -> Option<Known> {
         self.buckets.get(&id).copied()
     }
 }
 
-/// A rule of the layout for a core.
+/// Converts a quorum of the layout into the owned form that the cores take.
 pub fn rule(rule: layout::Quorum<'_>) -> Quorum {
     Quorum { owners: rule.owners.into_owned(), need: rule.need }
 }
 
-/// How a forwarded write ended, by whom.
+/// The result of a forwarded write, and the owner that reported it.
 pub type EndedBy = (NodeId, Ended);
 
-/// Something that others cannot foresee; without entropy, that of the clock.
+/// A random number. Falls back to the clock if there is no entropy.
 #[must_use]
 pub fn draw() -> u64 {
     rng::nonzero_u64().unwrap_or_else(|_no_entropy| now_ms())
 }
 
-/// The clock of the cores: never jumps while the process lives.
+/// The steady clock that the cores use. It never jumps while the process runs.
 #[must_use]
 pub fn now_ms() -> u64 {
     time::steady_ms().0

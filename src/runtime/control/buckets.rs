@@ -10,28 +10,25 @@ use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
 use ringfort_proto::kv::bucket::{Class, Definition, Kind};
 
-/// A wish for a bucket: what is not named stays as it is, or is the default.
+/// A requested bucket definition. An unset option keeps its current value, or gets the default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BucketOptions {
-    /// How concurrent writes are settled.
     pub kind: Option<Kind>,
     pub n: Option<u8>,
-    /// For a read.
     pub r: Option<u8>,
-    /// For a write.
     pub w: Option<u8>,
-    /// Time to live in milliseconds, or none.
+    /// `Some(None)` removes the time to live.
     pub ttl_ms: Option<Option<u64>>,
     pub class: Option<Class>,
-    /// Of a map bucket. They never change.
+    /// Only for a map bucket. They never change.
     pub strong_fields: Option<BTreeSet<String>>,
 }
 
 impl Control {
-    /// Makes or changes a bucket. Returns whether it is new.
+    /// Creates or changes a bucket. Returns whether it is new.
     pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
-        // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
-        // nothing is changed anyway.
+        // Unset options must keep the newest definition's values, not those of a stale copy. Without a leader the
+        // change would fail anyway.
         self.group.catch_up().await?;
         self.view().check_open(name)?;
         if restore::is_marker(name) {
@@ -40,7 +37,7 @@ impl Control {
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
         let definition = with_options(known.clone().unwrap_or_default(), &options);
         self.state().check_no_new_ttl_on_linked_map(name, &definition)?;
-        // Only from this level on do its refused states follow.
+        // Only from this level on does a register's internal bucket of refused states follow the change.
         if known.is_some_and(|known| known.kind == Kind::Register && known.n != definition.n) {
             self.require_level(caller, Level::TWO).await?;
         }
@@ -55,15 +52,13 @@ impl Control {
         Ok(applied == Applied::Made)
     }
 
-    /// All buckets by name.
     #[must_use]
     pub fn buckets(&self) -> Vec<(String, Bucket)> {
         self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
     }
 }
 
-/// The definition with these options. A smaller `n` takes `r` and `w` down to a majority with it where the options
-/// do not name them.
+/// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set them too.
 fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n {
         let majority = n / 2 + 1;

@@ -9,20 +9,20 @@ use tokio::sync::Mutex;
 #[derive(Debug, Default)]
 pub(crate) struct CatchUps {
     begun: AtomicU64,
-    /// The newest that has ended. Whoever holds it asks.
+    /// The number of the newest finished query. The holder of the lock runs the next one.
     ended: Mutex<u64>,
 }
 
 impl CatchUps {
-    /// Returns when a question that began after this was called has ended, well or not: an older one may have been answered
-    /// before what the caller has in mind was done. This caller asks where nobody else has.
+    /// Returns once a query that started after this call has finished, successfully or not. An older query may predate
+    /// the change that the caller looks for. Runs `ask` unless another caller has run such a query.
     pub(crate) async fn after_now(&self, ask: impl Future<Output = ()>) {
         let begun = self.begun.load(Ordering::Acquire);
         let mut ended = self.ended.lock().await;
         if *ended > begun {
             return;
         }
-        // One that goes away while it asks leaves a number without an end, and the next one asks anew.
+        // If this caller is cancelled, its number never finishes and the next caller asks again.
         let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
         ask.await;
         *ended = number;
@@ -54,7 +54,7 @@ mod tests {
         assert!(futures_util::poll!(&mut others).is_pending());
         answers.add_permits(1);
         first.await;
-        // What the first one heard may be older than they are.
+        // The first answer may predate these callers.
         assert!(futures_util::poll!(&mut others).is_pending());
         answers.add_permits(1);
         others.await;

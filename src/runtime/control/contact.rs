@@ -13,14 +13,14 @@ use ringfort_base::{pulse, time};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 
-/// What only operators and admins may do is refused by a node that was without contact with the control group for longer:
-/// a token that was removed opens nothing there for longer than this.
+/// A node without contact with the control group for longer than this refuses operator and admin actions. So a revoked
+/// token allows them for at most this long.
 const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
-/// How long such a request waits for contact before it is refused: about as long as an election takes, so that one does
-/// not refuse operators. With it a refusal comes within two seconds.
+/// How long such a request waits for contact. It is about the length of an election, so that an election does not
+/// refuse operators, and a refusal still comes within two seconds.
 const CONTROL_CONTACT_PATIENCE: Duration = Duration::from_millis(1500);
 
-/// Whether a caller is let in without contact: the owner of the machine always is.
+/// Whether the caller is admitted without contact. The machine's owner always is.
 fn goes_without(caller: &Caller, need: Need) -> bool {
     caller.via == Via::Local
         || match need {
@@ -42,16 +42,16 @@ fn goes_without(caller: &Caller, need: Need) -> bool {
 }
 
 impl Control {
-    /// How old this node's copy of the control state may be at least, where that is more than it should: what it knows of
-    /// tokens and users is as old. None where there is contact.
+    /// The time since the last contact with the control group, or since the start if there was none. This node's copy
+    /// of tokens and users may be that old. `None` if the contact is recent enough.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        // Every request asks. Contact that there was is good for its time; after a sleep this clock is past that.
+        // Every request calls this, so a recent contact is cached. This clock keeps running during a suspend.
         let now_ms = time::since_boot_ms();
         if now_ms < self.contact_until_ms.load(Ordering::Relaxed) {
             return None;
         }
-        // That is measured by a clock that stands while the machine sleeps.
+        // The group measures the age with a clock that stops during a suspend.
         let age = self.group.contact().map(|age| age + pulse::stood_still_within(age));
         match age {
             Some(age) if age <= CONTROL_CONTACT_MAX => {
@@ -64,10 +64,8 @@ impl Control {
         }
     }
 
-    /// Waits a moment for contact where this needs it, as an election may be under way.
-    ///
-    /// # Errors
-    /// [`NodeError::NoContact`], or [`NodeError::NotAMember`] if contact will never return.
+    /// Waits briefly for contact if the action needs it, because an election may be in progress. Fails with
+    /// [`NodeError::NoContact`], or with [`NodeError::NotAMember`] if contact will never return.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;

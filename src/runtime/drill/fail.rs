@@ -14,7 +14,7 @@ use ringfort_base::{exit, memory};
 
 /// Tasks that wait for the lock: more than a runtime has threads.
 const BLOCKED_TASKS: usize = 1024;
-/// Bytes that are taken at a time until there are no more.
+/// Bytes allocated at a time until memory runs out.
 const GULP: usize = 4 * 1024 * 1024;
 
 static PANIC_IN_REQUEST: AtomicBool = AtomicBool::new(false);
@@ -22,13 +22,12 @@ static PANIC_IN_BODY: AtomicBool = AtomicBool::new(false);
 static PANIC_IN_FEED: AtomicBool = AtomicBool::new(false);
 static LOCK: Mutex<()> = Mutex::new(());
 
-/// A way to fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Failure {
     PanicRequest,
-    /// While the body of an answer is on its way.
+    /// While a response body is being sent.
     PanicBody,
-    /// In the task that feeds such a body, or hands on that of a request.
+    /// In the task that feeds a response body or passes on a request body.
     PanicFeed,
     PanicTask,
     Abort,
@@ -52,21 +51,22 @@ const ALL: [(&str, Failure); 10] = [
     ("exit1-always", Failure::Loop),
 ];
 
-/// Which words stood there at the last look.
+/// The failures that the file named at the last poll.
 pub(super) struct Failures {
     node: NodeId,
     seen: BTreeSet<Failure>,
 }
 
 impl Failures {
-    /// What stands there at the start was for the process of before.
+    /// Ignores the words that are already in the file, which were meant for the previous process. `exit1-always` is the
+    /// exception.
     pub(super) fn begin(text: &str, node: NodeId) -> Self {
         let mut seen = named(text, node);
         seen.remove(&Failure::Loop);
         Self { node, seen }
     }
 
-    /// Fails by every word that is new.
+    /// Causes each failure whose word is new.
     pub(super) fn look(&mut self, text: &str) {
         let now = named(text, self.node);
         now.difference(&self.seen).for_each(|failure| fail(*failure));
@@ -82,7 +82,7 @@ fn named(text: &str, node: NodeId) -> BTreeSet<Failure> {
     words.filter_map(|word| ALL.iter().find(|(name, _)| *name == word)).map(|(_, failure)| *failure).collect()
 }
 
-/// A request begins; it may be the one that a drill has panic.
+/// Called when a request begins. Panics if a drill has ordered it.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn meet_request() {
     if is_next(&PANIC_IN_REQUEST) {
@@ -90,7 +90,7 @@ pub fn meet_request() {
     }
 }
 
-/// A piece of a body is sent.
+/// Called when a piece of a body is sent.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn meet_body() {
     if is_next(&PANIC_IN_BODY) {
@@ -98,7 +98,7 @@ pub fn meet_body() {
     }
 }
 
-/// A piece of a body is handed on.
+/// Called when a piece of a body is passed on.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn meet_feed() {
     if is_next(&PANIC_IN_FEED) {
@@ -106,7 +106,7 @@ pub fn meet_feed() {
     }
 }
 
-/// Once for each order.
+/// True once for each order.
 fn is_next(ordered: &AtomicBool) -> bool {
     ordered.load(Ordering::Relaxed) && ordered.swap(false, Ordering::SeqCst)
 }
@@ -127,7 +127,7 @@ fn fail(failure: Failure) {
     }
 }
 
-/// All threads of the runtime wait for a lock that is never given back.
+/// Blocks all threads of the runtime on a lock that is never released.
 fn block_all() {
     let held = thread::Builder::new().name("drill".to_owned()).spawn(|| {
         let _held = LOCK.lock();
@@ -138,7 +138,7 @@ fn block_all() {
     if held.is_err() {
         return;
     }
-    // Whoever comes first gives it back at once, and takes it again.
+    // A task that gets the lock before the thread does releases it and tries again.
     for _ in 0..BLOCKED_TASKS {
         worker::spawn("drilled lock", async {
             loop {
@@ -149,7 +149,7 @@ fn block_all() {
     }
 }
 
-/// Takes memory until the kernel objects; only where a control group says when.
+/// Allocates until the kernel kills the process, but only in a cgroup with a memory limit.
 fn take_all() {
     if Group::own().and_then(|group| group.limit()).is_none() {
         tracing::error!(
@@ -160,7 +160,7 @@ fn take_all() {
     let taken = thread::Builder::new().name("drill".to_owned()).spawn(|| {
         let mut all = Vec::new();
         loop {
-            // Not zero, or no page of it would exist.
+            // Not zero, or the kernel would not back the pages.
             all.push(vec![1_u8; GULP]);
             std::hint::black_box(&all);
         }

@@ -7,10 +7,9 @@ use crate::drill::{CUT_FILE, read};
 use crate::worker;
 use ringfort_base::limits::CUT_FILE_EVERY;
 
-/// The word.
 const WORD: &str = "panic-kept";
 
-/// Begins to look at the file, where one is named.
+/// Starts to poll the drill file, if the environment names one.
 pub fn begin() {
     let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else { return };
     worker::keep("drilled", move || fail_on_order(path.clone()));

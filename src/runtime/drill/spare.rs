@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 static NO_BOX: AtomicBool = AtomicBool::new(false);
 static NO_VOTER_CHANGES: AtomicBool = AtomicBool::new(false);
 
-/// Turns off what these words name, and all else on.
+/// Turns off the parts that the text names, and turns on the others.
 pub(super) fn look(text: &str) {
     let parts = [("no-box", "the black box", &NO_BOX), ("no-seats", "the looks at who should vote", &NO_VOTER_CHANGES)];
     for (word, part, is_off) in parts {
@@ -17,13 +17,13 @@ pub(super) fn look(text: &str) {
     }
 }
 
-/// Whether nothing is sent to those who keep this node's logs, and no figures are looked at.
+/// Whether the black box neither sends logs to peers nor samples figures.
 #[must_use]
 pub fn skips_blackbox() -> bool {
     NO_BOX.load(Ordering::Relaxed)
 }
 
-/// Whether nobody brings it about that others vote.
+/// Whether changes to the set of voters are suspended.
 #[must_use]
 pub fn skips_voter_changes() -> bool {
     NO_VOTER_CHANGES.load(Ordering::Relaxed)

@@ -1,4 +1,4 @@
-//! What the configuration says of mail, and the head of each mail that follows from it.
+//! The mail settings, and the message headers that follow from them.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use ringfort_proto::control::settings::MAIL_SERVER;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailOptions {
-    /// `smtps://` for TLS from the first byte, `smtp://` for STARTTLS; HOST or HOST:PORT behind it.
+    /// `smtps://` for implicit TLS or `smtp://` for STARTTLS, followed by HOST or HOST:PORT.
     pub server: String,
     pub user: String,
     password: Option<Password>,
@@ -24,7 +24,7 @@ pub struct MailOptions {
     pub authorities: Option<String>,
     /// Whether the cluster has a `mail_ca` that this machine must not use.
     ignores_authorities: bool,
-    /// Whether a mail comes each Monday though nothing is wrong: who gets none knows that mail does not work.
+    /// Whether to send a mail each Monday even if nothing is wrong. Its absence then shows that mail is broken.
     pub is_weekly: bool,
     /// The name with which this machine greets the relay.
     pub host: String,
@@ -32,12 +32,12 @@ pub struct MailOptions {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Password {
-    /// Its first line.
+    /// The password is the file's first line.
     File(PathBuf),
     OfCluster(Secret),
 }
 
-/// Host, port, and whether the relay speaks TLS from the first byte.
+/// Parses a relay's URL into host, port, and whether it uses implicit TLS.
 pub fn place(server: &str) -> Option<(String, u16, bool)> {
     let (scheme, rest) = server.trim_end_matches('/').split_once("://")?;
     let is_wrapped = scheme == "smtps";
@@ -56,7 +56,6 @@ fn mailbox(text: &str) -> Result<Mailbox, String> {
     text.parse().map_err(|_invalid| format!("`{text}` is no mail address; separate several by commas"))
 }
 
-/// Checks the value of a setting that concerns mail.
 pub fn check(key: &str, value: &str) -> Result<(), String> {
     match key {
         MAIL_SERVER => place(value).map(drop).ok_or_else(|| "write it as smtp://HOST or smtp://HOST:PORT".to_owned()),
@@ -91,7 +90,7 @@ impl MailOptions {
         })
     }
 
-    /// What to do when no authority vouches for the relay.
+    /// The advice for a relay whose certificate is not trusted.
     pub fn certificate_advice(&self) -> &'static str {
         if self.ignores_authorities {
             "this machine has its own `mail_password_file`, so it ignores the cluster's `mail_ca`; set `mail_ca` in its file"
@@ -100,7 +99,7 @@ impl MailOptions {
         }
     }
 
-    /// The same relay, with those who get bundles. A site without a support address sends them to `mail_to`.
+    /// The same relay with the recipients of bundles. A site without a support address sends them to `mail_to`.
     pub fn for_bundles(&self, support: &Support) -> Option<Self> {
         let to = if support.mail.is_empty() { &self.to } else { &support.mail };
         (!to.is_empty()).then(|| Self { to: to.clone(), ..self.clone() })
@@ -132,7 +131,7 @@ impl MailOptions {
     }
 }
 
-/// For a header, also where the text comes from somebody else: a line end would begin another one.
+/// Makes untrusted text safe for a header, in which a line break would start another header.
 pub fn one_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

@@ -1,4 +1,4 @@
-//! The public keys whose releases this machine takes: those built in, and those of `update_keys`.
+//! The public keys whose releases this machine accepts: the built-in ones, and those in `update_keys`.
 
 use rust_embed::RustEmbed;
 use self_update::VerifyingKey;
@@ -6,7 +6,7 @@ use zipsign_api::keys::parse_verifying_key;
 
 use ringfort_base::codec;
 
-/// Before a key that stands in the setting itself, in hex.
+/// The prefix of a key that is written in the setting itself, in hex.
 const INLINE: &str = "ed25519:";
 
 #[derive(RustEmbed)]
@@ -36,10 +36,7 @@ pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
     built_in.map(|file| parse(&file.data)).chain(configured).flatten().collect()
 }
 
-/// Replaces each file of a list by the key in it. Blocks.
-///
-/// # Errors
-/// A file cannot be read, or holds no key.
+/// Replaces each file name in a list with the key in that file. Blocks.
 pub fn inline(list: &str) -> Result<String, String> {
     let words = list.split(',').map(str::trim).filter(|word| !word.is_empty());
     let keys = words.map(|word| read(word).map(|key| format!("{INLINE}{}", codec::hex(&key))));

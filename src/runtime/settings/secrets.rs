@@ -25,7 +25,7 @@ pub(super) fn revealed(settings: &Settings, changes: &Changes) -> Option<(&'stat
     })
 }
 
-/// Whether the mail password must go with these changes. The relay that it was set for may stand in a machine's file.
+/// Whether these changes must also remove the mail password. The relay that it was set for may be in a machine's file.
 #[must_use]
 pub fn drops_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
     let moves = !is_owner && [MAIL_SERVER, "mail_ca"].into_iter().any(|key| is_new(settings, changes, key));

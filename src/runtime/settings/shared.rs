@@ -46,14 +46,14 @@ pub struct Lock {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SettingsView {
     pub settings: Vec<SettingView>,
-    /// Machines whose locks are not known.
+    /// Machines that did not answer, so their overrides are unknown.
     pub unanswered: Vec<Unanswered>,
 }
 
-/// What a change did besides.
+/// The side effects of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Changed {
-    /// The relay or its authority is another one now, so its password must be set again.
+    /// The relay or its authority has changed, so the password must be set again.
     pub dropped_password: bool,
 }
 
@@ -94,8 +94,6 @@ impl Configuration {
         SettingsView { settings: shared::keys().map(view).collect(), unanswered }
     }
 
-    /// # Errors
-    /// There is no such setting.
     pub async fn view_of(&self, key: &str) -> Result<SettingView, NodeError> {
         self.view().await.settings.into_iter().find(|setting| setting.key == key).ok_or_else(|| unknown(key))
     }
@@ -113,10 +111,8 @@ impl Configuration {
         locks.collect()
     }
 
-    /// Changes several settings at once. An empty value removes a setting.
-    ///
-    /// # Errors
-    /// A key or a value is wrong, or the caller is not the owner; then none is changed.
+    /// Changes several settings at once. An empty value removes a setting. Nothing changes if any key or value is
+    /// invalid, or needs the owner and the caller is not.
     pub async fn set(&self, caller: &Caller, values: &[(&str, &str)]) -> Result<Changed, NodeError> {
         let mut changes = Changes::new();
         for (key, value) in values {
@@ -149,7 +145,7 @@ impl Configuration {
         Ok(Changed { dropped_password })
     }
 
-    /// The value as it is stored.
+    /// Validates a value, and returns it in its stored form.
     async fn checked(&self, caller: &Caller, key: &str, value: &str) -> Result<Option<Secret>, NodeError> {
         let (key, group) = shared::keys().find(|(known, _)| *known == key).ok_or_else(|| unknown(key))?;
         if group == GUARDS && !caller.may(Need::Owner) {
@@ -158,7 +154,7 @@ impl Configuration {
                  the machines, run `sudo ringfort config set {key} VALUE`"
             )));
         }
-        // Blanks may be a part of a password. Editors add the rest.
+        // Whitespace may be part of a password. In other values, remove what editors add.
         let value = if key == MAIL_PASSWORD {
             value.to_owned()
         } else {
@@ -180,7 +176,7 @@ impl Configuration {
         Ok(Some(Secret::new(worker::block("checking a setting", read).await?)))
     }
 
-    /// Brings back what is not set here. Returns the keys that it leaves as they are.
+    /// Restores the saved settings that are unset here. Returns those that it leaves as they are.
     pub async fn restore(&self, caller: &Caller, saved: &BTreeMap<String, String>) -> Result<Vec<String>, NodeError> {
         let state = self.control.state();
         let mut values = Vec::new();

@@ -11,10 +11,9 @@ use ringfort_store::data_dir;
 /// A copy of the cluster's `support_key` for the rescue console, which cannot rely on the control state.
 const KEY_FILE: &str = "identity/support_key";
 
-/// What the configuration says of it.
 #[derive(Debug, Clone, Default)]
 pub struct Support {
-    /// Bundles are encrypted to it.
+    /// The key to which bundles are encrypted.
     pub key: Option<VendorKey>,
     pub upload: Option<Vendor>,
     /// Mail addresses, for a site without an upload.

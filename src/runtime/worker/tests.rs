@@ -1,4 +1,4 @@
-//! Tasks that fail. Each has a name of its own, as the list of them is one for the process.
+//! Tests of failing tasks. Each test uses its own task name, because the whole process shares one task list.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -76,7 +76,6 @@ async fn a_sample_tells_how_busy_a_task_was_since() {
 
 #[tokio::test]
 async fn timed_measuring_costs_little() {
-    /// Turns of one task.
     const TURNS: u32 = 50_000;
     let begun = time::mono();
     spawn("test-cost", async {
