@@ -1,4 +1,4 @@
-//! Builds the subsystems of a node, each from those before it.
+//! Builds the subsystems of a node in dependency order.
 
 use crate::open::{NodeOpenError, NodeOptions};
 use crate::{Node, Parts};

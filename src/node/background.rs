@@ -25,7 +25,6 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::worker;
 
-/// Starts them all.
 pub fn keep_all(node: &Node) {
     kept("history", &node.sampler, Sampler::run);
     kept("figures", &node.black_box, BlackBox::run_figures);

@@ -24,7 +24,7 @@ fn spans_partitions(request: &Request) -> bool {
     )
 }
 
-/// Whether a request is answered also by a node that does not serve.
+/// Whether a node answers this request even when it is not serving.
 fn is_about_no_data(request: &Request) -> bool {
     matches!(
         request,
@@ -38,12 +38,12 @@ fn is_about_no_data(request: &Request) -> bool {
 }
 
 impl Node {
-    /// Answers a question of another node.
+    /// Answers a request of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let (partition, floor, response) = match RequestFrame::decode(bytes) {
             Ok(question) => {
                 self.cluster.hear_stamp(question.stamp);
-                // Before anything is read: what is told is of now or later.
+                // Take the floor before anything is read, so that the answer's data is at least as new.
                 let partition = question.partition();
                 let floor = partition.map_or(0, |partition| self.floor_for(partition, &question));
                 (partition, floor, self.respond(from, question).await)
@@ -61,7 +61,8 @@ impl Node {
             .encode()
     }
 
-    /// This node's floor. Whoever asks for objects would not store what was read below its own.
+    /// This node's floor. A request for objects first raises it, because the requester would not store objects that
+    /// were read below its own floor.
     fn floor_for(&self, partition: PartitionId, question: &RequestFrame) -> u64 {
         if matches!(question.request, Request::These { .. } | Request::PageOfObjects { .. }) {
             self.store.raise_floor(partition, question.floor);
@@ -96,7 +97,7 @@ impl Node {
             return Response::Refused(Why::NotYet);
         }
         let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
-        // A question from the future waits for the layout that it speaks of.
+        // A request from a newer view waits until this node has that view.
         if !self.cluster.is_serving() || !self.control.reach(question.view, until_ms).await {
             if let Request::Merges(merges) = question.request {
                 return Response::Merged(vec![Merged::Refused; merges.len()]);
@@ -157,7 +158,7 @@ impl Node {
         }
     }
 
-    /// Another node says something.
+    /// Handles a one-way message of another node.
     pub fn hear(&self, from: NodeId, bytes: &[u8]) {
         match Notice::decode(bytes) {
             Ok(Notice::Ended { job, ended }) => self.cluster.forward_ended(job, from, ended),
@@ -175,7 +176,7 @@ impl Node {
         }
     }
 
-    /// Answers a node that asks, in every state: what went wrong is asked when something is wrong.
+    /// Answers diagnostic requests in every state, because they are sent when something is wrong.
     async fn diagnose(&self, from: NodeId, request: DiagnosisRequest) -> DiagnosisResponse {
         match request {
             DiagnosisRequest::Crashes => self.crash_reports.find_crashes().await,

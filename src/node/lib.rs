@@ -161,7 +161,8 @@ pub struct Parts {
 }
 
 impl Node {
-    /// Writes what waits, proves the index and closes in order. Blocks; call when no request is left.
+    /// Flushes queued writes, checkpoints the index, and closes the store and then the control group. Blocks. Call it
+    /// when no request is left.
     pub fn close(&self) {
         self.store.close();
         self.control.group.close();

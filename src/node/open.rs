@@ -58,35 +58,33 @@ mod incarnation;
 mod tests;
 mod unused;
 
-/// How long a start waits for a data directory that another process holds: one that was killed lets go of it only when
-/// its last disk write has ended.
+/// How long a start waits for a data directory that another process has locked. A killed process releases the lock only
+/// when its last disk write has ended.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
-/// What the caller decides.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
     pub data: PathBuf,
-    /// The name for people of a new node.
+    /// The display name of a new node.
     pub name: String,
     /// Free bytes below which writes are refused.
     pub disk_reserve: u64,
-    /// Where it listens to other nodes; none: to nobody.
+    /// Where to listen for other nodes. `None` for no listener.
     pub peer_listen: Option<SocketAddr>,
-    /// Where other nodes reach it, where that is not where it listens.
+    /// Where other nodes reach this one, if that differs from `peer_listen`.
     pub advertise: Vec<String>,
-    /// Where it stands; none: as the cluster knows it.
+    /// `None` keeps the zone that the cluster has recorded.
     pub zone: Option<String>,
-    /// Its share; none: as the cluster knows it.
+    /// The node's relative share of the data. `None` keeps the recorded weight.
     pub weight: Option<u32>,
-    /// Whether plans wait for an operator, in the whole cluster; none: as the cluster knows it.
+    /// Whether layout plans wait for an operator, in the whole cluster. `None` keeps the cluster's setting.
     pub plans_wait: Option<bool>,
-    /// All else that the machine's own configuration says.
+    /// The rest of the machine's own configuration.
     pub config: Config,
-    /// Lets it into a cluster, where it is in none yet.
+    /// Used only if the node is not in that cluster yet.
     pub join: Option<JoinToken>,
 }
 
-/// Why a node does not open.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeOpenError {
     #[error(transparent)]
@@ -97,68 +95,61 @@ pub enum NodeOpenError {
     Control(JournalError),
     #[error(transparent)]
     Store(#[from] OpenError),
-    /// It was not let in.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The token is of another cluster.
     #[error(
         "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
          {holds}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
     )]
     OtherCluster { cluster: ClusterId, holds: &'static str },
-    /// Another machine has its number.
+    /// Another machine runs with this node's id.
     #[error(
         "node {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
          machine with an empty --data to have it join as a new node, or stop the other one first if that is the copy"
     )]
     Double {
         node: NodeId,
-        /// Where the other one is.
         at: String,
     },
-    /// It takes itself for the only node of its cluster, and others are there.
     #[error(
         "this directory knows of no other node, and its cluster has some, such as node {0}: it is a copy from before they \
          joined; it was not started; start this machine with an empty --data to have it join as a new node"
     )]
     Outgrown(NodeId),
-    /// It is one of several and cannot be spoken with.
+    /// The node has peers but no listener for them. `may_pass` says whether a later start may succeed.
     #[error(
         "this node is one of a cluster and must be reached by the others, but {why}; nothing was started; choose another \
          address with --peer-listen"
     )]
     Deaf { why: String, may_pass: bool },
-    /// It cannot listen to others.
     #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
     PeerListen { address: SocketAddr, source: std::io::Error },
-    /// What it remembers of its part in the ring.
     #[error(transparent)]
     Marks(#[from] MarksError),
-    /// The first command.
+    /// The control group's first command failed.
     #[error("the cluster could not begin: {0}")]
     Begin(ProposeError),
-    /// Those who want in cannot be told apart.
+    /// The sign-in service could not be set up.
     #[error("signing in: {0}")]
     SignIns(NodeError),
     #[error("{doing}: {source}")]
     Io { doing: &'static str, source: std::io::Error },
 }
 
-/// Between two looks whether the directory is free.
 const LOCK_POLL: Duration = Duration::from_millis(10);
 
 impl NodeOpenError {
-    /// Whether the directory is good, and another machine's.
+    /// Whether the directory is intact, but a copy of another machine's.
     #[must_use]
     pub fn is_of_a_copy(&self) -> bool {
         matches!(self, Self::Double { .. } | Self::Outgrown(_))
     }
 
-    /// How the process should end: whether another start may help, and if not, whose turn it is.
+    /// The exit code, which says whether another start may help and, if not, what must be fixed.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
-            // Waited for already: another process keeps it.
+            // `hold` has already waited, so another process is keeping the lock.
             Self::DataDir(DataDirError::InUse { .. }) => Exit::Unavailable,
             Self::DataDir(DataDirError::NotOurs { .. }) => Exit::Denied,
             Self::DataDir(DataDirError::Io { source, .. })
@@ -206,20 +197,20 @@ pub struct OpenNode {
     pub node: Node,
     /// Held as long as the process lives.
     pub dir: DataDir,
-    /// The way to others, for `Membership::run`.
+    /// The connections to other nodes, for `Membership::run`.
     pub way: Way,
-    /// What it says of itself, for `Membership::announce`.
+    /// This node's addresses, zone and weight, for `Membership::announce`.
     pub said: Declaration,
 }
 
-/// Opens or bears a node. Returns when everything acked before is readable.
+/// Opens or creates a node. Returns when every acknowledged write is readable.
 pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Result<OpenNode, NodeOpenError> {
     let dir = hold(&options.data).await?;
     unused::finish(&dir)?;
     let identity_dir = dir.sub("identity");
     let mut others = BTreeSet::new();
-    // Whoever has the identity of another machine would speak under its name: so before anybody is heard or called, and before
-    // the supervisor takes the directory for this node's, which tells nobody of such an end.
+    // A copied directory would act under another machine's identity. So check before any peer connection, and before
+    // `Stage::Holds` makes the supervisor treat the directory as this node's. It does not report such an exit to peers.
     if let Ok(Some(known)) = identity::read(&identity_dir)
         && known.born
     {
@@ -263,9 +254,9 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let owner = Owner { cluster: identity.cluster, node: identity.node, newborn: !identity.born };
     let (store, report) = damaged_files::open_store(&dir, &identity, owner, &group.state(), &memory, &on_poison)?;
     tell("store", &report);
-    // The first time the journal's directory has to be empty up to here.
+    // At the first start, the journal's directory must stay empty until here.
     begin_incarnation(&marks, start, &store);
-    // One that joins is handed values that are older than itself.
+    // A joining node receives values that are older than itself.
     let before_ms = last_start_ms.or(identity.joined.then_some(0));
     let clock = WallClock::open(&dir.sub("journal"), before_ms).map_err(io("reading what is known of the clock"))?;
     let context_secret = first::begin(&group, &identity).await?.context_secret();
@@ -280,7 +271,7 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     Ok(OpenNode { node, dir, way, said })
 }
 
-/// Who this node is, and what is known before it is open.
+/// This node's identity and addresses, as known before it is open.
 struct Arrival {
     identity: Identity,
     neighbours: Vec<Neighbour>,
@@ -289,10 +280,10 @@ struct Arrival {
     advertised: Vec<String>,
 }
 
-/// Reads who this node is; a new one is born, or let into a cluster.
+/// Reads this node's identity. A new node founds a cluster or joins one.
 async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Result<Arrival, NodeOpenError> {
     let known = identity::read(identity_dir)?;
-    // Before anything is made or asked for: a port that is taken is the commonest mistake.
+    // Bind before anything is created or requested, because a port in use is the most common mistake.
     let listener = listen(options, known.as_ref())?;
     let reached = reached(options, listener.as_ref());
     let advertised = advertised(&reached);
@@ -300,7 +291,8 @@ async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Re
         (Some(identity), Some(token)) if token.authority != Authority::read(identity_dir)?.sha256 => {
             unused::join_instead(dir, &identity, token, &applicant(options, &advertised)).await?
         }
-        // It was let in, and ended before the cluster's state came: perhaps nobody reached it where it said that it is.
+        // The node was admitted, but exited before the cluster's state arrived. Its advertised address may have been
+        // wrong.
         (Some(identity), Some(token)) if identity.joined && !identity.born => {
             join::join(identity_dir, token, &applicant(options, &advertised)).await?
         }
@@ -332,7 +324,7 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
     }
 }
 
-/// A node that is alone does without others to listen to: another one on this machine may have taken the port.
+/// A single node starts even if it cannot listen for peers: another node on this machine may have the port.
 fn listen(options: &NodeOptions, known: Option<&Identity>) -> Result<Option<Settings>, NodeOpenError> {
     let Some(address) = options.peer_listen else { return Ok(None) };
     let joins = options.join.is_some() || known.is_some_and(|identity| identity.joined);
@@ -346,7 +338,7 @@ fn listen(options: &NodeOptions, known: Option<&Identity>) -> Result<Option<Sett
     }
 }
 
-/// From now on it is no birth any more.
+/// Marks the first start as complete.
 fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     if identity.born {
         return Ok(());
@@ -358,7 +350,7 @@ fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError
     Ok(())
 }
 
-/// One of several that nobody reaches would take part in nothing, and look well.
+/// Refuses to start a cluster member without a peer listener. It would look healthy and take part in nothing.
 fn refuse_to_be_deaf(options: &NodeOptions, way: &Way, state: &control::State) -> Result<(), NodeOpenError> {
     let others = state.members.keys().filter(|node| state.member(**node).is_some()).count() > 1;
     if way.peers.is_some() || !others {
@@ -368,7 +360,7 @@ fn refuse_to_be_deaf(options: &NodeOptions, way: &Way, state: &control::State) -
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // An address may come late after a boot, and systemd does not start again after a wrong configuration.
+    // An address may appear late after a boot, and systemd does not restart after a configuration error.
     Err(NodeOpenError::Deaf { why, may_pass: options.peer_listen.is_some() })
 }
 
@@ -378,7 +370,8 @@ fn said(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Decl
     Declaration { reached, addresses, zone: options.zone.clone(), weight: options.weight, layout_commit }
 }
 
-/// Where others reach this node: as the operator says, or where it listens; on all addresses, at those of this machine.
+/// Where others reach this node: at the advertised addresses, or else at the listener's. A wildcard listener stands for
+/// all addresses of this machine.
 fn reached(options: &NodeOptions, listener: Option<&Settings>) -> Reached {
     let at = listener.and_then(|settings| settings.listener.local_addr().ok());
     let Some(at) = at else { return Reached::At(Vec::new()) };
@@ -390,13 +383,13 @@ fn reached(options: &NodeOptions, listener: Option<&Settings>) -> Reached {
 
 fn advertised(reached: &Reached) -> Vec<String> {
     match reached {
-        // Its network may come later; until then only nodes on this machine reach it.
+        // The network may come up later. Until then only nodes on this machine can reach it.
         Reached::Anywhere { port } if reached.addresses().is_empty() => vec![format!("127.0.0.1:{port}")],
         Reached::Anywhere { .. } | Reached::At(_) => reached.addresses(),
     }
 }
 
-/// Counts the start; and what was purged cannot come back from the first moment on.
+/// Records the start, and restores the purge floors before any merge can bring purged data back.
 fn begin_incarnation(marks: &MarksFile, start: u64, store: &DiskStore) {
     incarnation::note_start(marks, start);
     marks.read(|marks| {
@@ -444,8 +437,8 @@ async fn open_group(
     Ok((group, report))
 }
 
-/// As a voter among others it promises nothing before it knows that it keeps what it promised, which
-/// `cluster::durability` finds out. To be called before anybody hears it. Whether there are others.
+/// Keeps a voter from voting until `cluster::durability` has confirmed that it has lost no earlier promise. Call it
+/// before the group handles messages. Returns whether there are other voters.
 fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool {
     let others_vote = identity.born && group.has_other_voters();
     if others_vote {
@@ -455,7 +448,7 @@ fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> b
     others_vote
 }
 
-/// Lets in those whom the porter named, and those whom the state names.
+/// Gives the transport the peers that the join response named, and the members in the control state.
 fn know(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
     for neighbour in neighbours {
         peers.know(neighbour.node, neighbour.addresses);
@@ -465,8 +458,7 @@ fn know(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
     }
 }
 
-/// Takes the directory. One whose last process was killed a moment ago may still be held: the kernel lets go when its
-/// last disk write has ended.
+/// Locks the directory, waiting up to [`LOCK_PATIENCE`].
 async fn hold(path: &Path) -> Result<DataDir, DataDirError> {
     let deadline = time::mono() + LOCK_PATIENCE;
     loop {
@@ -477,7 +469,7 @@ async fn hold(path: &Path) -> Result<DataDir, DataDirError> {
     }
 }
 
-/// A node is not born over the data of another whose identity is lost: its index would be made anew.
+/// Refuses to create a node over the data of one whose identity file is lost, because that would recreate its index.
 fn check_unused(dir: &DataDir) -> Result<(), IdentityError> {
     let path = dir.sub("identity").join("node.json");
     for name in ["journal", "control", "index"] {

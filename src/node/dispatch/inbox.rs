@@ -19,10 +19,11 @@ use ringfort_net::wire;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::message::Vouched;
 
-/// Pieces of gossip that wait to be taken in: a few for each node of a large cluster.
+/// Queued gossip messages: a few for each node of a large cluster.
 const GOSSIP_QUEUE: usize = 256;
 
-/// Where what comes by the lanes is taken in. Made before the node that answers: until that is there nothing is answered.
+/// Receives the messages of all lanes. It is created before the group and the node, and answers nothing for either
+/// until that is set.
 pub struct Post {
     group: OnceLock<Group>,
     node: OnceLock<Node>,
@@ -30,19 +31,17 @@ pub struct Post {
 }
 
 impl Post {
-    /// With the end at which gossip comes out.
+    /// Also returns the receiver of gossip messages.
     #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
         let (gossip, heard) = mpsc::channel(GOSSIP_QUEUE);
         (Self { group: OnceLock::new(), node: OnceLock::new(), gossip }, heard)
     }
 
-    /// From now on the group answers.
     pub fn group_is(&self, group: Group) {
         let _first_word_counts = self.group.set(group);
     }
 
-    /// From now on the node answers.
     pub fn node_is(&self, node: Node) {
         let _first_word_counts = self.node.set(node);
     }
@@ -51,7 +50,7 @@ impl Post {
 impl Inbox for Post {
     fn message(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) {
         match (lane, self.node.get()) {
-            // Full: the next one says the same.
+            // If the queue is full, the next message repeats the news.
             (wire::Lane::Gossip, _) => drop(self.gossip.try_send((from, body))),
             (wire::Lane::Requests | wire::Lane::Bulk, Some(node)) => node.hear(from, &body),
             (wire::Lane::Requests | wire::Lane::Bulk, None) | (wire::Lane::Control, _) => {}
@@ -64,7 +63,7 @@ impl Inbox for Post {
                 wire::Lane::Control => match self.group.get() {
                     Some(group) => {
                         let body = Blob(Box::pin(group.handle(from, body)).await.into());
-                        // Only now: what it says is durable is.
+                        // Read after the group has answered, so that the positions cover what the answer calls durable.
                         let durable_positions = self.node.get().and_then(|node| node.durability.durable_positions());
                         Vouched { durable_positions, body }.encode()
                     }
@@ -103,7 +102,7 @@ impl Inbox for Post {
 
     fn twin(&self, twin: DuplicateNode) {
         let said = format!("{twin:?}");
-        // It tries again and again; what is known already is not said again.
+        // The duplicate keeps reconnecting, so log it only once.
         if self.node.get().is_none_or(|node| node.membership.note_twin(twin)) {
             tracing::error!(
                 twin = said,

@@ -12,8 +12,9 @@ use ringfort_proto::control;
 use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
 
-/// Other nodes of its cluster that are where the join token of a node leads that is in already: the command that it joined by
-/// may start it again for ever. Refuses where one of them has its number: a machine that was made from an image of another.
+/// The nodes that answer at the addresses in the join token, if it is for this node's own cluster. A member may keep
+/// starting with the command that it joined by. Fails if one of them has this node's id, which means that this machine
+/// was cloned from an image of another.
 pub(super) async fn others_there(
     known: &Identity,
     identity_dir: &Path,
@@ -21,7 +22,7 @@ pub(super) async fn others_there(
 ) -> Result<BTreeSet<NodeId>, NodeOpenError> {
     let Some(token) = token else { return Ok(BTreeSet::new()) };
     if token.authority != Authority::read(identity_dir)?.sha256 {
-        // `unused` decides on it.
+        // `unused` handles a token of another cluster.
         return Ok(BTreeSet::new());
     }
     let there = join::identify_nodes(token).await;
@@ -31,7 +32,8 @@ pub(super) async fn others_there(
     }
 }
 
-/// It would serve beside them, as a cluster of its own with the same name.
+/// Refuses a directory that knows no other node although `others` exist. It would serve beside them as a separate
+/// cluster with the same name.
 pub(super) fn refuse_to_be_outgrown(
     me: NodeId,
     others: &BTreeSet<NodeId>,

@@ -22,7 +22,7 @@ use ringfort_store::memory::{Loss, MemoryFile};
 use ringfort_store::partition::open;
 use ringfort_store::partition::open::{DiskStore, OpenError, Owner};
 
-/// What a node remembers of journals and of its part in the ring.
+/// Opens the files that record the durable positions of journals, and this node's part in the ring.
 pub(crate) fn open_notes(dir: &DataDir, identity: &Identity) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
     let journal = dir.sub("journal");
     let io = |source| NodeOpenError::Io { doing: "reading what is remembered of journals", source };
@@ -52,7 +52,7 @@ pub(crate) fn open_notes(dir: &DataDir, identity: &Identity) -> Result<(MemoryFi
     Ok((memory, MarksFile::open(&journal)?))
 }
 
-/// Before the control group is open.
+/// [`can_be_refilled`] for use before the control group is open.
 fn others_have_it(dir: &DataDir, identity: &Identity) -> bool {
     recover::examine(&dir.sub("control")).is_ok_and(|(state, _)| can_be_refilled(&state, identity))
 }
@@ -77,7 +77,7 @@ fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
         .map_err(|source| NodeOpenError::Io { doing: "noting what is lost", source })
 }
 
-/// The store; in a cluster also where its files are damaged.
+/// Opens the store. If peers can refill it, damaged files are set aside instead of failing the start.
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,
@@ -95,7 +95,7 @@ pub(crate) fn open_store(
     let why = match opened {
         Ok((store, report)) if store.unreadable().is_empty() => return Ok((store, report)),
         Ok((store, _)) => {
-            // It waits for its journal, which a thread of the runtime must not.
+            // Closing blocks on the journal, which a runtime thread must not do.
             std::thread::scope(|scope| drop(scope.spawn(|| store.close())));
             "a part of the index cannot be read".to_owned()
         }
@@ -110,7 +110,7 @@ pub(crate) fn open_store(
     })? {
         tracing::warn!(lost, "gone on without");
     }
-    // The journal's directory may be another one now.
+    // The journal's directory may have been replaced.
     memory.write_again().map_err(|source| NodeOpenError::Io { doing: "noting what is lost", source })?;
     Ok(look(&journal, &index, owner, on_poison)?)
 }
@@ -124,7 +124,7 @@ fn look(
     open::open_dir(journal, index, owner, on_poison())
 }
 
-/// Keeps what is damaged under other names; what is whole of the journal goes into the index first.
+/// Renames the damaged files. The intact part of the journal goes into the index first.
 fn set_aside(dir: &DataDir, identity: &Identity) -> Result<Vec<String>, offline::OfflineError> {
     let mut lost = salvage::accept_loss(&dir.sub("index")).map_err(offline::failed)?;
     if recovery::examine(&FsDisk::new(dir.sub("journal")), &mut |_, _| Ok(())).is_err() {

@@ -1,4 +1,4 @@
-//! The first state of the control group: this node's own command in a new cluster, else what the cluster sends.
+//! The first state of the control group. A new cluster proposes it, and a joining node receives it.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
 use ringfort_store::identity::Identity;
 
-/// How long a node that was let in waits for the cluster's state before it says why it does not come.
+/// How long a joining node waits for the cluster's state before it logs the likely causes.
 const JOIN_STATE_REMINDER: Duration = Duration::from_secs(10);
 
-/// The cluster's first commands, where they were not given yet. A new cluster has its release's format level at once.
+/// Proposes the cluster's first commands, unless that is done. A new cluster starts at its release's format level.
 pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {
     let birth = birth(group, identity).await?;
     if let Some(format) = Level::of(release::own()).format().filter(|_| !identity.born && !identity.joined) {
@@ -41,7 +41,7 @@ async fn birth(group: &Group, identity: &Identity) -> Result<control::Birth, Nod
     Ok(birth)
 }
 
-/// What a node that was let in hears from the cluster. It comes as soon as a leader can reach this node.
+/// Waits for the cluster's state on a joining node. It arrives as soon as a leader can reach this node.
 async fn first_state(group: &Group) -> control::Birth {
     let mut views = group.watch();
     loop {

@@ -3,15 +3,16 @@
 use ringfort_base::time;
 use ringfort_store::marks::MarksFile;
 
-/// Each start is higher than all before, also in a directory that was put back from a copy, as long as the clock was not:
-/// else the others take it for the copy that it is, and it has to wait until they have forgotten the incarnation of before. In
-/// milliseconds, because who is left of two starts soon after the other.
+/// A number higher than that of every earlier start. The wall clock ensures this even in a directory restored from a
+/// copy, unless the clock was set back too. Otherwise the peers take the node for a copy, and it must wait until they
+/// have forgotten the previous incarnation. It counts milliseconds, because the survivor of two duplicates starts soon
+/// after the other.
 pub(super) fn next_start(marks: &MarksFile) -> u64 {
     let counted = marks.read(|marks| marks.starts).saturating_add(1);
     counted.max(time::wall_ms())
 }
 
-/// Writes it down, so that the next one is higher.
+/// Saves the number, so that the next one is higher.
 pub(super) fn note_start(marks: &MarksFile, start: u64) {
     if let Err(error) = marks.change(|marks| marks.starts = start) {
         tracing::warn!(%error, "this start could not be counted; others may take this node for the one before");

@@ -1,8 +1,8 @@
 //! Lets a cluster of one that never stored anything join another cluster. A package starts the service, and so founds
 //! such a cluster, before anybody can give it an invite.
 //!
-//! 1. The machine knocks, and keeps what it is given in [`STAGED`]. If it is not let in, it is what it was.
-//! 2. `node.json` is renamed to [`GIVEN_UP`]. This one step decides.
+//! 1. The machine sends a join request, and saves its new identity in [`STAGED`]. A refusal changes nothing.
+//! 2. `node.json` is renamed to [`GIVEN_UP`]. This step is the commit point.
 //! 3. The old files are removed and the new identity is copied in, its `node.json` last. A start after a crash repeats
 //!    this step, with or without a token.
 
@@ -21,7 +21,7 @@ use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::Identity;
 use ringfort_store::journal::superblock;
 
-/// In the data directory: the identity in the new cluster, until it is in its place.
+/// A subdirectory that holds the identity in the new cluster until it is installed.
 const STAGED: &str = "joining";
 const WHO: &str = "node.json";
 const GIVEN_UP: &str = "node.given-up";
@@ -56,7 +56,8 @@ pub(super) async fn join_instead(
     Ok(joined)
 }
 
-/// Ends a change of cluster that was decided, and removes what is left of any other. To be called before the identity is read.
+/// Completes a change of cluster that was decided, and cleans up after one that was not. Call it before the identity is
+/// read.
 pub(super) fn finish(dir: &DataDir) -> Result<(), NodeOpenError> {
     let staged = dir.path().join(STAGED);
     let identity = dir.sub("identity");
@@ -65,8 +66,8 @@ pub(super) fn finish(dir: &DataDir) -> Result<(), NodeOpenError> {
     }
     let is_there = |dir: &Path, name: &str| dir.join(name).try_exists().map_err(failed);
     if !is_there(&identity, GIVEN_UP)? {
-        // The keys of a cluster that this node is not in must go. The nonce stays: after a lost answer, the cluster knows
-        // the machine again by it.
+        // Remove the keys of a cluster that this node has not joined. The nonce stays, so that the cluster recognises
+        // the machine after a lost response.
         return empty(&staged, |name| name == NONCE_FILE).map_err(failed);
     }
     if !is_there(&identity, WHO)? {
@@ -96,7 +97,7 @@ fn replace(dir: &DataDir, staged: &Path) -> io::Result<()> {
     data_dir::write_whole(&identity.join(WHO), &who)
 }
 
-/// Why this node must stay in its cluster, if it must. In doubt it stays.
+/// Why this node must stay in its cluster, if it must. If in doubt, it stays.
 fn what_it_holds(dir: &DataDir, known: &Identity) -> Option<&'static str> {
     if known.joined {
         return Some("that cluster has other machines");
@@ -111,7 +112,7 @@ fn what_it_holds(dir: &DataDir, known: &Identity) -> Option<&'static str> {
 }
 
 fn use_of(state: &State) -> Option<&'static str> {
-    // Numbers are never given twice, so they also tell of buckets and members that are gone.
+    // Ids are never reused, so the counters also reveal removed buckets and members.
     let uses = [
         (state.generation > 0, "its settings were recovered"),
         (state.next_node > 2, "that cluster has or had other machines"),
@@ -125,7 +126,7 @@ fn use_of(state: &State) -> Option<&'static str> {
     uses.into_iter().find_map(|(is_so, words)| is_so.then_some(words))
 }
 
-/// A token that stayed would keep this node from starting as what it is.
+/// A token that stayed would keep this node from starting in its own cluster.
 fn forget_token(dir: &DataDir) {
     let path = dir.path().join(JOIN_FILE);
     match fs::remove_file(&path) {
