@@ -1,5 +1,5 @@
-//! A request takes a slot only when its whole body has arrived: a thousand clients that send theirs byte by byte would
-//! otherwise keep everyone else out. A body fails if its sender loses access while it arrives, or passes its share.
+//! Gives each request a slot, but only once its whole body has arrived. Otherwise a thousand clients that send byte by
+//! byte would keep everyone else out. A body fails if its sender loses access or exceeds its share while it arrives.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -26,15 +26,15 @@ use ringfort_runtime::error::NodeError;
 
 pub mod download;
 
-/// What a request holds until its answer is made.
+/// What a request holds until its response is ready.
 pub struct Held {
     _slot: Option<Slot>,
-    /// For a slot that is taken with the end of the body, which may be after this is gone.
+    /// Receives the slot at the end of the body, which may be after this struct is dropped.
     shelf: Option<Shelf>,
     _open: Option<Part>,
 }
 
-/// Where the slot is put once the body has come, with the body's part of a share.
+/// Holds the slot once the body has arrived, with the body's part of a share.
 type Shelf = Arc<Mutex<Option<(Slot, Option<Metered>)>>>;
 
 impl Drop for Held {
@@ -45,16 +45,13 @@ impl Drop for Held {
     }
 }
 
-/// Takes a slot for a request: now if it has no body to wait for, else at the end of the body, which then fails with
-/// [`NodeError::Busy`] if no slot comes free in time.
-///
-/// # Errors
-/// [`NodeError::Busy`], or the caller has used up its share.
+/// Takes a slot for a request: at once if it has no body, or else at the end of the body. The body then fails with
+/// [`NodeError::Busy`] if no slot is free in time.
 pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Result<Held, NodeError> {
     let share = request.extensions().get().and_then(|caller: &Caller| caller.share.clone());
     let open = share.as_ref().map(|share| share.take(Pool::Requests, 1)).transpose()?;
     if let Some(share) = share.as_ref().filter(|_| route.method != "GET") {
-        // The answer to a write cannot be refused, so earlier ones may have overdrawn the share.
+        // The response to a write cannot be refused, so earlier ones may have overdrawn the share.
         share.take(Pool::Answers, 0)?;
         if !share.is_of_device() {
             share.set_volume(node.configuration.now().token_volume);
@@ -71,7 +68,7 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
         };
         return Ok(Held { _slot: Some(slot), shelf: None, _open: open });
     }
-    // Both are asked again when the body has come; now, because nobody should send one for nothing.
+    // Both are checked again at the end of the body. This early check saves the client from sending it in vain.
     writer.map_or(Ok(()), Share::check_volume)?;
     if node.permits.is_full() {
         return Err(NodeError::Busy);
@@ -91,13 +88,14 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
     Ok(Held { _slot: None, shelf: Some(shelf), _open: open })
 }
 
-/// A large answer's part of a share. It goes out with the response, and stays until the last byte is taken.
+/// A large response's part of a share. It is held until the client has read the last byte.
 #[derive(Clone)]
 pub(super) struct AnswerPart {
     _part: Arc<Part>,
 }
 
-/// Counts a large answer in the caller's share. Only a read is refused for it: anything else has taken effect.
+/// Counts a large response in the caller's share. Only a read can be refused here, because anything else has taken
+/// effect.
 pub(super) fn meter_answer(share: &Arc<Share>, route: &Route, mut response: Response) -> Response {
     let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BYTES) else { return response };
@@ -116,7 +114,7 @@ struct Metered {
     small: Part,
     large: Part,
     bytes: usize,
-    /// Of a write that has not counted against the volume yet.
+    /// Set for a write that has not been counted against the volume yet.
     key_bytes: Option<usize>,
 }
 

@@ -17,10 +17,10 @@ use crate::problem::Problem;
 use ringfort_base::limits::{ANSWER_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BYTES};
 use ringfort_runtime::error::NodeError;
 
-/// The body of an answer.
+/// The body of a response.
 pub struct Answer {
     body: Body,
-    /// What came of the body and was not handed on.
+    /// Bytes read from `body` and not yet passed on.
     rest: Bytes,
     piece_bytes: usize,
     exchange: Exchange,
@@ -28,7 +28,7 @@ pub struct Answer {
     _of_share: Option<AnswerPart>,
 }
 
-/// Makes an answer ready to go out, with room for it in memory; 503 instead where there is none.
+/// Reserves memory for a response and wraps its body. Returns a 503 instead if there is no memory.
 pub async fn hand_over(
     connections: &ConnectionTable,
     exchange: Exchange,

@@ -1,5 +1,5 @@
-//! Request bodies within limits: refused by their announced length before a byte is read, cut off where they lie, and
-//! never more of them in memory than the node has room for.
+//! Reads request bodies within limits. A body is refused by its announced length before any byte is read, and cut off
+//! if it exceeds the limit anyway. Bodies in memory never exceed the node's budget.
 
 use std::io;
 use std::pin::Pin;
@@ -22,43 +22,36 @@ use ringfort_runtime::admission::Permit;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{drill, worker};
 
-/// Time between two pieces of a request's body; a slower sender holds memory for nothing.
+/// The longest gap between two pieces of a body. A slower sender holds memory for nothing.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same on a slow line, whose queue may hold many seconds and which then loses packets.
+/// The same for a slow line, which may queue many seconds of data and then lose packets.
 const SLOW_LINE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a request's body may take before its rate is judged: small ones over a bad radio come in bursts.
+/// How long a body may take before its rate is checked. Small bodies arrive in bursts over a bad radio link.
 const BODY_GRACE: Duration = Duration::from_secs(20);
-/// Bytes a second of a request's body after [`BODY_GRACE`]: a third of what the slowest radio in use (NB-IoT) sends.
+/// The minimum rate of a body after [`BODY_GRACE`]: a third of what the slowest radio in use (NB-IoT) sends.
 const BODY_BYTES_PER_S_MIN: u64 = 1024;
-/// Bytes of a JSON request document (bucket, token, user): far above any honest one.
+/// The size limit of a JSON request document (bucket, token, user), far above any real one.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
-/// Nesting of a JSON request document.
 const JSON_DEPTH_MAX: usize = 64;
 
 /// Pieces of a streamed body waiting for a slow consumer.
 const PIECES_AHEAD: usize = 4;
-/// Bytes after which an announced length is believed, and memory for all of it is taken at once.
+/// After this many bytes the announced length is trusted, and memory for all of it is allocated at once.
 const TRUSTED_BYTES: usize = 64 * 1024;
 
-/// A body read whole; its room is given back when dropped.
+/// A complete body. Its memory permits are released when it is dropped.
 pub struct Whole {
-    /// The bytes.
     pub bytes: Bytes,
     _room: Vec<Permit>,
 }
 
-/// Reads a body of at most `max` bytes. Room is taken as it comes: who announces much and sends little holds little.
-///
-/// # Errors
-/// 413, 503, 408, or 400 where the client broke off.
+/// Reads a body of at most `max` bytes. Memory is reserved as bytes arrive, so a client that announces much and sends
+/// little holds little. Fails with 413, 503, 408, or 400 if the client disconnects.
 pub async fn whole(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> Result<Whole, Problem> {
     read_whole(node, headers, Arriving::new(body), max).await
 }
 
-/// The same at any rate, from a sender that is known and may be behind a very slow line.
-///
-/// # Errors
-/// As [`whole`].
+/// [`whole`] without a minimum rate, for a known sender that may be behind a very slow line.
 pub async fn whole_at_any_rate(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> Result<Whole, Problem> {
     read_whole(node, headers, Arriving { rest: Some(SLOW_LINE_STALL_TIMEOUT), ..Arriving::new(body) }, max).await
 }
@@ -83,7 +76,7 @@ async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, ma
         if all.len() < TRUSTED_BYTES && all.len() + piece.len() >= TRUSTED_BYTES {
             all.reserve_exact(announced.saturating_sub(all.len()));
         }
-        // A small body mostly is one piece with a buffer of its own, which is then taken over.
+        // A small body is usually one piece with its own buffer, which is reused.
         if all.is_empty() && piece.len() == announced && piece.is_unique() {
             all = piece.into();
             all.shrink_to_fit();
@@ -94,10 +87,7 @@ async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, ma
     Ok(Whole { bytes: all.into(), _room: room })
 }
 
-/// The same of a few KiB, where nobody counts what is on its way.
-///
-/// # Errors
-/// 413, 408, 400.
+/// Reads a body of a few KiB without reserving memory for it.
 pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
     let mut arriving = Arriving::new(body);
     let mut all = Vec::new();
@@ -122,12 +112,12 @@ fn too_large(max: usize) -> Problem {
     )
 }
 
-/// A body on its way in, at a least rate.
+/// An incoming body, with its minimum rate enforced.
 struct Arriving {
     body: Body,
     began: Instant,
     came: u64,
-    /// Where it may rest longer than others, and then at any rate.
+    /// If set, the longest gap between two pieces. No minimum rate applies then.
     rest: Option<Duration>,
 }
 
@@ -136,7 +126,6 @@ impl Arriving {
         Self { body, began: time::mono(), came: 0, rest: None }
     }
 
-    /// The next bytes; `None` at the end.
     async fn next_piece(&mut self) -> Result<Option<Bytes>, Problem> {
         loop {
             let frame = match std::future::poll_fn(|context| Poll::Ready(Pin::new(&mut self.body).poll_frame(context)))
@@ -146,7 +135,7 @@ impl Arriving {
                 Poll::Pending => timeout(self.patience(), self.body.frame()).await.map_err(|_elapsed| too_slow())?,
             };
             let Some(frame) = frame else { return Ok(None) };
-            // Trailers carry nothing we want, and frames without bytes are not progress.
+            // Trailers are ignored, and empty frames are not progress.
             if let Ok(bytes) = frame.map_err(broken)?.into_data()
                 && !bytes.is_empty()
             {
@@ -156,7 +145,7 @@ impl Arriving {
         }
     }
 
-    /// How long the next bytes may take. With their rate too low there is no time left.
+    /// How long the next bytes may take. Zero if the rate is already too low.
     fn patience(&self) -> Duration {
         if let Some(rest) = self.rest {
             return rest;
@@ -183,7 +172,7 @@ fn broken(error: axum::Error) -> Problem {
     }
 }
 
-/// Passes a body on piece by piece through a bounded channel. It may rest for so long on its way.
+/// Passes a body on piece by piece through a bounded channel. `rest` is the longest gap between two pieces.
 #[must_use]
 pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
     let (to, pieces) = mpsc::channel(PIECES_AHEAD);
@@ -194,7 +183,7 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
             let piece = match arriving.next_piece().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // All of it came, and its work, which is long, has a place of its own.
+                // The whole body has arrived. The long job that reads it has its own permit and needs no slot.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
@@ -207,10 +196,8 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
     pieces
 }
 
-/// Reads a JSON request document.
-///
-/// # Errors
-/// 413, or 400 with line and column for what is not JSON, or 422 naming the field that is unknown or of a wrong type.
+/// Reads a JSON request document. Fails with 413, with a 400 that gives line and column of invalid JSON, or with a 422
+/// that names an unknown or mistyped field.
 pub async fn document<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {
     let whole = whole(node, headers, body, DOCUMENT_BYTES_MAX).await?;
     let bytes = if whole.bytes.is_empty() { &b"{}"[..] } else { &whole.bytes };
@@ -218,21 +205,18 @@ pub async fn document<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, bod
     from_json(bytes)
 }
 
-/// Parses a JSON request document.
-///
-/// # Errors
-/// As [`document`].
+/// Parses a JSON request document. Fails like [`document`].
 pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     check_depth(bytes)?;
     serde_json::from_slice(bytes).map_err(|error| {
-        // serde_json counts a repeated field as a matter of content; which of the two is meant is one of form.
+        // serde_json reports a repeated field as a data error. It is ambiguous, so it counts as bad syntax here.
         let repeated = error.to_string().starts_with("duplicate field");
-        // And another kind of value where a word is expected as one of form, though it is JSON.
+        // It reports another type in place of an enum's name as a syntax error, although the JSON is valid.
         let other_kind =
             || error.to_string().starts_with("expected value") && serde_json::from_slice::<IgnoredAny>(bytes).is_ok();
         if (error.is_data() || other_kind()) && !repeated {
             let text = error.to_string();
-            // What is missing or unknown is named already.
+            // The messages for missing and unknown fields already name them.
             let unnamed = ["invalid", "unknown variant", "expected"].iter().any(|begin| text.starts_with(begin));
             let field = field_at(bytes, error.line(), error.column()).filter(|_| unnamed);
             let field = field.map(|name| format!("`{name}`: ")).unwrap_or_default();
@@ -243,7 +227,7 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
     })
 }
 
-/// The field whose value stands at a place: the last name before it.
+/// The field whose value is at this position: the last name before it.
 fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
     let lines: usize = bytes.split_inclusive(|byte| *byte == b'\n').take(line.saturating_sub(1)).map(<[u8]>::len).sum();
     let before = bytes.get(..(lines + column).min(bytes.len()))?;
@@ -253,7 +237,7 @@ fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
     std::str::from_utf8(name).ok().map(|name| name.escape_default().to_string())
 }
 
-/// Where the last colon is that is not within a text.
+/// The position of the last colon outside a string.
 fn colon_behind_a_name(bytes: &[u8]) -> Option<usize> {
     let mut in_text = false;
     let mut escaped = false;
@@ -270,10 +254,10 @@ fn colon_behind_a_name(bytes: &[u8]) -> Option<usize> {
     colon
 }
 
-/// Refuses NULs in the texts of a document of our own: names that end early for whoever reads them in C.
+/// Refuses NULs in the strings of a request document, because a reader written in C would truncate such a name.
 fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL: &[u8] = b"\\u0000";
-    // An escaped backslash in front would make it something else, which is as little of a name.
+    // This also matches after an escaped backslash, but that is no valid name either.
     let Some(at) = bytes.windows(NUL.len()).position(|six| six == NUL) else { return Ok(()) };
     let before = bytes.get(..at).unwrap_or_default();
     let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;

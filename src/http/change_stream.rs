@@ -1,4 +1,4 @@
-//! Sends changes as server-sent events, with a beat, until the client loses its access or should go to another node.
+//! Sends changes as server-sent events, with a heartbeat, until the client loses access or should move to another node.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -18,16 +18,15 @@ use ringfort_runtime::admission::WaitPlace;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// A client that hears nothing for a few beats knows that its connection is dead.
+/// A client that receives nothing for a few beats knows that its connection is dead.
 const BEAT: Duration = Duration::from_secs(5);
 /// Events that are ready share one write, up to this size.
 const PIECE_BYTES: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RETRY: &str = "retry: 1000\n\n";
 
-/// What a stream sends.
 pub trait Source: Send + 'static {
-    /// Waits for at least one event, and returns it in the format of the wire. Dropping the future must lose none.
+    /// Waits for at least one event, and returns it in wire format. Dropping the future must lose none.
     fn next(&mut self) -> impl Future<Output = String> + Send;
 }
 
@@ -62,8 +61,7 @@ struct Stream<S> {
     _place: WaitPlace,
 }
 
-/// # Errors
-/// A 503 where too many clients wait at this node, and a 429 where a device has used up its share.
+/// Fails with 503 if too many clients wait at this node, and with 429 if a device has used up its share.
 pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
     let place = node.permits.enter_long_poll(&caller)?;
     let mut beats = tokio::time::interval_at(Instant::now() + BEAT, BEAT);
@@ -87,7 +85,7 @@ impl<S: Source> Stream<S> {
             _ = beats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": time::rfc3339(time::wall_ms()) }))),
             piece = source.next() => Some(piece),
         };
-        // Again, because a token also ends by the clock.
+        // Check again, because a token can also expire.
         let end = match (node.control.recheck(caller), piece) {
             (Ok(()), Some(piece)) => return (piece, true),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),

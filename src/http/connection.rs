@@ -11,24 +11,23 @@ use tokio::sync::Notify;
 use ringfort_base::limits::{ANSWER_PATIENCE, KEEP_ALIVE_TIMEOUT};
 use ringfort_base::time;
 
-/// How long a reader may take nothing of an answer that is ready for it before its connection is cut.
+/// How long a client may read nothing of a ready response before its connection is cut.
 const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes a second that a reader must take of an answer once it has kept it waiting for [`ANSWER_STALL_TIMEOUT`] in all.
+/// The minimum read rate once a client has kept a response waiting for [`ANSWER_STALL_TIMEOUT`] in total.
 const ANSWER_BYTES_PER_S_MIN: u64 = 1024;
 
 /// Why a connection has to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overstayed {
-    /// It rested for too long; it may say goodbye.
+    /// It was idle for too long, and may close gracefully.
     Resting,
-    /// Its reader took too little, or its place is needed.
+    /// Its client read too slowly, or its slot is needed.
     Cut,
 }
 
-/// A connection.
 pub struct OpenConnection {
     state: Mutex<State>,
-    /// How often all that was to be said so far was out.
+    /// How often all pending output has been flushed.
     flushes: AtomicU64,
     sent_away: AtomicBool,
     changed: Notify,
@@ -38,9 +37,9 @@ struct State {
     next: u64,
     /// When the last request ended.
     rests_since: Instant,
-    /// As [`OpenConnection::flushes`] was then; none before the first.
+    /// The value of [`OpenConnection::flushes`] at that time. `None` before the first request ends.
     ended_at: Option<u64>,
-    /// One, or a few on a connection of HTTP/2.
+    /// The open requests: one, or several with HTTP/2.
     exchanges: Vec<(u64, Reader)>,
 }
 
@@ -50,21 +49,21 @@ impl State {
     }
 }
 
-/// How the reader of one answer fares.
+/// The client's progress in reading one response.
 #[derive(Default)]
 struct Reader {
-    /// Since when it owes taking what was handed to it.
+    /// Since when bytes have been waiting for it.
     owes_since: Option<Instant>,
-    /// How long it kept us waiting before.
+    /// The total of its earlier waits.
     waited: Duration,
-    /// Bytes it took.
+    /// Bytes that it has read.
     taken: u64,
     /// Bytes handed to it.
     handed: u64,
 }
 
 impl Reader {
-    /// How long it may let us wait now.
+    /// How long its current wait may last.
     fn patience(&self) -> Duration {
         let earned = Duration::from_secs(self.taken / ANSWER_BYTES_PER_S_MIN);
         ANSWER_STALL_TIMEOUT.min((ANSWER_STALL_TIMEOUT + earned).saturating_sub(self.waited))
@@ -72,7 +71,6 @@ impl Reader {
 }
 
 impl OpenConnection {
-    /// Came just now, without a request so far.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         let state = State { next: 0, rests_since: now, ended_at: None, exchanges: Vec::new() };
@@ -88,7 +86,7 @@ impl OpenConnection {
         self.state.lock()
     }
 
-    /// A request begins; it ends when this is dropped.
+    /// Begins a request, which ends when the result is dropped.
     #[must_use]
     pub fn begin(self: &Arc<Self>) -> Exchange {
         let mut state = self.state();
@@ -99,19 +97,19 @@ impl OpenConnection {
         Exchange { connection: Arc::clone(self), number }
     }
 
-    /// Since when there is no request, if there is none.
+    /// Since when the connection has had no request. `None` while it has one.
     #[must_use]
     pub fn idle_since(&self) -> Option<Instant> {
         let state = self.state();
         state.exchanges.is_empty().then_some(state.rests_since)
     }
 
-    /// All that was to be said so far is out. Called by the connection's one owner only.
+    /// Notes that all pending output is flushed. Only the task that owns the connection may call it.
     pub fn flushed(&self) {
         self.flushes.store(self.flushes.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Whether all answers are out, to the last byte: what is said now answers no request that was begun.
+    /// Whether every response is flushed to its last byte, so that new output belongs to no request that has begun.
     #[must_use]
     pub fn is_answered(&self) -> bool {
         let state = self.state();
@@ -127,7 +125,7 @@ impl OpenConnection {
         self.state().exchanges.iter().any(|(_, reader)| reader.owes_since.is_some())
     }
 
-    /// Since when a reader has kept us waiting past all patience, if one has.
+    /// Since when a response has been waiting for the client, if that is at least [`ANSWER_PATIENCE`].
     #[must_use]
     pub fn stalls_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
@@ -135,25 +133,24 @@ impl OpenConnection {
         oldest.filter(|since| now.saturating_duration_since(*since) >= ANSWER_PATIENCE)
     }
 
-    /// Since when nothing has been done here that would be lost, if so.
+    /// Since when the connection has been idle or stalled, so that closing it loses no work.
     #[must_use]
     pub fn rests_since(&self, now: Instant) -> Option<Instant> {
         self.idle_since().or_else(|| self.stalls_since(now))
     }
 
-    /// Its place is needed.
+    /// Closes the connection because its slot or memory is needed.
     pub fn send_away(&self) {
         self.sent_away.store(true, Ordering::Relaxed);
         self.changed.notify_one();
     }
 
-    /// Whether it was sent away.
     #[must_use]
     pub fn is_sent_away(&self) -> bool {
         self.sent_away.load(Ordering::Relaxed)
     }
 
-    /// When it will have overstayed if nothing happens, and how. `None` while it waits for us.
+    /// When and how it times out if nothing happens. `None` while the client waits for the server.
     fn overstays_at(&self) -> Option<(Instant, Overstayed)> {
         let state = self.state();
         if state.exchanges.is_empty() {
@@ -163,7 +160,7 @@ impl OpenConnection {
         readers.min().map(|at| (at, Overstayed::Cut))
     }
 
-    /// Returns when it has overstayed or was sent away.
+    /// Returns when the connection has timed out or was sent away.
     pub async fn overstayed(&self) -> Overstayed {
         loop {
             if self.is_sent_away() {
@@ -173,7 +170,7 @@ impl OpenConnection {
             let wait = match self.overstays_at() {
                 Some((at, how)) if at <= now => return how,
                 Some((at, _)) => at.saturating_duration_since(now),
-                // Whatever begins now does not overstay before.
+                // No timeout that starts now can expire sooner.
                 None => ANSWER_STALL_TIMEOUT,
             };
             tokio::select! {
@@ -184,14 +181,14 @@ impl OpenConnection {
     }
 }
 
-/// A request and its answer, until the last of it is handed on.
+/// A request and its response, until the last byte is passed on.
 pub struct Exchange {
     connection: Arc<OpenConnection>,
     number: u64,
 }
 
 impl Exchange {
-    /// So many bytes are ready for the reader.
+    /// Notes that this many bytes are ready for the client.
     pub fn hand_out(&self, bytes: u64) {
         let now = time::mono();
         if let Some(reader) = self.connection.state().reader(self.number) {
@@ -200,7 +197,7 @@ impl Exchange {
         }
     }
 
-    /// The reader took them and waits for more.
+    /// Notes that the client has read them.
     pub fn taken(&self) {
         if let Some(reader) = self.connection.state().reader(self.number)
             && let Some(since) = reader.owes_since.take()
@@ -217,7 +214,7 @@ impl Drop for Exchange {
         let mut state = self.connection.state();
         state.exchanges.retain(|(number, _)| *number != self.number);
         state.rests_since = now;
-        // Its last bytes may still be on their way to the stream.
+        // The last bytes may not be flushed yet.
         state.ended_at = Some(self.connection.flushes.load(Ordering::Relaxed));
     }
 }
@@ -271,7 +268,7 @@ mod tests {
         exchange.taken();
         assert_eq!(connection.overstays_at(), None);
 
-        // One byte every 20 seconds: never a stall that is too long, and far too slow.
+        // One byte every 20 seconds: no single stall is too long, but the rate is far too low.
         let mut reader = super::Reader::default();
         for _ in 0..3 {
             reader.waited += Duration::from_secs(20);

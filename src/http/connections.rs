@@ -15,26 +15,24 @@ use crate::connection::OpenConnection;
 use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_PATIENCE};
 use ringfort_base::time;
 
-/// Answers waiting at once for room among those in flight; each is in memory already.
+/// Responses that may wait for the memory budget at once. Each is already in memory.
 const ANSWERS_WAITING_MAX: usize = 32;
 
-/// One in so many connections makes room at once: choosing them means looking at all.
+/// One in this many connections is closed at a time, because choosing them scans all.
 const LEAVE_ONE_IN: usize = 150;
-/// Readers cut at once for the room that their answers take.
+/// Stalled readers that are cut at a time to free the memory of their responses.
 const CUT_AT_ONCE: usize = 8;
 
-/// Where a connection comes from, as one party.
+/// The source of a connection, for the limit per address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
     Loopback,
-    /// An IPv4 address.
     V4(u32),
-    /// An IPv6 network of 64 bits: what one customer of a provider gets, to change addresses in at will.
+    /// An IPv6 /64 network. One customer of a provider gets it, and can change addresses within it at will.
     V6(u64),
 }
 
 impl Origin {
-    /// Of an address.
     #[must_use]
     pub fn of(address: IpAddr) -> Self {
         match address.to_canonical() {
@@ -48,7 +46,7 @@ impl Origin {
     }
 }
 
-/// All connections of a node's listeners, the control socket's not among them.
+/// The connections of a node's listeners. The control socket has its own table.
 #[derive(Clone)]
 pub struct ConnectionTable(Arc<Shared>);
 
@@ -67,7 +65,7 @@ struct OpenConnections {
     by_origin: BTreeMap<Origin, BTreeMap<u64, Arc<OpenConnection>>>,
 }
 
-/// A place of a connection, given back when dropped.
+/// A connection's entry in the table, released when dropped.
 pub struct ConnectionSlot {
     connections: ConnectionTable,
     origin: Origin,
@@ -105,8 +103,8 @@ impl ConnectionTable {
         self.0.open.lock()
     }
 
-    /// A place for a newcomer, made by sending away whoever rested longest where there is none. `None` where everyone
-    /// from its address is busy, and there are as many as may be.
+    /// A slot for a new connection. If none is free, the longest idle connections are closed. `None` if the address is
+    /// at its limit and all its connections are busy.
     pub async fn admit(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let origin = Origin::of(address);
         self.make_room_at(origin)?;
@@ -138,7 +136,7 @@ impl ConnectionTable {
                 return Some(place);
             }
             self.make_room();
-            // They go as soon as they are scheduled; where all were busy, somebody rests before long.
+            // Evicted connections close as soon as their tasks run. If all were busy, one will soon be idle.
             match timeout(ANSWER_PATIENCE, Arc::clone(&self.0.places).acquire_owned()).await {
                 Ok(place) => return place.ok(),
                 Err(_elapsed) => {}
@@ -164,8 +162,8 @@ impl ConnectionTable {
         }
     }
 
-    /// Room in memory for an answer of so many bytes. Where there is none, the readers that let theirs wait longest are
-    /// cut. `None` where that did not help in time.
+    /// Reserves memory for a response. If there is none, the longest stalled readers are cut. `None` if that does not
+    /// help in time.
     pub async fn room_for(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes.min(ANSWER_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
         if let Ok(room) = Arc::clone(&self.0.answers).try_acquire_many_owned(bytes) {
@@ -192,7 +190,7 @@ impl ConnectionTable {
         slow.into_iter().take(CUT_AT_ONCE).for_each(|(_, connection)| connection.send_away());
     }
 
-    /// Returns when nobody is here any more and nobody can come.
+    /// Returns when all connections have closed.
     pub async fn emptied(&self) {
         let all = u32::try_from(self.0.max).unwrap_or(u32::MAX);
         let _all = self.0.places.acquire_many(all).await;
@@ -230,7 +228,7 @@ mod tests {
         for _ in 0..CONNECTIONS_PER_ADDRESS {
             slots.push(connections.admit(address("192.0.2.1")).await.unwrap());
         }
-        // The first is busy, so it is the second that goes.
+        // The first is busy, so the second is closed.
         let _busy = slots[0].connection.begin();
         let _newcomer = connections.admit(address("192.0.2.1")).await.unwrap();
         let gone = |at: usize| slots[at].connection.is_sent_away();

@@ -24,7 +24,7 @@ use crate::{answer, cors, tls};
 use ringfort_base::{pulse, time};
 use ringfort_runtime::worker;
 
-/// The last that a `Date` can name: its years have four digits.
+/// The latest time that `Date` can express with a four-digit year.
 const DATE_MS_MAX: u64 = 253_402_300_799_999;
 
 /// What all requests of a connection have in common.
@@ -33,17 +33,17 @@ pub(super) struct Conversation {
     pub(super) connections: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     pub(super) peer: Peer,
-    /// As it was when the connection came.
+    /// How often the process had paused when the connection was accepted.
     pub(super) standstills: u64,
 }
 
 impl Conversation {
-    /// Answers one request. It counts as begun at once.
+    /// Answers one request. It counts as begun at once, before the future is polled.
     pub(super) fn answer(
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<Answer>>> + Send + use<> {
-        // It may have waited since before the process stood still; the owner waits as long as it takes.
+        // The request may have been waiting since before the process paused. Only the owner waits that long.
         let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
         let exchange = self.connection.begin();
         let version = request.version();
@@ -56,7 +56,7 @@ impl Conversation {
                 return Err(io::Error::other("this process stood still; its connections of before are dropped"));
             }
             let origin = served.node().and_then(|node| cors::allowed_origin(node, &request));
-            // Boxed, as its state is large and would be moved from hand to hand.
+            // Boxed, because its state is large and would be moved several times.
             let answering: BoxFuture<'_, _> = Box::pin(served.answer(request));
             let response = answered(worker::named("request", answering)).await;
             // This may replace the response with a 503, which needs the headers below too.
@@ -73,7 +73,7 @@ impl Conversation {
     }
 }
 
-/// The present for `Date`. Hyper's own stands still after the clock was put back, until that is as late as before.
+/// The `Date` header. After the clock is set back, hyper's own stands still until the clock has caught up.
 fn date() -> HeaderValue {
     thread_local! {
         static LAST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
@@ -88,7 +88,7 @@ fn date() -> HeaderValue {
     })
 }
 
-/// A panic in a request ends that one, and no other of its connection.
+/// Turns a panic into a 500, so that the other requests of the connection continue.
 async fn answered(answering: impl Future<Output = Result<Response<Body>, Infallible>>) -> Response<Body> {
     match AssertUnwindSafe(answering).catch_unwind().await {
         Ok(Ok(response)) => response,
@@ -100,7 +100,7 @@ async fn answered(answering: impl Future<Output = Result<Response<Body>, Infalli
     }
 }
 
-/// Returns when a stop is asked for, or nobody can ask any more.
+/// Returns when a stop is requested, or the sender is gone.
 pub(super) async fn asked_to_stop(stop: &mut watch::Receiver<bool>) {
     let _nobody_left = stop.wait_for(|stop| *stop).await;
 }

@@ -1,6 +1,5 @@
-//! The session's cookie: ours alone. Over TLS its name begins with `__Host-`, which makes browsers
-//! keep it to this host, this path and TLS; on plain loopback, where cookies are shared by all ports of a machine, its
-//! name carries the cluster.
+//! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers restrict it to this host, this
+//! path and TLS. On plain loopback, where all ports of a machine share cookies, its name includes the cluster id.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
@@ -16,19 +15,18 @@ pub fn set(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&name(secure, cluster), secure, session.secret.reveal(), SESSION_TTL.as_secs())
 }
 
-/// `Set-Cookie` that takes it away.
+/// `Set-Cookie` that removes the session cookie.
 #[must_use]
 pub fn clear(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&name(secure, cluster), secure, "", 0)
 }
 
-/// The same for a session of a rescue console, which leaves that of the console as it was.
+/// `Set-Cookie` for a rescue console's session. It has its own name, so the normal session survives.
 #[must_use]
 pub fn set_rescue(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, session.secret.reveal(), SESSION_TTL.as_secs())
 }
 
-/// `Set-Cookie` that takes that away.
 #[must_use]
 pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, "", 0)
@@ -37,7 +35,7 @@ pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
 fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> HeaderValue {
     let end = if secure { "; Secure" } else { "" };
     let text = format!("{name}={value}; Max-Age={max_age_s}; {ATTRIBUTES}{end}");
-    // Base64url and our own words are always a header's text.
+    // Base64url and these constants are always a valid header value.
     let mut value = HeaderValue::from_str(&text).unwrap_or_else(|_never| HeaderValue::from_static(""));
     value.set_sensitive(true);
     value
@@ -51,12 +49,11 @@ fn rescue_name(secure: bool, cluster: ClusterId) -> String {
     format!("{}-rescue", name(secure, cluster))
 }
 
-/// The session's secret in a request. None where it is given twice: one of the two is not ours.
+/// The session's secret in a request. `None` if the cookie appears twice, because one of the two is not ours.
 pub(super) fn read(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<&str> {
     read_named(headers, &name(secure, cluster))
 }
 
-/// The same of a rescue console.
 pub(super) fn read_rescue(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<&str> {
     read_named(headers, &rescue_name(secure, cluster))
 }

@@ -7,13 +7,9 @@ use ringfort_diagnostics::crashes::view::CrashQuery;
 use ringfort_proto::diagnostics::crash::Kind;
 use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
 
-/// Names of the parameters.
 pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "regex"];
 
-/// Reads them; an empty one is none.
-///
-/// # Errors
-/// One that is no such thing, by name.
+/// An empty parameter counts as absent. An error names the invalid one.
 pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
     let bad = |detail: String| Problem::bad_request("bad_parameter", detail);
     let given = |name: &'static str| Ok::<_, Problem>(query.text(name)?.map(str::trim).filter(|text| !text.is_empty()));

@@ -5,12 +5,10 @@ use std::time::{Duration, Instant};
 
 use ringfort_base::time;
 
-/// HTTP/2 frames of the kinds PING and SETTINGS that a client may send within [`H2_CONTROL_FRAMES_EVERY`]; past it the
-/// connection ends. Each costs an answer and asks for nothing. An honest client sends one every few seconds, a proxy
-/// one with each request that it takes back: all streams of a connection every second are some 1,300; a flood is a
-/// hundred thousand.
+/// PING and SETTINGS frames that a client may send within [`H2_CONTROL_FRAMES_EVERY`] before its connection is closed.
+/// Each costs a reply and requests nothing. A normal client sends one every few seconds. A proxy sends one with each
+/// request that it cancels, which is about 1,300 if it cancels all streams every second. A flood is a hundred thousand.
 pub const H2_CONTROL_FRAMES_MAX: u32 = 4000;
-/// See [`H2_CONTROL_FRAMES_MAX`].
 const H2_CONTROL_FRAMES_EVERY: Duration = Duration::from_secs(10);
 
 /// ```text
@@ -21,10 +19,10 @@ const HEAD_BYTES: usize = 9;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 
-/// What a stream's number becomes: neither kind belongs to a stream, so this is an error of the connection.
+/// Set in the frame's stream id. Neither kind belongs to a stream, so this causes a connection error.
 const SPOILT: u8 = 1;
 
-/// Follows the bytes of one connection, from behind the preface.
+/// Follows the bytes of one connection, starting after the preface.
 #[derive(Debug, Default)]
 pub struct Frames {
     head: [u8; HEAD_BYTES],
@@ -36,7 +34,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Looks at bytes that came, and spoils the frame that is one too many.
+    /// Scans incoming bytes, and corrupts the first frame over the limit.
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
         while !rest.is_empty() && !self.over {
@@ -74,7 +72,7 @@ impl Frames {
     }
 }
 
-/// Frames within a while.
+/// The frames in the current window.
 #[derive(Debug, Default)]
 struct Count {
     since: Option<Instant>,
@@ -82,7 +80,7 @@ struct Count {
 }
 
 impl Count {
-    /// Counts one more.
+    /// Counts one frame.
     fn is_too_many(&mut self, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         if now.saturating_duration_since(since) >= H2_CONTROL_FRAMES_EVERY {
@@ -111,7 +109,7 @@ mod tests {
         [&len[1..], &[kind, 0, 0, 0, 0, 0], payload].concat()
     }
 
-    /// The bytes as they are read, coming in pieces of that size.
+    /// The bytes after inspection, if they arrive in pieces of this size.
     fn inspected(bytes: &[u8], piece: usize) -> Vec<u8> {
         let mut frames = Frames::default();
         let mut bytes = bytes.to_vec();
@@ -150,7 +148,7 @@ mod tests {
             assert!(!count.is_too_many(now));
             now += Duration::from_millis(100);
         }
-        // A burst is within the limit again after a while.
+        // The limit resets with each window.
         for _ in 0..3 {
             now += H2_CONTROL_FRAMES_EVERY;
             assert!((0..MAX).all(|_| !count.is_too_many(now)));

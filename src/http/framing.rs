@@ -6,7 +6,7 @@
 /// Bytes kept of a line: more than the longest name and number that matter.
 pub(super) const LINE_BYTES: usize = 64;
 
-/// What stands where the ambiguity was: never valid in a head or a chunk's size.
+/// The byte that overwrites an ambiguous line. It is never valid in a head or a chunk size.
 const SPOILT: u8 = 0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ enum State {
     ChunkData(u64),
     ChunkEnd,
     Trailers,
-    /// Something was spoilt: the connection ends.
+    /// A request was corrupted, and the connection ends.
     Over,
 }
 
@@ -27,10 +27,10 @@ enum State {
 #[derive(Debug)]
 pub struct Framing {
     state: State,
-    /// The line so far, its beginning only.
+    /// The start of the current line.
     line: Vec<u8>,
     line_len: usize,
-    /// Its last byte so far.
+    /// The last byte of the line so far.
     last: u8,
     length: Option<u64>,
     chunked: bool,
@@ -42,11 +42,11 @@ impl Default for Framing {
     }
 }
 
-/// This line leaves open where the request ends.
+/// The line makes the end of the request ambiguous.
 struct Ambiguous;
 
 impl Framing {
-    /// Looks at bytes that came, and spoils them where they are ambiguous.
+    /// Scans incoming bytes, and corrupts the first ambiguous line.
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
         while !rest.is_empty() && self.state != State::Over {
@@ -62,7 +62,7 @@ impl Framing {
         }
     }
 
-    /// Whether something was spoilt.
+    /// Whether a request was corrupted.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.state == State::Over
@@ -86,7 +86,7 @@ impl Framing {
         let Some(end) = end else { return rest.len() };
         let ended = if self.last == b'\r' { self.end_of_line() } else { Err(Ambiguous) };
         if ended.is_err() {
-            // Not the line end where it can be helped: hyper answers when the head's end is there.
+            // Spare the line ending if possible, because hyper answers only once it has the end of the head.
             let at = if matches!(rest.first(), Some(b'\r' | b'\n')) { end } else { 0 };
             if let Some(byte) = rest.get_mut(at) {
                 *byte = SPOILT;
@@ -128,7 +128,7 @@ impl Framing {
         Ok(())
     }
 
-    /// A field of the head: those two that say how long the body is.
+    /// Handles a header field. Only the two that give the body's length matter.
     fn field(&mut self) -> Result<(), Ambiguous> {
         let Some(colon) = self.line.iter().position(|byte| *byte == b':') else { return Ok(()) };
         let (name, value) = self.line.split_at_checked(colon).unwrap_or_default();
@@ -175,7 +175,7 @@ mod tests {
 
     use super::{Framing, State};
 
-    /// Whether something was spoilt, with the bytes coming in pieces of that size.
+    /// Whether anything is corrupted if the bytes arrive in pieces of this size.
     fn spoilt(text: &str, piece: usize) -> bool {
         let mut framing = Framing::default();
         let mut bytes = text.as_bytes().to_vec();

@@ -1,7 +1,6 @@
-//! In front of every handler: whether it is meant for us, who is calling, whether that is enough, a request slot,
-//! and the count afterwards.
-//! Deny by default: a route that is not in the table is not served. Who is calling is decided once, on the row that the
-//! path matched, in this order: the control socket, a bearer token, a session's cookie.
+//! The middleware in front of every handler. It checks the host, identifies the caller, checks its rights, takes a
+//! request slot, and counts the response. It denies by default: a route that is not in the table is not served. The
+//! caller is identified once, for the matched route, in this order: control socket, bearer token, session cookie.
 
 use std::net::IpAddr;
 use std::thread;
@@ -30,26 +29,25 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
 use ringfort_runtime::telemetry::Operation;
 
-/// A device in a tight loop ignores `Retry-After`. This wait keeps it from costing as much as its requests would.
+/// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as much as its requests
+/// would.
 const TOO_FAST_PAUSE: Duration = Duration::from_millis(200);
-/// Nodes in the header that sends a device elsewhere: enough that one of them is there, and within any client's head.
+/// Nodes listed in [`NODES`]: enough that one of them is up, and few enough for any client's header limit.
 const NODES_TOLD_MAX: usize = 4;
 
-/// Milliseconds since the node had contact with the control group, at least; there where that is longer than it should be.
+/// Milliseconds since the node's last contact with the control group. Sent only if that is too long ago.
 const CONTROL_AGE: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
 /// Where a device should go instead: URLs of nodes that serve, separated by commas, the best first.
 const NODES: HeaderName = HeaderName::from_static("ringfort-nodes");
 
-/// What the middleware knows.
 #[derive(Clone)]
 pub struct Gate {
     pub node: Node,
-    /// The rows of all route sets.
     pub table: Table,
 }
 
-/// Counts a request that panics as failed: it is answered further out, where nobody knows what it was.
+/// Counts a request that panics as a 500. The code that catches the panic does not know its operation.
 struct PanicCounter<'n> {
     node: &'n Node,
     operation: Operation,
@@ -65,7 +63,6 @@ impl Drop for PanicCounter<'_> {
     }
 }
 
-/// The middleware.
 pub async fn enter(State(gate): State<Gate>, request: Request, next: Next) -> Response {
     let started = time::mono();
     if let Err(problem) = host::check(&gate.node, &request) {
@@ -81,7 +78,7 @@ pub async fn enter(State(gate): State<Gate>, request: Request, next: Next) -> Re
 }
 
 impl Gate {
-    /// The same where the router is not needed.
+    /// Like [`enter`], for a request that bypasses the router.
     pub(super) async fn pass_directly(&self, row: Row, request: Request, answer: Direct) -> Response {
         let started = time::mono();
         match host::check(&self.node, &request) {
@@ -90,7 +87,7 @@ impl Gate {
         }
     }
 
-    /// Lets in who may, runs the handler and counts.
+    /// Admits the caller, runs the handler and counts the response.
     async fn pass(
         &self,
         row: Row,
@@ -106,7 +103,7 @@ impl Gate {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let entrance = admit(&gate.node, &mut request, route).await;
         let admitted = entrance.is_ok();
-        // A wait that the node chooses is no latency.
+        // A deliberate wait does not count as latency.
         let mut waited = if entrance.as_ref().is_err_and(is_too_fast) { TOO_FAST_PAUSE } else { Duration::ZERO };
         let asked = Asked::of(route, &request, from);
         let slot = match entrance {
@@ -164,7 +161,7 @@ fn is_too_fast(problem: &Problem) -> bool {
     problem.status == StatusCode::TOO_MANY_REQUESTS
 }
 
-/// Lets a caller in who may. Probes need no place: a node that is busy is not dead.
+/// Checks the caller's rights. Probes need no slot, so that a busy node does not look dead.
 async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entrance, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
     if route.need == Need::Site && bearer(request.headers()).is_some_and(|secret| node.site.admits(secret)) {
@@ -194,22 +191,22 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
     }
     request.extensions_mut().insert(caller);
     enough?;
-    // The owner is let in also when everyone else has to wait.
+    // The owner is admitted even when everyone else has to wait.
     let free = route.need == Need::Nothing || peer == Some(Peer::Local);
     Ok(if free { Entrance::Free } else { Entrance::Counted })
 }
 
-/// What a cut-off node knows of tokens and users is old: whoever is let in is told how old.
+/// Tells the caller how old a cut-off node's copy of tokens and users is.
 fn tell_age(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.age() {
-        // Rounded up: it is not older than it is said to be.
+        // Rounded up, so that the header never understates the age.
         let age_ms = u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
         response.headers_mut().insert(CONTROL_AGE, HeaderValue::from(age_ms));
     }
 }
 
-/// Where the caller's connection ends it asks whoever balances for the next one; a device that was let in is told where else
-/// to go. Nobody else: where the nodes are is not for strangers.
+/// Closes the connection, so that the client reconnects through its load balancer. An admitted device also gets the
+/// addresses of other nodes. Other callers do not, because strangers must not learn them.
 fn send_away(node: &Node, from: Option<IpAddr>, tell: bool, response: &mut Response) {
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     if !tell {
@@ -222,7 +219,6 @@ fn send_away(node: &Node, from: Option<IpAddr>, tell: bool, response: &mut Respo
     }
 }
 
-/// Who is calling.
 fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> Result<Caller, Problem> {
     if peer == Some(Peer::Local) {
         return Ok(Caller::local());
@@ -232,7 +228,7 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     let secure = peer.is_some_and(Peer::is_tls);
     let is_change = !request.method().is_safe();
     if need == Need::Nothing {
-        // Such as a sign-in: another page must not do it in a browser's name.
+        // For example a sign-in, which a foreign page must not make through a visitor's browser.
         if is_change {
             check_origin(request, secure)?;
         }
@@ -277,7 +273,7 @@ fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
     unauthorized(detail)
 }
 
-/// The answer to a device that is not let in.
+/// The refusal for a device that is not admitted.
 #[must_use]
 pub fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
     match why {
@@ -310,7 +306,7 @@ fn note_not_enough(node: &Node, caller: &Caller, route: &Route) {
     }
 }
 
-/// A change that a browser sends by itself must come from a page of our own, and be a form or document.
+/// A change that a browser can send without a token must come from one of our pages, and be a form or a JSON document.
 pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Problem> {
     let has_body = !request.body().is_end_stream();
     let cross = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
@@ -323,10 +319,10 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
     Ok(())
 }
 
-/// What every answer carries unless its handler knows better: no guessing of types, no path in a referrer, and nothing
-/// that was answered to somebody in particular in a cache.
+/// Adds the default security headers, unless the handler has set them: no type sniffing, no referrer for other sites,
+/// and no caching of private responses.
 pub(super) fn harden(response: &mut Response, cache: Option<HeaderValue>) {
-    // A 304 stands for the 200 that the client has: whatever else it says of caching would replace what that one said.
+    // A 304 stands for the client's cached 200, and a different `Cache-Control` would replace the cached one.
     let is_value = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
     let cache = if is_value { cache } else { Some(const { HeaderValue::from_static("no-store") }) };
     let headers = response.headers_mut();
@@ -344,14 +340,14 @@ fn cache_of(route: &Route) -> Option<HeaderValue> {
     if route.need == Need::Nothing {
         None
     } else if route.operation == Operation::Get {
-        // A value may be asked for again by its ETag.
+        // A client may revalidate a value by its ETag.
         Some(const { HeaderValue::from_static("private, no-cache") })
     } else {
         Some(const { HeaderValue::from_static("no-store") })
     }
 }
 
-/// Nothing is served under this path.
+/// The fallback for unknown paths.
 pub async fn not_here(State(gate): State<Gate>, request: Request) -> Response {
     let response = match host::check(&gate.node, &request) {
         Ok(()) => nothing_here(&gate, &request),
@@ -373,14 +369,15 @@ fn nothing_here(gate: &Gate, request: &Request) -> Response {
     response
 }
 
-/// Meant for another host: the document, whoever asks, as a page of ours would be one of that host's.
+/// The refusal for a wrong host. It is always the problem document, because an HTML page would run in that host's
+/// origin.
 pub(super) fn misdirected(problem: Problem) -> Response {
     let mut response = problem.into_response();
     harden(&mut response, None);
     response
 }
 
-/// The path is served, but not by this method.
+/// The response for a known path with the wrong method.
 fn not_so(gate: &Gate, path: &str, request: &Request) -> Response {
     let methods = gate.table.methods(path).join(", ");
     if let Some(response) = cors::preflight(&gate.node, request, &methods) {

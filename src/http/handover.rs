@@ -15,23 +15,23 @@ use rustix::net::{
 
 use ringfort_base::memory;
 
-/// Names both ends to a process that is started.
+/// The environment variable that passes both ends to a child process.
 pub const LISTENERS: &str = "RINGFORT_LISTENERS";
-/// More addresses than anybody listens at; a message takes 253.
+/// More than anyone configures. One message can carry 253 descriptors.
 const LISTENERS_MAX: usize = 64;
 
-/// The pair, for as long as this process lives.
+/// The socket pair, open for as long as this process runs.
 pub struct Pair(OwnedFd, OwnedFd);
 
 impl Pair {
-    /// Makes one that processes inherit; none where the system has none to give.
+    /// Creates a pair that child processes inherit. `None` if the system refuses.
     #[must_use]
     pub fn new() -> Option<Self> {
         let pair = socketpair(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::empty(), None);
         pair.ok().map(|(one, other)| Self(one, other))
     }
 
-    /// For [`LISTENERS`].
+    /// The value for [`LISTENERS`].
     #[must_use]
     pub fn names(&self) -> String {
         format!("{},{}", self.0.as_raw_fd(), self.1.as_raw_fd())
@@ -49,7 +49,7 @@ impl Pair {
     }
 }
 
-/// Leaves listeners for the next worker. Without a way to it they close, and it binds anew.
+/// Leaves listeners for the next worker. Without a socket pair they close, and that worker binds again.
 pub fn leave(listeners: &[OwnedFd]) {
     let Some(pair) = Pair::inherited() else { return };
     let fds: Vec<BorrowedFd<'_>> = listeners.iter().take(LISTENERS_MAX).map(AsFd::as_fd).collect();
@@ -61,7 +61,7 @@ pub fn leave(listeners: &[OwnedFd]) {
     }
 }
 
-/// Takes what a worker before this one left.
+/// Takes the listeners that the previous worker left.
 pub fn take() -> Vec<TcpListener> {
     let Some(pair) = Pair::inherited() else { return Vec::new() };
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];

@@ -16,20 +16,20 @@ use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
 
-/// Letters of a host and its port: the longest name of DNS, and a colon with five digits.
+/// The longest DNS name, plus a colon and five digits.
 const LETTERS_MAX: usize = 259;
 
-/// What a request says of the host that it is for.
+/// The host that a request names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Named<'r> {
-    /// Nothing: no browser, but an old probe.
+    /// No host: an old probe, never a browser.
     Nobody,
     One(&'r str),
-    /// Several that differ, or no text.
+    /// A repeated field, two different hosts, or one that is not text.
     Unclear,
 }
 
-/// HTTP/2 names it in the URI, HTTP/1 in a field, and a proxy's client in both.
+/// HTTP/2 names the host in the URI, HTTP/1 in a header, and a proxy's client in both.
 fn named<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Named<'r> {
     let mut fields = headers.get_all(header::HOST).iter();
     let field = fields.next().map(|value| value.to_str().ok());
@@ -44,10 +44,7 @@ fn named<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Named<'r> {
     }
 }
 
-/// Refuses a request over plain HTTP that names another host. Allocates nothing where it does not.
-///
-/// # Errors
-/// A 421 that says what to do.
+/// Refuses a plain HTTP request for another host with a 421. Allocates nothing on success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
     check_by(request, |name| node.configuration.is_called(name)).inspect_err(|problem| {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
@@ -60,10 +57,7 @@ pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
     })
 }
 
-/// The same for whoever is called otherwise.
-///
-/// # Errors
-/// As [`check`].
+/// [`check`] without a node. `is_called` recognises this machine's names.
 pub(super) fn check_by(request: &Request, is_called: impl Fn(&str) -> bool) -> Result<(), Problem> {
     if !matches!(request.extensions().get::<Peer>(), Some(Peer::Tcp(_))) {
         return Ok(());
@@ -88,19 +82,19 @@ fn is_ours(host: &str, is_called: impl Fn(&str) -> bool) -> bool {
         return address.parse::<Ipv6Addr>().is_ok() && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port));
     }
     let (name, port) = host.split_once(':').unwrap_or((host, ""));
-    // With a dot at its end it is the same name.
+    // A trailing dot does not change the name.
     let name = name.strip_suffix('.').unwrap_or(name);
     let known = || name.parse::<Ipv4Addr>().is_ok() || name.eq_ignore_ascii_case("localhost") || is_called(name);
     is_port(port) && !name.is_empty() && known()
 }
 
-/// Which one does not matter: it may have been forwarded.
+/// Any port is accepted, because it may be forwarded.
 fn is_port(port: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The address under which the visitor reaches this node, such as `https://store.example:7480`: by the host that the
-/// gate has checked, or that the certificate proved to its browser.
+/// The origin under which the visitor reaches this node, such as `https://store.example:7480`. It uses the host that
+/// the gate has checked, or that the certificate proved to the browser.
 #[must_use]
 pub fn origin(node: &Node, parts: &Parts) -> String {
     let peer = parts.extensions.get::<Peer>().filter(|peer| peer.ip().is_some());
@@ -114,7 +108,7 @@ pub fn origin(node: &Node, parts: &Parts) -> String {
     }
 }
 
-/// Whether a host could be one: it is said by the client, and goes into pages and programs.
+/// Whether the text looks like a host. It comes from the client, and is inserted into pages and scripts.
 fn is_plausible(host: &str) -> bool {
     let letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']');
     (1..=LETTERS_MAX).contains(&host.len()) && host.bytes().all(letter)

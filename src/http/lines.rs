@@ -1,4 +1,4 @@
-//! Answers of long jobs as JSON lines: how far they are, and last how they ended.
+//! Streams the progress and the result of a long job as JSON lines.
 
 use std::future::Future;
 use std::io;
@@ -21,15 +21,15 @@ const NDJSON: &str = "application/x-ndjson";
 /// Lines that wait for a slow reader.
 const LINES_AHEAD: usize = 64;
 
-/// Whether a client wants to hear of a job on the way.
+/// Whether the client asks for progress lines.
 #[must_use]
 pub fn are_wanted(headers: &HeaderMap) -> bool {
     let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains(NDJSON));
     headers.get(header::ACCEPT).is_some_and(accepts)
 }
 
-/// Runs a job and answers with a document a line: `progress`, `rejected` for each row that is not stored, and last `report` or
-/// `problem`. A client that goes away ends the job.
+/// Runs a job and answers with one document per line: `progress`, `rejected` for each row that is not stored, and
+/// finally `report` or `problem`. A client that disconnects ends the job.
 pub fn tell<R, F>(run: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static) -> Response
 where
     R: Serialize + Send,
@@ -42,7 +42,7 @@ where
         let pass_on = async {
             while let Some(word) = told.recv().await {
                 if lines.send(line(json!(word))).await.is_err() {
-                    // The job hears of it by this.
+                    // Closing the channel tells the job that the client is gone.
                     return told.close();
                 }
             }

@@ -20,36 +20,35 @@ use crate::framing::Framing;
 use crate::{half_close, malformed};
 use ringfort_base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
 
-/// Bytes thrown away at a time.
+/// Bytes discarded at a time.
 const WASTE_BYTES: usize = 16 * 1024;
 
-/// How an HTTP/2 connection begins; HTTP/1 is told from it by the first byte that differs.
+/// The start of an HTTP/2 connection. The first byte that differs identifies HTTP/1.
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// What a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Protocol {
-    /// Not known yet: it has sent so many bytes of the preface.
+    /// Not known yet. The client has sent this many bytes of the preface.
     Preface(usize),
     Http1,
     Http2,
 }
 
-/// A stream that must begin to speak in time, send the head of each HTTP/1 request in time, and lingers when it is shut
-/// down, unless the node stops.
+/// A stream with deadlines for its first bytes and for each HTTP/1 request head. It lingers on shutdown, unless the
+/// node is stopping.
 pub struct Lingering<S> {
     stream: S,
-    /// What was read of the stream already.
+    /// Bytes that were already read from the stream.
     before: BytesMut,
     speaks: Protocol,
     framing: Framing,
     frames: Frames,
     connection: Arc<OpenConnection>,
-    /// When the head of a request must be there. hyper has one limit for a head and for the rest before it, and none
-    /// until it knows which HTTP a connection speaks.
+    /// The deadline for the current request head. hyper has a single limit for a head and the idle time before it, and
+    /// none until it knows the protocol.
     head_until: Option<Pin<Box<Sleep>>>,
     stop: watch::Receiver<bool>,
-    /// What is left to say to a request that cannot be read.
+    /// The unsent part of the response to a malformed request.
     refusal: Bytes,
     closed_for_writing: bool,
     until: Option<Pin<Box<Sleep>>>,
@@ -57,12 +56,11 @@ pub struct Lingering<S> {
     ends_after_flush: bool,
     /// When the last bytes arrived.
     heard_at: Instant,
-    /// How long the end of what is sent is kept from hyper.
+    /// Until when the end of the input is hidden from hyper.
     ended_until: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Lingering<S> {
-    /// Around this stream.
     pub fn new(stream: S, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) -> Self {
         let head_until = Some(head_timer());
         Self {
@@ -83,18 +81,18 @@ impl<S> Lingering<S> {
         }
     }
 
-    /// The same, with bytes in front that were read of the stream already.
+    /// Puts bytes that were already read back in front of the stream.
     #[must_use]
     pub fn behind(self, before: BytesMut) -> Self {
         Self { before, ..self }
     }
 
-    /// Bytes came.
+    /// Inspects incoming bytes, and updates the deadline for the head.
     fn heard(&mut self, new: &mut [u8]) {
         if !new.is_empty() {
             self.heard_at = Instant::now();
         }
-        // Behind the preface, where that ends here.
+        // The offset after the preface, if it ends in these bytes.
         let mut begin = 0;
         if let Protocol::Preface(seen) = self.speaks {
             let rest = H2_PREFACE.get(seen..).unwrap_or_default();
@@ -140,7 +138,7 @@ impl<S> Lingering<S> {
         self.ended_until.as_mut().is_some_and(|until| until.as_mut().poll(context).is_pending())
     }
 
-    /// Nothing came: whether that is too late.
+    /// Whether the deadline for the head has passed.
     fn is_late(&mut self, context: &mut Context<'_>) -> bool {
         let Some(until) = &mut self.head_until else { return false };
         if self.connection.idle_since().is_none() {
@@ -179,9 +177,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Lingering<S> {
-    /// Takes an answer over that hyper gives by itself, to say it better; hyper says nothing behind it.
+    /// Replaces a refusal that hyper generated with one that has a problem document. hyper writes nothing after it.
     fn takes_over(&mut self, answer: &[u8]) -> bool {
-        // Not the bytes of a value that look like one.
+        // The bytes of a value may look like a refusal, so no other response may be in progress.
         if !malformed::may_be_refusal(answer) || self.speaks != Protocol::Http1 || !self.connection.is_answered() {
             return false;
         }
@@ -287,7 +285,6 @@ mod tests {
         Line { client, server: Lingering::new(server, Arc::clone(&connection), stopped), connection, _stop: stop }
     }
 
-    /// Reads until there is an error.
     async fn end(line: &mut Line) -> io::ErrorKind {
         let mut read = vec![0; 64];
         loop {

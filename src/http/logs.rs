@@ -12,21 +12,14 @@ use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::diagnostics::logline::{Key, Level};
 use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 
-/// Names of the parameters.
 pub const PARAMETERS: [&str; 9] = ["node", "level", "target", "text", "regex", "since", "until", "after", "before"];
 
-/// Reads them; an empty one is none.
-///
-/// # Errors
-/// One that is no such thing, by name.
+/// An empty parameter counts as absent. An error names the invalid one.
 pub fn read(node: &Node, query: &Query) -> Result<LogQuery, Problem> {
     read_by(query, |given| named(node, given))
 }
 
-/// The same for whoever knows nodes otherwise.
-///
-/// # Errors
-/// As [`read`].
+/// [`read`] with a custom lookup for the `node` parameter.
 pub fn read_by(
     query: &Query,
     named: impl FnOnce(Option<&str>) -> Result<Option<NodeId>, Problem>,
@@ -60,10 +53,7 @@ pub fn read_by(
     Ok(LogQuery { node: named(given("node")?)?, search, after, before, lines_max })
 }
 
-/// A node by number or name; none for `all`. A removed one too: its last lines may be what is looked for.
-///
-/// # Errors
-/// There is none.
+/// Finds a node by id or name. `None` for `all`. Removed nodes count too, because their last lines may be of interest.
 pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem> {
     let Some(named) = named.filter(|named| *named != "all") else { return Ok(None) };
     let state = node.control.state();
@@ -75,17 +65,14 @@ pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem
     found.map(Some).ok_or_else(unknown)
 }
 
-/// A parameter that is a time, or how long ago.
-///
-/// # Errors
-/// A 400.
+/// Parses a parameter that is a time or an age.
 pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     let bad = || Problem::bad_request("bad_parameter", format!("`{name}` is {FORMS_OR_AGO}"));
     let given = query.text(name)?.filter(|text| !text.is_empty());
     given.map(|text| Period::parse_or_ago(text, time::wall_ms()).ok_or_else(bad)).transpose()
 }
 
-/// Before all lines of now: where who follows begins.
+/// The cursor before all lines logged from now on, where following the log starts.
 #[must_use]
 pub fn now() -> Key {
     Key::at(Stamp::of_ms(time::wall_ms()))

@@ -24,11 +24,8 @@ const PLACEHOLDER: StatusCode = StatusCode::PROCESSING;
 #[derive(Clone)]
 struct Later(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
 
-/// How long the client wants to wait, by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to a twentieth is taken off, so that
-/// devices that came together do not return together.
-///
-/// # Errors
-/// A 422 for a `wait` that is no duration, or too long.
+/// How long the client wants to wait, by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to a twentieth is taken off,
+/// so that devices that came together do not return together. An invalid or too long `?wait=` is a 422.
 pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     let out_of_range = |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
     let wait_ms = match query.text("wait")? {
@@ -48,8 +45,8 @@ fn preferred_s(headers: &HeaderMap) -> Option<u64> {
     pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?.1.trim().trim_matches('"').parse().ok()
 }
 
-/// Answers with `later`. Where too many wait already, or this node sends devices away, it answers with `now` and asks the
-/// client to pause. A device that has used up its own share is refused.
+/// Answers with `later`. If too many requests already wait, or this node sends devices away, it answers with `now` and
+/// asks the client to pause. A device that has used up its own share is refused.
 pub fn answer(
     node: &Node,
     caller: &Caller,
@@ -73,7 +70,7 @@ pub fn answer(
     placeholder
 }
 
-/// What a placeholder stands for; none for any other response.
+/// The future behind a placeholder. `None` for any other response.
 pub(super) fn take(response: &Response) -> Option<BoxFuture<'static, Response>> {
     (response.status() == PLACEHOLDER).then(|| response.extensions().get::<Later>()?.0.lock().take())?
 }

@@ -7,15 +7,16 @@ use crate::problem;
 use crate::problem::Problem;
 use ringfort_base::limits::HEAD_BYTES_MAX;
 
-/// hyper's own number.
+/// hyper's limit on header fields.
 const FIELDS_MAX: usize = 100;
 
-/// Whether an answer begins here that may be a refusal: the one byte that is looked at in every answer.
+/// Whether these bytes start a 4xx response. For most output it checks only one byte.
 pub(super) fn may_be_refusal(answer: &[u8]) -> bool {
     answer.get(9) == Some(&b'4') && answer.starts_with(b"HTTP/1.")
 }
 
-/// hyper's own refusal, with a problem document; `None` where it is anything else. `is_ambiguous`: as `framing` found it.
+/// Adds a problem document to hyper's own refusal. `None` for any other bytes. `is_ambiguous` is the verdict of
+/// `framing`.
 pub(super) fn explain(answer: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
     let head = std::str::from_utf8(answer).ok()?.strip_suffix("\r\n\r\n")?;
     let (begin, end) = head.split_once("\r\ncontent-length: 0")?;

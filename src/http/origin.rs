@@ -5,10 +5,11 @@ use axum::http::{HeaderMap, HeaderName, Uri, header};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Media types of forms and documents that our pages send. `text/plain` is what a foreign form can send unasked.
+/// The media types that our pages send. `text/plain` is absent because a foreign form can send it without a preflight.
 const FORMS: [&str; 3] = ["application/x-www-form-urlencoded", "multipart/form-data", "application/json"];
 
-/// Whether the browser says that a page of this very host, port and scheme sent it. Where it says nothing: no.
+/// Whether the browser reports that a page with the same scheme, host and port sent the request. False if it reports
+/// nothing.
 pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
     let mut said = headers.get_all(SEC_FETCH_SITE).iter();
     if let Some(site) = said.next() {
@@ -21,7 +22,7 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
     matches!((there, host), (Some((said, at)), Some(host)) if said == scheme && at.eq_ignore_ascii_case(host))
 }
 
-/// Whether its body is one of ours, or there is none.
+/// Whether the body has one of the types in [`FORMS`], or is absent.
 pub(super) fn is_form(headers: &HeaderMap, has_body: bool) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else { return !has_body };
     let one = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;

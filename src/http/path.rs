@@ -1,46 +1,31 @@
-//! Names in paths. The raw path is split first and percent-decoded once, into bytes: `%2F` in a key is a slash, `%FF`
-//! a byte, `..` two dots.
+//! Parses names in paths. The raw path is split first and then percent-decoded once, into bytes: `%2F` in a key is a
+//! slash, `%FF` is a byte, and `..` is two dots. A malformed name is a 400, and a key that is too long is a 414.
 
 use percent_encoding::percent_decode_str;
 
 use crate::problem::Problem;
 use ringfort_proto::kv::key::Key;
 
-/// `/v1/kv/` and what follows.
 const KV: &str = "/v1/kv/";
-/// Below it are the ids of registers.
 pub const REGISTER: &str = "/v1/register/";
-/// `/v1/where/` and what follows.
 const WHERE: &str = "/v1/where/";
 
 /// Bucket and key of `/v1/kv/{bucket}/{key}`.
-///
-/// # Errors
-/// A 400 or 414.
 pub fn bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
     split(path.strip_prefix(KV).unwrap_or_default())
 }
 
-/// Those of `/v1/where/{bucket}/{key}`.
-///
-/// # Errors
-/// A 400 or 414.
+/// Bucket and key of `/v1/where/{bucket}/{key}`.
 pub fn bucket_and_key_of_where(path: &str) -> Result<(String, Key), Problem> {
     split(path.strip_prefix(WHERE).unwrap_or_default())
 }
 
-/// Those of any `/v1/…/{bucket}/{key}`.
-///
-/// # Errors
-/// A 400 or 414.
+/// Bucket and key of any `/v1/…/{bucket}/{key}`.
 pub fn bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
     split(path.splitn(4, '/').nth(3).unwrap_or_default())
 }
 
-/// Those of `/v1/register/{bucket}/{id}` and the paths below it: the id is one segment.
-///
-/// # Errors
-/// A 400 or 414.
+/// Bucket and id of `/v1/register/{bucket}/{id}` and the paths below it. The id is one segment.
 pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
     let rest = path.strip_prefix(REGISTER).unwrap_or_default();
     let end = rest.match_indices('/').nth(1).map_or(rest.len(), |(at, _)| at);
@@ -54,25 +39,16 @@ fn split(rest: &str) -> Result<(String, Key), Problem> {
 }
 
 /// The bucket of `/v1/kv/{bucket}`.
-///
-/// # Errors
-/// A 400.
 pub fn bucket(path: &str) -> Result<String, Problem> {
     decode_text(path.strip_prefix(KV).unwrap_or_default())
 }
 
 /// The `index`-th segment of a path, from 0: `buckets` is segment 1 of `/v1/buckets/a`.
-///
-/// # Errors
-/// A 400.
 pub fn segment(path: &str, index: usize) -> Result<String, Problem> {
     decode_text(path.trim_start_matches('/').split('/').nth(index).unwrap_or_default())
 }
 
-/// Percent-decodes once; a `%` without two hexadecimal digits is refused rather than taken literally.
-///
-/// # Errors
-/// A 400.
+/// Percent-decodes once. A `%` without two hexadecimal digits is refused rather than taken literally.
 pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
     if !text.as_bytes().contains(&b'%') {
         return Ok(text.as_bytes().to_vec());

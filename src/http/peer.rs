@@ -4,19 +4,17 @@ use std::net::{IpAddr, SocketAddr};
 
 use axum::http::{HeaderMap, header};
 
-/// Where a connection comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
-    /// A TCP address, in plain HTTP: a loopback one.
+    /// Plain HTTP, which is served only on loopback addresses.
     Tcp(SocketAddr),
-    /// A TCP address, over TLS.
     Tls(SocketAddr),
     /// The local control socket, opened by this process's own user or root.
     Local,
 }
 
 impl Peer {
-    /// Its TCP address; none for the control socket.
+    /// `None` for the control socket.
     #[must_use]
     pub fn address(self) -> Option<SocketAddr> {
         match self {
@@ -25,26 +23,23 @@ impl Peer {
         }
     }
 
-    /// The address, but not the port.
     #[must_use]
     pub fn ip(self) -> Option<IpAddr> {
         self.address().map(|address| address.ip())
     }
 
-    /// Whether it came over TLS.
     #[must_use]
     pub fn is_tls(self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
-    /// Whether it is a program on this machine that came over a loopback address.
     #[must_use]
     pub fn is_loopback(self) -> bool {
         self.ip().is_some_and(|ip| ip.to_canonical().is_loopback())
     }
 }
 
-/// The secret in the one `Authorization` header.
+/// The bearer token, if the request has exactly one `Authorization` header.
 #[must_use]
 pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();

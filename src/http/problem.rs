@@ -15,13 +15,12 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::tasks::TaskError;
 use ringfort_runtime::error::NodeError;
 
-/// The code of [`in_rescue`].
+/// The code of [`in_rescue`](crate::rescue::in_rescue).
 pub(crate) const IN_RESCUE: &str = "rescue";
 
 /// The code of [`NodeError::Busy`].
 pub const BUSY: &str = "busy";
 
-/// A refusal on its way out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub status: StatusCode,
@@ -49,19 +48,16 @@ fn shortened(detail: String) -> String {
 }
 
 impl Problem {
-    /// A refusal.
     #[must_use]
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
         Self { status, code, detail: shortened(detail.into()), outcome: None, retry_after_s: None, members: Map::new() }
     }
 
-    /// The request is not understood.
     #[must_use]
     pub fn bad_request(code: &'static str, detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, detail)
     }
 
-    /// The request is understood and out of range.
     #[must_use]
     pub fn unprocessable(code: &'static str, detail: impl Into<String>) -> Self {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail)
@@ -75,7 +71,6 @@ impl Problem {
         Self { retry_after_s: Some(seconds), ..self }
     }
 
-    /// The document.
     #[must_use]
     pub fn document(&self, request_id: &str) -> Value {
         let mut document = self.members.clone();
@@ -92,12 +87,10 @@ impl Problem {
     }
 }
 
-/// With the response, for who counts refusals.
+/// Attached to the response, for the code that counts refusals.
 #[derive(Debug, Clone)]
 pub(super) struct ProblemNote {
-    /// See [`Problem`].
     pub code: &'static str,
-    /// See [`Problem`].
     pub detail: String,
 }
 
@@ -105,7 +98,7 @@ fn title(status: StatusCode) -> &'static str {
     status.canonical_reason().unwrap_or("Refused")
 }
 
-/// Names one refusal in logs and documents.
+/// Identifies one refusal in the log and in its document.
 pub(super) fn request_id() -> String {
     rng::array::<8>().map_or_else(|_no_entropy| "0".repeat(16), |id| codec::hex(&id))
 }
@@ -137,7 +130,7 @@ impl From<NodeError> for Problem {
         let detail = error.to_string();
         let new = |status, code| Self::new(status, code, detail.clone());
         match error {
-            // For the devices that share a token this node is full, and another may have room.
+            // For the devices that share a token this node is full, but another may have room.
             NodeError::Busy | NodeError::ShareUsedUp { is_device: false, .. } => {
                 new(StatusCode::SERVICE_UNAVAILABLE, BUSY).outcome("failed").retry_after(1)
             }
@@ -191,7 +184,7 @@ impl From<NodeError> for Problem {
             }
             NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").outcome("failed").retry_after(10),
             NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),
-            // What is said of one write does not hold for the rows before it.
+            // The outcome of the failed write does not apply to the rows before it.
             NodeError::Interrupted { source, .. } | NodeError::RestoreStopped(source) => {
                 Self { detail, outcome: None, ..Self::from(*source) }
             }
@@ -208,7 +201,7 @@ impl From<SignInError> for Problem {
     fn from(error: SignInError) -> Self {
         let detail = error.to_string();
         match error {
-            // Not 401: what was given were no credentials of the request.
+            // Not 401, because the password is not a credential of the request itself.
             SignInError::Wrong | SignInError::WrongCurrent => {
                 Self::new(StatusCode::FORBIDDEN, "wrong_password", detail)
             }

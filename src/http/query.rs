@@ -1,4 +1,4 @@
-//! Query parameters: known names only, so that a typing mistake is an answer and not a silent default.
+//! Parses query parameters. Unknown names are refused, so that a typo gives an error and not a silent default.
 
 use axum::http::Uri;
 
@@ -7,23 +7,16 @@ use crate::problem::Problem;
 use ringfort_base::limits::TTL_MS_MAX;
 use ringfort_base::time;
 
-/// The parameters of a request.
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, Vec<u8>)>);
 
 impl Query {
-    /// Reads the query of a URI.
-    ///
-    /// # Errors
-    /// A 400 for a name that is not in `known`, twice the same name, or a bad escape.
+    /// Fails with a 400 for a name that is not in `known`, a repeated name, or a bad escape.
     pub fn parse(uri: &Uri, known: &[&str]) -> Result<Self, Problem> {
         Self::parse_with_list(uri, known, "")
     }
 
-    /// The same where one of the known names may be repeated.
-    ///
-    /// # Errors
-    /// As [`Self::parse`].
+    /// Like [`Self::parse`], but the parameter `list` may be repeated.
     pub fn parse_with_list(uri: &Uri, known: &[&str], list: &str) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
@@ -41,7 +34,6 @@ impl Query {
         Ok(Self(parameters))
     }
 
-    /// A parameter's bytes.
     #[must_use]
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.0.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_slice())
@@ -52,10 +44,7 @@ impl Query {
         self.0.iter().filter(move |(given, _)| given == name).map(|(_, value)| value.as_slice())
     }
 
-    /// A parameter's text.
-    ///
-    /// # Errors
-    /// A 400 where it is not UTF-8.
+    /// Fails with a 400 if the value is not UTF-8.
     pub fn text(&self, name: &'static str) -> Result<Option<&str>, Problem> {
         self.bytes(name)
             .map(std::str::from_utf8)
@@ -63,10 +52,7 @@ impl Query {
             .map_err(|_invalid| Problem::bad_request("bad_parameter", format!("`{name}` is not UTF-8")))
     }
 
-    /// A parameter that is `true` or `false`; false where it is missing.
-    ///
-    /// # Errors
-    /// A 400 for anything else.
+    /// A parameter that is `true` or `false`. A missing one is false, and anything else is a 400.
     pub fn flag(&self, name: &'static str) -> Result<bool, Problem> {
         match self.text(name)? {
             None | Some("false") => Ok(false),
@@ -75,10 +61,7 @@ impl Query {
         }
     }
 
-    /// A parameter's number.
-    ///
-    /// # Errors
-    /// A 400 where it is not one within the type's range.
+    /// Fails with a 400 if the value is not a number within the type's range.
     pub fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<Option<T>, Problem> {
         let parse = |text: &str| {
             let bad = || {
@@ -92,34 +75,25 @@ impl Query {
         self.text(name)?.map(parse).transpose()
     }
 
-    /// A parameter's duration in milliseconds.
-    ///
-    /// # Errors
-    /// A 422 where it is none, or longer than ten years.
+    /// Parses a parameter with [`ttl_ms`].
     pub fn ttl_ms(&self, name: &'static str) -> Result<Option<u64>, Problem> {
         let parse = |text: &str| ttl_ms(name, text);
         self.text(name)?.map(parse).transpose()
     }
 }
 
-/// A parameter's bytes, whatever others there are and whether they are known or not.
-///
-/// # Errors
-/// A 400 for a bad escape.
+/// One parameter's bytes, without validating the others.
 pub fn bytes_of(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
     let mut pairs = uri.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(given, _)| *given == name).map(|(_, value)| decode(value)).transpose()
 }
 
-/// In a query `+` is a space to most clients.
+/// Most clients encode a space in a query as `+`.
 fn decode(value: &str) -> Result<Vec<u8>, Problem> {
     path::decode(&value.replace('+', "%20"))
 }
 
-/// A time to live in milliseconds.
-///
-/// # Errors
-/// A 422 where it is none, zero, or longer than ten years.
+/// Parses a time to live. Fails with a 422 if it is invalid, zero, or longer than ten years.
 pub fn ttl_ms(name: &'static str, text: &str) -> Result<u64, Problem> {
     let out_of_range =
         |reason: String| Problem::unprocessable("out_of_range", format!("{name}: {reason}; nothing was changed"));

@@ -1,6 +1,5 @@
-//! The short way of a connection: simple requests for values ([`simple`]) are answered with one read and one write, without
-//! the HTTP library. With the first request that is not simple the library takes the connection over, with all bytes that it
-//! has not seen.
+//! The fast path of a connection. It answers [`simple`] requests for values with one read and one write, without hyper.
+//! At the first request that is not simple, hyper takes over the connection and all unprocessed bytes.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -21,18 +20,18 @@ use crate::conversation::{Conversation, asked_to_stop};
 use crate::{half_close, simple};
 use ringfort_base::limits::{ANSWER_PIECE_BYTES, HEAD_READ_TIMEOUT};
 
-/// Read at once: most requests of devices with their values.
+/// The size of one read. Most device requests fit, including their values.
 const READ_BYTES: usize = 8 * 1024;
 /// Room for the head of a response.
 const HEAD_BYTES_USUAL: usize = 640;
 
-/// How the short way ended.
+/// How the fast path ended.
 pub enum Ended {
-    /// These bytes came and are for the library.
+    /// hyper must continue, starting with these bytes.
     Library(BytesMut),
-    /// Nothing is to be said any more.
+    /// The connection can close normally.
     Over,
-    /// Its place is needed at once.
+    /// The connection must be cut at once.
     Cut,
 }
 
@@ -58,7 +57,7 @@ where
     loop {
         if came.is_empty() {
             let reading = async {
-                // One that never begins to speak is given up; between two requests it may rest.
+                // The first request has a deadline. Between requests the connection may idle.
                 if is_first {
                     timeout(HEAD_READ_TIMEOUT, read(stream, &mut came)).await.unwrap_or(Ok(0))
                 } else {
@@ -78,7 +77,7 @@ where
         if came.is_empty() {
             came = BytesMut::new();
         }
-        // Boxed, so that a connection at rest does not carry its size.
+        // Boxed, so that an idle connection does not pay for its size.
         let answering = Box::pin(async {
             let mut response = tokio::select! {
                 biased;
@@ -103,7 +102,7 @@ where
     }
 }
 
-/// Reads through the stack, so that a connection holds no buffer while it waits.
+/// Reads into a stack buffer, so that a waiting connection holds no buffer.
 async fn read<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) -> io::Result<usize> {
     std::future::poll_fn(|context| {
         let mut room = [MaybeUninit::uninit(); READ_BYTES];
@@ -132,7 +131,7 @@ async fn closed<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) {
     }
 }
 
-/// Writes an answer; whether it is the last of the connection.
+/// Writes a response. Returns whether it is the last on this connection.
 async fn say<S: AsyncWrite + Unpin>(stream: &mut S, response: Response<Answer>) -> io::Result<bool> {
     let (parts, mut body) = response.into_parts();
     let length = body.size_hint().exact().ok_or(io::ErrorKind::InvalidData)?;

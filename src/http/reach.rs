@@ -13,9 +13,8 @@ use ringfort_runtime::caller::Caller;
 /// Which data a request touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Touches {
-    /// Whatever there is, as far as is known here.
+    /// Potentially any data.
     Everything,
-    /// None.
     Nothing,
     /// The key in the path.
     Key,
@@ -25,20 +24,18 @@ pub enum Touches {
     Keys,
     /// All keys of the bucket in the path.
     Bucket,
-    /// How the bucket in the path is defined.
+    /// The definition of the bucket in the path.
     Definition,
     /// The document in the path.
     Document,
     /// The sink in the path.
     Sink,
-    /// Several things that the address does not name: the handler asks [`Caller`] for each. A token for sinks reaches none.
+    /// Several things that the URL does not name. The handler checks each with [`Caller`]. A token for sinks reaches
+    /// none.
     Each,
 }
 
-/// Refuses what is outside of what a caller reaches.
-///
-/// # Errors
-/// A 403; a 400 or 414 where the address names no data at all.
+/// Refuses a request outside the caller's areas with a 403. A URL that names no valid data is a 400 or 414.
 pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result<(), Problem> {
     if !caller.is_limited() {
         return Ok(());

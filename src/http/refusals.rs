@@ -1,4 +1,4 @@
-//! Decides which answers are refusals, and counts them for the alarms and for the table of refused requests.
+//! Decides which responses are refusals, and counts them for the alarms and for the table of refused requests.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use ringfort_node::Node;
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
 use ringfort_runtime::caller::Caller;
 
-/// What the count needs of a request that the handler consumes.
+/// The parts of a request that the count needs after the handler has consumed it.
 pub(super) struct Asked {
     route: &'static Route,
     uri: Uri,
@@ -60,7 +60,7 @@ fn is_of_token(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-/// Whose fault a refusal is; of nobody if it is ordinary, or has an alarm of its own.
+/// Whose fault a refusal is. `None` if it is ordinary, or has its own alarm.
 fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
     let fault = if status.is_server_error() { Fault::Ours } else { Fault::Theirs };
     (!is_of_token(status) && !is_ordinary(status, code)).then_some(fault)
@@ -71,7 +71,7 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
     matches!(status, StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED)
         || matches!(
             code,
-            // Whether there is a value is a question like another.
+            // Checking whether a value exists is a normal request.
             "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
             // Steps of a computation for the cache.
             | "still_computing" | "sources_changed"

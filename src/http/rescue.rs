@@ -17,17 +17,16 @@ use ringfort_diagnostics::rescue::Rescue;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// What devices are told to wait before they ask a node in rescue again: long enough to go to another one instead.
+/// Long enough that a device tries another node instead of waiting.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
-/// How a route set answers what is refused in front of its handlers.
+/// Renders a refusal of the gate for a route set.
 pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;
 
 /// What a rescue console serves to one audience.
 pub struct RouteSet {
     pub rows: &'static [Route<Rescue>],
-    /// Puts around its handlers what all of them have in common.
+    /// Adds the middleware that all its handlers share.
     pub layers: fn(&Rescue, Router<Rescue>) -> Router<Rescue>,
-    /// What its refusals look like.
     pub refuse: Refuse,
 }
 
@@ -37,11 +36,11 @@ type Row = (&'static Route<Rescue>, Refuse);
 struct Gate {
     rescue: Rescue,
     rows: Arc<[Row]>,
-    /// For what is in no table, where a browser asks.
+    /// Renders the refusal for a browser that asks for an unknown route.
     elsewhere: Refuse,
 }
 
-/// One router of all route sets, behind the gate. The last one answers browsers for what is not there.
+/// Joins the route sets into one router behind the gate. The last set answers browsers for unknown routes.
 pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
     let rows = sets.iter().flat_map(|set| set.rows.iter().map(|route| (route, set.refuse)));
     let elsewhere = sets.last().map_or(as_document as Refuse, |set| set.refuse);
@@ -53,7 +52,7 @@ pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
     router.merge(Router::new().fallback(not_served).with_state(gate))
 }
 
-/// For devices and programs: the problem document, whatever was asked for.
+/// For devices and programs: always the problem document.
 pub fn as_document(_rescue: &Rescue, problem: Problem, _request: &RefusedRequest) -> Response {
     problem.into_response()
 }
@@ -79,7 +78,7 @@ async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Re
     response
 }
 
-/// Lets a caller in who may. Who is known is known to whoever refuses, too.
+/// Checks the caller's rights. The caller is attached to the request even on a refusal, for the error page.
 fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Problem> {
     let caller = identify(rescue, request, need)?;
     let enough = caller.may(need);
@@ -91,7 +90,6 @@ fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Probl
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
-/// Who is calling.
 fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
     if peer == Some(Peer::Local) {
@@ -120,7 +118,7 @@ async fn not_served(State(gate): State<Gate>, request: Request) -> Response {
     std::future::ready(response).await
 }
 
-/// What a node would serve here, or nobody would.
+/// Refuses every route that the rescue console does not serve.
 fn elsewhere(gate: &Gate, request: &Request) -> Response {
     let asked = RefusedRequest::of(request);
     let is_for_programs = ["/v1/", "/d/", "/metrics"].iter().any(|path| asked.path_and_query.starts_with(path));
@@ -130,7 +128,7 @@ fn elsewhere(gate: &Gate, request: &Request) -> Response {
     response
 }
 
-/// Why a node in rescue serves nothing. For strangers too, so without the reason.
+/// The refusal of a node in rescue. Strangers get it too, so it omits the cause.
 #[must_use]
 pub fn in_rescue() -> Problem {
     let detail = "this machine failed at every start and serves nothing but its rescue console; nothing was stored or changed by \

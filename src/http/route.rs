@@ -21,7 +21,7 @@ use ringfort_runtime::telemetry::Operation;
 /// One row of the table. `S` is the state of its handlers: a node, or the rescue console of one.
 #[derive(Clone)]
 pub struct Route<S: 'static = Node> {
-    /// The method; `HEAD` goes with `GET`.
+    /// `GET` also serves `HEAD`.
     pub method: &'static str,
     /// The path with its parameters in braces, as axum matches it.
     pub path: &'static str,
@@ -33,14 +33,14 @@ pub struct Route<S: 'static = Node> {
     /// For people and the OpenAPI document.
     pub summary: &'static str,
     pub handler: fn() -> MethodRouter<S>,
-    /// The same handler without the router, for what devices ask all the time.
+    /// The same handler without the router, for the most frequent device requests.
     pub direct: Option<Direct>,
 }
 
-/// Answers a request that the gate has let in.
+/// Answers a request that the gate has admitted.
 pub type Direct = fn(Node, Request) -> BoxFuture<'static, Response>;
 
-/// Below these are the rows that have [`Route::direct`], each with whether its key may span several segments.
+/// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span several segments.
 const DIRECT: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER, false)];
 
 impl<S> Route<S> {
@@ -58,52 +58,49 @@ impl<S> Route<S> {
         Self { method, path, need, touches, operation, stores, summary, handler, direct: None }
     }
 
-    /// The same row for a write that leaves nothing on disk for long.
+    /// Marks a write that leaves nothing on disk for long.
     #[must_use]
     pub const fn storing_nothing(self) -> Self {
         Self { stores: false, ..self }
     }
 
-    /// The same row with a counter of its own in the metrics.
+    /// Gives the route its own counter in the metrics.
     #[must_use]
     pub const fn counted_as(self, operation: Operation) -> Self {
         Self { operation, ..self }
     }
 
-    /// The same row, answered without the router too.
+    /// Adds a handler that bypasses the router.
     #[must_use]
     pub const fn answered_by(self, direct: Direct) -> Self {
         Self { direct: Some(direct), ..self }
     }
 
-    /// The same row for callers who reach only a part of the data, too.
+    /// Declares which data the route touches, which opens it to callers that are limited to part of the data.
     #[must_use]
     pub const fn touching(self, touches: Touches) -> Self {
         Self { touches, ..self }
     }
 }
 
-/// The handlers of all rows.
 pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<S> {
     rows.iter().fold(Router::new(), |router, row| router.route(row.path, (row.handler)()))
 }
 
-/// What a route set may want to know of a request that is refused in front of its handlers.
+/// What a route set needs to render a refusal of the gate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRequest {
     pub method: Method,
-    /// Where it wanted to go, with its query, raw.
+    /// Not decoded.
     pub path_and_query: String,
-    /// Whether whoever sent it prefers a page to read.
     pub accepts_html: bool,
-    /// Everything else that it says, such as the theme that a browser keeps.
+    /// For example, for the theme that a browser keeps.
     pub headers: HeaderMap,
-    /// Who sent it, where that is known.
+    /// `None` if the caller was not identified.
     pub caller: Option<Caller>,
 }
 
 impl RefusedRequest {
-    /// What it says.
     #[must_use]
     pub fn of(request: &Request) -> Self {
         let path_and_query = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
@@ -119,26 +116,24 @@ impl RefusedRequest {
     }
 }
 
-/// How a route set answers what is refused in front of its handlers.
+/// Renders a refusal of the gate for a route set.
 pub type Refuse = fn(&Node, Problem, &RefusedRequest) -> Response;
 
-/// For devices and programs: the problem document, whatever was asked for.
+/// For devices and programs: always the problem document.
 pub fn refuse_as_document(_node: &Node, problem: Problem, _request: &RefusedRequest) -> Response {
     problem.into_response()
 }
 
-/// What is served to one audience.
+/// The routes for one audience, such as the API or the console.
 pub struct RouteSet {
     pub rows: &'static [Route],
-    /// Puts around its handlers what all of them have in common.
+    /// Adds the middleware that all its handlers share.
     pub layers: fn(&Node, Router<Node>) -> Router<Node>,
-    /// What its refusals look like.
     pub refuse: Refuse,
-    /// Under which path it also answers for what is not there; the longest that fits wins.
+    /// The prefix under which it also answers for unknown paths. The longest match wins.
     pub under: &'static str,
 }
 
-/// A row with its route set's refusals.
 #[derive(Clone, Copy)]
 pub struct Row {
     pub route: &'static Route,
@@ -169,7 +164,7 @@ impl Table {
         self.rows.iter().find(|row| row.route.method == method && row.route.path == path)
     }
 
-    /// The row of a request that needs no router, and what answers it.
+    /// The row and handler of a request that can bypass the router.
     pub(crate) fn direct(&self, request: &Request) -> Option<(Row, Direct)> {
         let path = request.uri().path();
         let (start, spans) = DIRECT.into_iter().find(|(start, _)| path.starts_with(start))?;
@@ -182,20 +177,20 @@ impl Table {
         rows.find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
     }
 
-    /// What a path takes.
+    /// The methods that a path accepts.
     #[must_use]
     pub fn methods(&self, path: &str) -> Vec<&'static str> {
         let rows = self.rows.iter().map(|row| row.route).filter(|route| route.path == path);
         rows.flat_map(|route| if route.method == "GET" { vec!["GET", "HEAD"] } else { vec![route.method] }).collect()
     }
 
-    /// The refusals of the route set whose path matched.
+    /// The refusal format of the route set that has this path.
     #[must_use]
     pub fn refuse_of(&self, path: &str) -> Refuse {
         self.rows.iter().find(|row| row.route.path == path).map_or(refuse_as_document, |row| row.refuse)
     }
 
-    /// The refusals of the route set that answers for a path where nothing is.
+    /// The refusal format for an unknown path.
     #[must_use]
     pub fn refuse_under(&self, path: &str) -> Refuse {
         let fitting = self.under.iter().filter(|(under, _)| path.starts_with(under));

@@ -12,11 +12,10 @@ use crate::gate::Gate;
 use crate::route::{RouteSet, Table, router_of};
 use ringfort_node::Node;
 
-/// All that is served.
 #[derive(Clone)]
 pub struct Served {
     router: Router,
-    /// None where there are no values to serve.
+    /// `None` for the rescue console.
     gate: Option<Gate>,
 }
 
@@ -27,12 +26,10 @@ impl From<Router> for Served {
 }
 
 impl Served {
-    /// The node that serves values; the rescue console has none.
     pub(super) fn node(&self) -> Option<&Node> {
         self.gate.as_ref().map(|gate| &gate.node)
     }
 
-    /// Answers a request.
     pub async fn answer(&self, request: Request) -> Result<Response, Infallible> {
         let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.direct(&request)?)));
         match direct {
@@ -42,7 +39,6 @@ impl Served {
     }
 }
 
-/// All route sets behind the gate.
 pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
     let gate = Gate { node: node.clone(), table: Table::of(&sets) };
     let router =

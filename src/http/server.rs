@@ -1,5 +1,5 @@
-//! Listeners and connections: HTTP/1.1 and HTTP/2 over TLS, without it on loopback addresses and on the local control
-//! socket, within limits, and an orderly stop.
+//! Binds the listeners, serves their connections within limits, and stops gracefully. It speaks HTTP/1.1 and HTTP/2
+//! over TLS, and without TLS on loopback addresses and the local control socket.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -42,37 +42,36 @@ use ringfort_runtime::worker;
 
 /// How long a stop waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
-/// Bytes the kernel may hold of one connection's unsent answer (it takes twice this): enough for 1 MiB/s over 50 ms; a
-/// thousand readers that stopped hold 128 MiB and not the 4 GiB that it would let them have.
+/// The kernel's send buffer for one connection, which the kernel doubles. It is enough for 1 MiB/s at 50 ms. A thousand
+/// stalled readers then hold 128 MiB instead of the default 4 GiB.
 const SEND_BUFFER_BYTES: u32 = 64 * 1024;
-/// Connections waiting to be accepted: as many as may begin while a burst is worked off.
+/// The accept backlog, sized for the connections that arrive while a burst is handled.
 const LISTEN_QUEUE: u32 = 4096;
 
 /// HTTP/2 streams of one connection.
 const H2_STREAMS_MAX: u32 = 128;
-/// HTTP/2 streams that a client may open and take back before they are served, before its connection is closed: an honest
-/// one that gives up has a few.
+/// HTTP/2 streams that a client may open and reset before they are served. Beyond that its connection is closed. A
+/// normal client that gives up has only a few.
 const H2_RESETS_MAX: usize = 16;
-/// HTTP/2 streams that may be reset for an error of the client's while its connection lasts; then it is closed. Also counted is
-/// what still comes of an upload that was refused before its end, so an honest connection of days has hundreds. Each costs an
-/// attacker as much as a request.
+/// HTTP/2 streams that may be reset for a client error before the connection is closed. The remains of an upload that
+/// was refused early count too, so a normal connection reaches hundreds over days. Each costs an attacker as much as a
+/// request.
 const H2_ERRORS_MAX: usize = 1024;
 /// Bytes that one HTTP/2 stream, and one HTTP/2 connection, may send ahead of being read.
 const H2_STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 /// See [`H2_STREAM_WINDOW_BYTES`].
 const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
-/// A wait after `accept` failed, as with too many open files: trying again at once would only spin.
+/// The pause after a failed `accept`, for example with too many open files. Retrying at once would only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Bound listeners, not yet served.
 pub struct Listeners {
     tcp: Vec<(TcpListener, Option<Tls>)>,
     control: Option<(UnixListener, PathBuf)>,
-    /// Why there is no control socket, where one is wanted.
+    /// Why the control socket is missing, if one was requested.
     no_control: Option<String>,
 }
 
-/// Why an address cannot be listened on.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address}: {source}")]
 pub struct BindError {
@@ -80,11 +79,8 @@ pub struct BindError {
     pub source: io::Error,
 }
 
-/// Binds all addresses and the control socket. A control socket that cannot be made is a warning: the node serves
-/// without it.
-///
-/// # Errors
-/// [`BindError`] for the first address; an HTTPS address without `tls` is one.
+/// Binds all addresses and the control socket. Fails at the first address that cannot be bound, or that needs HTTPS
+/// without `tls`. A failure of the control socket is only a warning, and the node serves without it.
 pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path>) -> Result<Listeners, BindError> {
     let mut tcp = Vec::with_capacity(addresses.len());
     let mut left = handover::take();
@@ -101,7 +97,7 @@ pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path
             None => bind_tcp(listen.address),
         };
         let listener = listener.map_err(failed)?;
-        // Small answers must not wait for more. Accepted sockets inherit it.
+        // Small responses must not wait for more data. Accepted sockets inherit the option.
         let _unsupported = rustix::net::sockopt::set_tcp_nodelay(&listener, true);
         tcp.push((listener, tls));
     }
@@ -117,7 +113,7 @@ pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path
     std::future::ready(Ok(Listeners { tcp, control, no_control })).await
 }
 
-/// A port that the system chose once stays.
+/// Whether an inherited listener matches a configured address. Port 0 keeps the port that the system chose before.
 fn is_meant(wanted: SocketAddr, there: SocketAddr) -> bool {
     wanted.ip() == there.ip() && (wanted.port() == 0 || wanted.port() == there.port())
 }
@@ -133,7 +129,8 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 
 fn bind_control(path: &Path) -> io::Result<UnixListener> {
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()) {
-        // Started by hand instead of by a service manager, which makes it. The socket in it is the owner's alone.
+        // A service manager creates this directory, but a manual start has none. Only the owner can use the socket in
+        // it.
         std::fs::DirBuilder::new().mode(0o755).create(dir)?;
     }
     match std::fs::symlink_metadata(path) {
@@ -152,13 +149,13 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
 }
 
 impl Listeners {
-    /// Why there is no control socket, where one is wanted.
+    /// Why the control socket is missing, if one was requested.
     #[must_use]
     pub fn no_control(&self) -> Option<&str> {
         self.no_control.as_deref()
     }
 
-    /// The same listeners once more, for who serves after this process.
+    /// Duplicates of the TCP listeners, for the process that serves next.
     #[must_use]
     pub fn duplicates(&self) -> Vec<OwnedFd> {
         self.tcp.iter().filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok()).collect()
@@ -171,8 +168,8 @@ impl Listeners {
         bound.map(|(address, tls)| Listen { address, tls }).collect()
     }
 
-    /// Serves until `stop` is true, then lets requests in flight finish, for a while.
-    /// Whom it turns away before there is a request, `node` is told.
+    /// Serves until `stop` is true, then gives requests in flight [`SHUTDOWN_GRACE`] to finish. Connections that are
+    /// refused before their first request are reported to `node`.
     pub async fn serve(self, served: impl Into<Served>, node: Option<Node>, stop: watch::Receiver<bool>) {
         let limits = node.as_ref().map_or_else(|| ConnectionLimits::of_machine(None), |node| node.permits.connections);
         let server = Server {
@@ -181,7 +178,7 @@ impl Listeners {
             connections: ConnectionTable::new(limits),
             stop: stop.clone(),
         };
-        // The owner gets in also when everyone else's places are taken.
+        // The owner gets in even when all other connection slots are taken.
         let owner =
             Server { connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)), ..server.clone() };
         let mut accepting = Vec::new();
@@ -213,7 +210,7 @@ impl Listeners {
 #[derive(Clone)]
 struct Server {
     served: Arc<Served>,
-    /// None where no store is open.
+    /// `None` for the rescue console.
     node: Option<Node>,
     connections: ConnectionTable,
     stop: watch::Receiver<bool>,
@@ -227,7 +224,7 @@ impl Server {
                 () = asked_to_stop(&mut self.stop) => return,
             };
             match accepted {
-                // Whoever called while this process stood still has gone to another node.
+                // A client that connected while this process was paused has moved to another node.
                 Ok(_) if pulse::just_stood_still() => {}
                 Ok((stream, address)) => {
                     let came = time::mono();
@@ -272,7 +269,7 @@ impl Server {
             };
             match accepted {
                 Ok((stream, _)) => {
-                    // The file's mode keeps others out; this says it again.
+                    // A second check, in addition to the file's mode.
                     let me = rustix::process::geteuid().as_raw();
                     if stream.peer_cred().is_ok_and(|peer| peer.uid() == me || peer.uid() == 0)
                         && let Some(slot) = self.connections.admit(Ipv4Addr::LOCALHOST.into()).await
@@ -297,7 +294,7 @@ impl Server {
         }
     }
 
-    /// The handshake is the connection's own affair: a slow one keeps a seat, and nobody waiting.
+    /// The handshake runs in the connection's own task, so a slow one holds a slot but delays nobody.
     async fn converse_tls(self, stream: TcpStream, tls: Tls, address: SocketAddr, slot: ConnectionSlot) {
         let stream = tokio::select! {
             stream = Box::pin(tls.handshake(stream, Arc::clone(&slot.connection), self.stop.clone())) => stream.map(Box::new),
@@ -318,7 +315,7 @@ impl Server {
         let connection = Arc::clone(&slot.connection);
         let conversation = Conversation { served, connections, connection, peer, standstills: pulse::standstills() };
         let mut stream = stream;
-        // What follows the short way is boxed, so that a connection at rest does not carry its size.
+        // Everything after the fast path is boxed, so that an idle connection does not pay for its size.
         match quick::serve(&mut stream, &conversation, stop.clone()).await {
             quick::Ended::Library(before) => {
                 Box::pin(Self::converse_by_library(Box::new(stream), before, conversation, &slot, stop)).await
@@ -367,7 +364,7 @@ impl Server {
     }
 }
 
-/// The HTTP library is compiled once for each type of stream that it is given.
+/// Erases the stream's type, because hyper is compiled once for each type.
 trait AnyStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> AnyStream for S {}
@@ -377,7 +374,8 @@ fn builder() -> auto::Builder<TokioExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // Ours are stricter (`lingering_close`, `connection`); hyper's would count the rest between two requests as part of a head.
+        // Our timeouts are stricter (`lingering_close`, `connection`). hyper's counts idle time between requests as
+        // part of a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
         // No `pipeline_flush`: with it hyper 1.12 never sends the 400 or 431 for a head that it cannot read.
         .max_buf_size(HEAD_BYTES_MAX);

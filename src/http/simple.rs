@@ -1,6 +1,6 @@
-//! Finds requests that are simple in what came on a connection: HTTP/1.1, about one value, here from their first byte to
-//! their last, and with nothing in their head that changes how a connection goes on. Everything else is `None` and left to
-//! the HTTP library, which also refuses what is wrong.
+//! Parses the simple requests of the fast path. A simple request is HTTP/1.1, concerns one value, has arrived in full,
+//! and has no header that changes how the connection continues. Everything else is left to hyper, which also refuses
+//! malformed requests.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -11,14 +11,13 @@ use httparse::EMPTY_HEADER;
 use crate::framing::LINE_BYTES;
 use ringfort_base::limits::HEAD_BYTES_MAX;
 
-/// How one begins.
 const BEGINS: [&[u8]; 6] =
     [b"GET /v1/kv/", b"GET /v1/register/", b"PUT /v1/kv/", b"PATCH /v1/kv/", b"DELETE /v1/kv/", b"PUT /v1/presence/"];
 const HEAD_ENDS: u32 = u32::from_be_bytes(*b"\r\n\r\n");
-/// Fields of a head: more than devices send.
+/// More header fields than devices send.
 const FIELDS_MAX: usize = 24;
 
-/// Takes the request that begins here, if it is simple; else leaves all bytes as they are.
+/// Takes the first request from the buffer if it is simple. Otherwise the buffer stays unchanged.
 pub fn take(came: &mut BytesMut) -> Option<Request> {
     if !BEGINS.iter().any(|begin| came.starts_with(begin)) {
         return None;
@@ -50,7 +49,7 @@ fn head_bytes(came: &[u8]) -> Option<usize> {
     None
 }
 
-/// A head, and how long the body behind it is.
+/// Parses a head. Also returns the length of the body.
 fn read(head: &Bytes) -> Option<(Request, usize)> {
     let mut fields = [EMPTY_HEADER; FIELDS_MAX];
     let mut parsed = httparse::Request::new(&mut fields);
@@ -74,7 +73,7 @@ fn read(head: &Bytes) -> Option<(Request, usize)> {
                 return None;
             }
         } else if name == header::CONNECTION && field.value.eq_ignore_ascii_case(b"keep-alive") {
-            // As it would be anyway.
+            // This is the default anyway.
         } else if is_of_the_connection(&name) {
             return None;
         }
@@ -84,7 +83,7 @@ fn read(head: &Bytes) -> Option<(Request, usize)> {
     Some((request, body_bytes.unwrap_or(0)))
 }
 
-/// Whether a field says how the connection goes on, or how the body comes.
+/// Whether a field affects the connection or the body's framing.
 fn is_of_the_connection(name: &HeaderName) -> bool {
     [header::CONNECTION, header::TRANSFER_ENCODING, header::EXPECT, header::UPGRADE, header::TE, header::TRAILER]
         .contains(name)

@@ -1,4 +1,4 @@
-//! What the API and the console both read and check in a request about a sink.
+//! Parses and checks requests about sinks, for both the API and the console.
 
 use axum::http::Uri;
 
@@ -14,20 +14,15 @@ use ringfort_runtime::error::NodeError;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The sink that this segment of the path names.
-///
-/// # Errors
-/// It is no name of a user's sink.
+/// The sink named by this path segment. Fails if it is not a valid name for a user's sink.
 pub fn name(uri: &Uri, segment: usize) -> Result<String, Problem> {
     let name = path::segment(uri.path(), segment)?;
     sinks::check_name(&name)?;
     Ok(name)
 }
 
-/// For the orders that need `data` besides the `operate` of their route.
-///
-/// # Errors
-/// A 403, or a 404 if there is no such sink.
+/// For actions that need the `data` scope besides the `operate` of their route. Fails with a 403, or with a 404 if
+/// there is no such sink.
 pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
     if !caller.may(Need::Data) {
         node.sinks.view(name, false).await?;
@@ -40,10 +35,8 @@ fn period(field: &str, text: &str) -> Result<Period, Problem> {
     Period::parse(text).ok_or_else(|| Problem::unprocessable("out_of_range", wrong()))
 }
 
-/// A span of time with both ends included. Without `to` it ends now; without `from` it has 24 hours.
-///
-/// # Errors
-/// A 422 for what is no time, or for ends in the wrong order.
+/// A time span that includes both ends. Without `to` it ends an hour from now. Without `from` it starts 24 hours before
+/// `to` or now. Fails with a 422 for an invalid time, or for ends in the wrong order.
 pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u64), Problem> {
     let to_ms = to.map(|to| period("to", to)).transpose()?.map(|to| to.last_ms);
     let day_before = to_ms.map_or(now_ms, |last| last + 1).saturating_sub(DAY_MS);

@@ -1,13 +1,12 @@
-//! A stream of server-sent events as an answer.
+//! Builds the response for a stream of server-sent events.
 
 use axum::body::Body;
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 
-/// An answer whose body is such a stream.
 #[must_use]
 pub fn answer(body: Body) -> Response {
-    // The second header asks proxies in front not to hold events back.
+    // This header asks reverse proxies not to buffer the events.
     let unbuffered = (HeaderName::from_static("x-accel-buffering"), "no");
     ([(header::CONTENT_TYPE, "text/event-stream"), unbuffered], body).into_response()
 }

@@ -1,5 +1,5 @@
-//! HTTPS: handshakes within a deadline, with the certificate of the moment. A new certificate is shown from the next
-//! handshake on; connections that stand live on.
+//! TLS handshakes, with a deadline and a replaceable certificate. A new certificate applies from the next handshake on,
+//! and open connections continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,26 +28,26 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 /// rustls counts the header of a record in its limit; clients count only the content.
 const RECORD_HEADER_BYTES: usize = 5;
 
-/// Tells a browser never to come without TLS again, for a year.
+/// Tells a browser to use only TLS for a year.
 pub const STRICT_TRANSPORT: HeaderValue = HeaderValue::from_static("max-age=31536000");
 
-/// Who speaks HTTP here has sent a token over an open wire already: no redirection, which would only hide that.
+/// A client that sends plain HTTP here may already have exposed its token. A redirect would only hide that.
 const PLAIN_HTTP: &str = "This port speaks HTTPS: ask again with https:// in front. Nothing was done. \
     If a token was sent along, it was readable on the way: make a new one.\n";
 
-/// What TLS listeners share: the configuration with the certificate of the moment.
+/// The configuration that all TLS listeners share, with the current certificate.
 #[derive(Clone)]
 pub struct Tls(Arc<RwLock<Configs>>);
 
-/// They differ only in whose order of ciphers counts.
+/// The two differ only in whose cipher order wins.
 struct Configs {
     by_client: Arc<ServerConfig>,
     by_server: Arc<ServerConfig>,
 }
 
 impl Configs {
-    /// AES-128 comes with SHA-256, which processors have in hardware; most clients would choose AES-256 with the slower SHA-384.
-    /// A client that prefers ChaCha20 has no hardware for AES, and gets its wish.
+    /// AES-128 comes with SHA-256, which processors have in hardware. Most clients would choose AES-256 with the slower
+    /// SHA-384. A client that prefers ChaCha20 has no AES hardware, and keeps its choice.
     fn for_client(&self, offered: &[CipherSuite]) -> Arc<ServerConfig> {
         let known = &self.by_client.crypto_provider().cipher_suites;
         let first = offered.iter().find(|suite| known.iter().any(|it| it.suite() == **suite));
@@ -60,19 +60,14 @@ impl Configs {
 }
 
 impl Tls {
-    /// Shows this certificate, and sends at most `record_bytes` of content in one record.
-    ///
-    /// # Errors
-    /// Where there is no randomness for the tickets.
+    /// `record_bytes` limits the content of one TLS record. Fails if there is no randomness for session tickets.
     pub fn new(certificate: Arc<CertifiedKey>, record_bytes: Option<usize>) -> Result<Self, rustls::Error> {
         let fragment_bytes = record_bytes.map(|bytes| bytes + RECORD_HEADER_BYTES);
         Ok(Self(Arc::new(RwLock::new(configure(certificate, fragment_bytes)?))))
     }
 
-    /// Shows this certificate from the next handshake on. Sessions of before are not resumed.
-    ///
-    /// # Errors
-    /// As [`Tls::new`]; the one before is shown then.
+    /// Presents this certificate from the next handshake on. Earlier sessions are not resumed. After an error the
+    /// previous certificate stays.
     pub fn show(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
         let fragment_bytes = self.0.read().by_client.max_fragment_size;
         let config = configure(certificate, fragment_bytes)?;
@@ -80,8 +75,8 @@ impl Tls {
         Ok(())
     }
 
-    /// From a connection to a TLS stream, or why it did not become one, where that says something: who knocks and goes, comes
-    /// too slowly, or is there when the node stops, says nothing.
+    /// Runs the handshake. The error has no reason if the client disconnects or is too slow, or if the node is
+    /// stopping.
     pub(super) async fn handshake(
         &self,
         stream: TcpStream,
@@ -117,15 +112,15 @@ impl Tls {
         .await;
         shaken.map_err(|error| {
             tracing::debug!(%error, "a TLS handshake failed");
-            // Only what the other side said or did wrong; that it went away is not its reason.
+            // Report only TLS errors. A disconnect says nothing about its cause.
             let told = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
             told.then(|| error.to_string())
         })
     }
 }
 
-/// TLS 1.3 and 1.2 with rustls' own choice of ciphers; HTTP/2 before HTTP/1.1. Tickets, so that millions of devices that
-/// come back cost no memory here.
+/// TLS 1.3 and 1.2 with rustls' default ciphers, and HTTP/2 before HTTP/1.1. Sessions resume by ticket, so that
+/// millions of returning devices cost no memory here.
 fn configure(certificate: Arc<CertifiedKey>, fragment_bytes: Option<usize>) -> Result<Configs, rustls::Error> {
     let mut provider = ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -144,14 +139,13 @@ fn configure(certificate: Arc<CertifiedKey>, fragment_bytes: Option<usize>) -> R
     Ok(Configs { by_client, by_server: Arc::new(config) })
 }
 
-/// A short answer to who speaks plain HTTP to this port, and the end of the connection.
+/// Sends a short refusal to a client that speaks plain HTTP on this port, and closes the connection.
 async fn refuse_plain(stream: TcpStream, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) {
     let answer = format!(
         "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{PLAIN_HTTP}",
         PLAIN_HTTP.len()
     );
     let mut stream = Lingering::new(stream, connection, stop);
-    // Who has gone does not hear it.
     let _gone = stream.write_all(answer.as_bytes()).await;
     let _gone = stream.shutdown().await;
 }
