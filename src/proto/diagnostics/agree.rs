@@ -9,55 +9,51 @@ use serde::Serialize;
 use crate::cluster::member::message::Digests;
 use ringfort_base::checksum;
 
-/// How a node stands to the others.
+/// How a node compares with the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// It holds what the others hold.
     Same,
-    /// It has not applied all of what another one has.
+    /// It has not applied all commands that another node has.
     Behind,
-    /// Something is not as on the others: see [`Part`].
+    /// It differs in some [`Part`].
     Differs,
-    /// Nothing is known of it.
+    /// It has sent no recent report.
     Silent,
 }
 
 impl Verdict {
-    /// All, in the order of the document.
+    /// In the order of the API document.
     pub const ALL: [Self; 4] = [Self::Same, Self::Behind, Self::Differs, Self::Silent];
 }
 
-/// What is not as on the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
-    /// The control state: a split history.
+    /// The control state. The histories have diverged.
     Control,
     Layout,
-    /// Who is there: for a moment, or the network lets some pairs through and others not.
+    /// Which members are up. This is transient, or the network connects only some pairs.
     Members,
-    /// A partition, compared with another owner of it: it is being repaired.
+    /// A partition differs from another owner's copy, and is being repaired.
     Data,
 }
 
 impl Part {
-    /// All, in the order of the document.
+    /// In the order of the API document.
     pub const ALL: [Self; 4] = [Self::Control, Self::Layout, Self::Members, Self::Data];
 }
 
-/// What a node said.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeClaim<'a> {
-    /// Of its software: another one may store the same in another form.
+    /// Another release may store the same state in another form.
     pub release: &'a str,
-    /// The last control command that it has applied by now.
+    /// The last control command that it has applied.
     pub applied: u64,
-    /// What it held a moment ago.
+    /// These may be slightly older than `applied`.
     pub digests: Digests,
 }
 
-/// What is found of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judged {
     pub verdict: Verdict,
@@ -66,17 +62,17 @@ pub struct Judged {
     pub behind: u64,
 }
 
-/// The digest of something that is stored in the same bytes everywhere.
+/// `value` must serialize to the same bytes on every node.
 #[must_use]
 pub fn digest(value: &impl Serialize) -> u64 {
     let bytes = postcard::to_stdvec(value).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here: a bug of ours, found by its first test.
+        // Only a type that postcard cannot represent fails here, and any test would find that bug.
         unreachable!("what is digested must be representable: {error}")
     });
     checksum::sha256_u64(&[&bytes])
 }
 
-/// Judges all nodes, each by what it said; none where nobody heard it lately.
+/// Judges each node by its report, which is `None` if the node was not heard recently.
 #[must_use]
 pub fn judge(said: &[Option<NodeClaim<'_>>]) -> Vec<Judged> {
     let furthest = said.iter().flatten().map(|said| said.applied).max().unwrap_or(0);
@@ -106,8 +102,7 @@ fn of(one: &NodeClaim<'_>, all: &[Option<NodeClaim<'_>>], behind: u64) -> Judged
     Judged { verdict, differs_in, behind }
 }
 
-/// Whether most of those with which it can be compared do not say the same. Of two that differ nobody knows which is right:
-/// both do.
+/// Whether a node lacks a majority among the comparable nodes. If two nodes differ, both are odd.
 fn is_odd(one: &NodeClaim<'_>, all: &[Option<NodeClaim<'_>>], digest: impl Fn(&Digests) -> u64) -> bool {
     let comparable =
         |other: &&NodeClaim<'_>| other.release == one.release && other.digests.applied == one.digests.applied;
@@ -184,7 +179,7 @@ mod tests {
         let judged = judge(&[Some(said(7, 1)), Some(one), Some(two)]);
         assert_eq!([&judged[1].differs_in[..], &judged[2].differs_in], [&[Part::Members][..], &[Part::Data]]);
         assert_eq!(judged[0].verdict, Verdict::Same);
-        // What is stored is not compared: they own different partitions.
+        // Stored data is not compared, because the nodes own different partitions.
         (one, two) = (said(7, 1), said(7, 1));
         (one.digests.data, two.digests.data) = (Some(1), Some(2));
         assert_eq!(verdicts(&[Some(one), Some(two)]), [Verdict::Same; 2]);

@@ -19,7 +19,6 @@ pub mod rejections;
 #[cfg(test)]
 mod tests;
 
-/// What an alarm is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     Cluster,
@@ -28,7 +27,6 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// The node, where it is one.
     #[must_use]
     pub fn node(self) -> Option<NodeId> {
         match self {
@@ -54,27 +52,25 @@ impl Serialize for Subject {
     }
 }
 
-/// Tells alarms apart.
+/// Identifies an alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub code: Code,
     pub subject: Subject,
 }
 
-/// What is wrong at one look.
+/// A problem that one check found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub key: Key,
-    /// What is wrong, for people.
     pub cause: String,
     /// What to do, in one sentence.
     pub to_do: String,
-    /// Milliseconds that it has to stand at least, where that is more than its kind asks for.
+    /// How long it must last to become an alarm, if that is longer than its code requires.
     pub doubt_ms: u64,
 }
 
 impl Finding {
-    /// One about whose kind of patience nothing is special.
     #[must_use]
     pub fn new(code: Code, subject: Subject, cause: String, to_do: impl Into<String>) -> Self {
         Self { key: Key { code, subject }, cause, to_do: to_do.into(), doubt_ms: 0 }
@@ -86,26 +82,25 @@ impl Finding {
 pub struct Alarm {
     pub code: Code,
     pub severity: Severity,
-    /// What is wrong and what to do.
+    /// `cause` followed by `to_do`.
     pub text: String,
     pub cause: String,
     /// What to do, in one sentence.
     pub to_do: String,
     pub subject: Subject,
-    /// The node, where it is about one.
     pub node: Option<NodeId>,
-    /// Whose word it is, where who shows it only heard it.
+    /// The node that reported it, if that is not the node that shows it.
     pub said_by: Option<NodeId>,
-    /// Since when, in wall milliseconds.
+    /// When it began, in wall milliseconds.
     #[serde(rename = "since", serialize_with = "as_time")]
     pub since_ms: u64,
-    /// The alarm that it follows from, where that stands as well.
+    /// The active alarm that caused it.
     pub follows_from: Option<Code>,
-    /// So many others follow from this one.
+    /// How many alarms follow from this one.
     pub follow: usize,
 }
 
-/// What was found lately, and what has become an alarm of it.
+/// The recent findings and their alarms.
 #[derive(Debug, Clone, Default)]
 pub struct Board {
     entries: BTreeMap<Key, Entry>,
@@ -116,21 +111,18 @@ struct Entry {
     finding: Finding,
     first_ms: u64,
     last_ms: u64,
-    /// Wall milliseconds at which it became an alarm.
+    /// The wall time of the first finding, set once the alarm is raised.
     raised_at_ms: Option<u64>,
 }
 
-/// The moment of a look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
-    /// On a clock that only goes forward.
     pub steady_ms: u64,
-    /// On the wall's, for people.
     pub wall_ms: u64,
 }
 
 impl Board {
-    /// Notes what is wrong now. Looking again at the same moment changes nothing.
+    /// Takes the current findings. A second call at the same moment changes nothing.
     pub fn look(&mut self, found: Vec<Finding>, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
         for finding in found {
@@ -150,11 +142,11 @@ impl Board {
         }
         self.entries.retain(|key, entry| {
             let gone_ms = steady_ms.saturating_sub(entry.last_ms);
-            // What was never an alarm begins anew as soon as it is not found once.
+            // A finding that is not an alarm yet starts over once it is missing from a check.
             gone_ms == 0 || (entry.raised_at_ms.is_some() && gone_ms < key.code.patience().clear_ms)
         });
         for entry in self.entries.values_mut() {
-            // Since when it stands is told by the wall clock as it is now.
+            // After a jump of the wall clock, the start is expressed by the new clock.
             let since_ms = wall_ms.saturating_sub(steady_ms.saturating_sub(entry.first_ms));
             if entry.raised_at_ms.is_some_and(|at_ms| at_ms.abs_diff(since_ms) >= millis(CLOCK_SKEW_MAX)) {
                 entry.raised_at_ms = Some(since_ms);
@@ -162,7 +154,7 @@ impl Board {
         }
     }
 
-    /// The alarms that stand, roots before what follows from them, the worst first.
+    /// The active alarms, worst first, each root before its consequences.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
         fold(self.entries.values().filter_map(|entry| entry.raised_at_ms.map(|at_ms| entry.alarm(at_ms))).collect())
@@ -176,7 +168,7 @@ impl Entry {
 }
 
 impl Alarm {
-    /// Of what stands since then, in wall milliseconds; nothing follows from it, nor it from anything.
+    /// An alarm without links to others. `since_ms` is wall time.
     #[must_use]
     pub fn new(finding: Finding, since_ms: u64) -> Self {
         let Finding { key: Key { code, subject }, cause, to_do, .. } = finding;
@@ -195,19 +187,18 @@ impl Alarm {
         }
     }
 
-    /// What tells it apart.
     #[must_use]
     pub fn key(&self) -> Key {
         Key { code: self.code, subject: self.subject }
     }
 
-    /// Since when, as programs read it.
+    /// The start in RFC 3339 form.
     #[must_use]
     pub fn since(&self) -> String {
         time::rfc3339(self.since_ms)
     }
 
-    /// What it follows from, of these.
+    /// The alarm among `all` that caused this one.
     fn parent(&self, all: &[Self]) -> Option<Key> {
         let fits = |other: &&Self| match (self.subject, other.subject) {
             (Subject::Node(mine), Subject::Node(its)) => mine == its,
@@ -219,7 +210,7 @@ impl Alarm {
     }
 }
 
-/// Roots, each with what follows from it, of alarms in the order of [`fold`].
+/// Splits the result of [`fold`] into groups of a root and its consequences.
 #[must_use]
 pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
     alarms.chunk_by(|_, next| next.follows_from.is_some()).collect()
@@ -229,14 +220,14 @@ fn as_time<S: Serializer>(wall_ms: &u64, serializer: S) -> Result<S::Ok, S::Erro
     serializer.serialize_str(&time::rfc3339(*wall_ms))
 }
 
-/// Puts each behind the one it follows from. A root counts as much as the worst that follows from it.
+/// Sorts each alarm after its root cause. A root ranks by the worst severity in its group.
 #[must_use]
 pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     alarms.sort_by_key(Alarm::key);
     let parents: BTreeMap<Key, Key> =
         alarms.iter().filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?))).collect();
     let root_of = |key: Key| {
-        // The set of causes has no circle, and no chain of it is longer than the set.
+        // The causes have no cycle, so no chain is longer than the number of codes.
         (0..CODES.len()).fold(key, |at, _| parents.get(&at).copied().unwrap_or(at))
     };
     let mut worst: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 pub const WINDOW_MS: u64 = 30 * 86_400_000;
 /// In the record of one machine, about 200 KiB. With more changes than this in 30 days, the record covers less time.
 const SPANS_MAX: usize = 2000;
-/// A machine looks each second. One whose last look is older than this has stopped looking.
+/// A machine checks each second. One whose last check is older than this has stopped.
 const NEXT_LOOK_MS: u64 = 2000;
 const UNSEEN: &str = "no machine was running, or none that answers now has a record of this time";
 
-/// A time in which a machine saw the same state, in wall milliseconds.
+/// A period in which a machine saw the same state, in wall milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub from_ms: u64,
@@ -20,13 +20,13 @@ pub struct Span {
     pub cause: Option<String>,
 }
 
-/// What one machine saw, in the order of seeing. Stored and sent as JSON; fields are only added.
+/// What one machine saw, in order. Stored and sent as JSON; fields are only added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     spans: Vec<Span>,
 }
 
-/// Whether a machine was running since its last look.
+/// Whether a machine has been running since its last check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Since {
     Watching,
@@ -42,9 +42,9 @@ pub struct Summary {
 }
 
 impl Record {
-    /// Adds a look. Returns whether it begins a new span.
+    /// Adds a check. Returns whether it begins a new span.
     pub fn look(&mut self, now_ms: u64, since: Since, cause: Option<String>) -> bool {
-        // A step of the clock while the machine watches is no gap.
+        // A step of the clock while the machine runs is not a gap.
         if let Some(last) = self.spans.last_mut().filter(|last| since == Since::Watching && last.from_ms <= now_ms) {
             last.to_ms = now_ms;
             if last.cause == cause {
@@ -67,7 +67,7 @@ impl Summary {
             records.iter().flat_map(|record| &record.spans).filter(|span| span.from_ms <= now_ms).collect();
         spans.sort_by_key(|span| span.from_ms);
         let up = || spans.iter().filter(|span| span.cause.is_none());
-        // The measurement ends where all machines have looked: the next look of any may show that the rest was up.
+        // End where all running machines have checked, because any machine's next check may show that the rest was up.
         let latest_ms = spans.iter().map(|span| span.to_ms).max().unwrap_or(now_ms).min(now_ms);
         let last_looks = records.iter().filter_map(|record| Some(record.spans.last()?.to_ms));
         let to_ms = last_looks.filter(|at_ms| at_ms + NEXT_LOOK_MS > latest_ms).fold(latest_ms, u64::min);

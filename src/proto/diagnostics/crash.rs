@@ -14,47 +14,42 @@ pub mod filter;
 #[cfg(test)]
 mod tests;
 
-/// Lines of the log in a report: what led to it is in the last few.
+/// The cause is usually in the last few lines.
 const CRASH_LOG_LINES: usize = 50;
-/// Events in a report.
 const CRASH_EVENTS: usize = 50;
-/// Bytes of one line in a report: a long line of the log.
+/// Enough for a long log line.
 const CRASH_LINE_BYTES: usize = 2048;
 
-/// Of this layout. A later one only adds members.
+/// Later versions only add members.
 pub const VERSION: u32 = 1;
 /// Digits of the time in an id: enough for some hundred years.
 const TIME_DIGITS: usize = 13;
 /// Random hex digits in an id.
 const DRAW_DIGITS: usize = 8;
-/// Frames of our own that tell one cause from another.
+/// Ringfort frames that go into the fingerprint.
 const OWN_FRAMES: usize = 5;
-/// How a reason begins that only supposes, because nobody noted how a run ended.
+/// The start of a reason that is a guess, because nothing recorded how the run ended.
 pub const UNNOTED: &str = "it ended without a note on its disk";
-/// What is put in place of something unprintable.
 const UNPRINTABLE: char = '\u{fffd}';
 
-/// How it ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     Panic,
     Signal,
-    /// The kernel ended it for memory.
+    /// The kernel killed it for lack of memory.
     Oom,
-    /// Its runtime turned no more, and its supervisor ended it.
+    /// Its runtime hung, and the supervisor killed it.
     Watchdog,
-    /// It ended itself with a status.
+    /// It exited with a status.
     Exit,
-    /// All of it went at once.
+    /// The worker and its supervisor ended at once.
     Power,
 }
 
 impl Kind {
-    /// All of them.
     pub const ALL: [Self; 6] = [Self::Panic, Self::Signal, Self::Oom, Self::Watchdog, Self::Exit, Self::Power];
 
-    /// As it is written.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -67,26 +62,24 @@ impl Kind {
         }
     }
 
-    /// The kind of that name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 }
 
-/// Names a report: sorts by time, and no two are the same. `MILLISECONDS-NODE-RANDOM`.
+/// `MILLISECONDS-NODE-RANDOM`. Ids are unique and sort by time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct CrashId(String);
 
 impl CrashId {
-    /// A new one.
     #[must_use]
     pub fn new(at_ms: u64, node: NodeId, draw: u32) -> Self {
         Self(format!("{:0TIME_DIGITS$}-{node}-{draw:0DRAW_DIGITS$x}", at_ms.min(9_999_999_999_999)))
     }
 
-    /// Reads one; `None` for anything that was not written so, such as a path.
+    /// Accepts only the exact format, so an id can never be a path.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
@@ -108,19 +101,18 @@ impl CrashId {
         (!dates::is_future(self.made_ms().saturating_sub(DAY_MS), now_ms), self.clone())
     }
 
-    /// When the report was made. For a run whose end nobody noted, that is the next start, long after [`Report::at`].
+    /// When the report was made. For a run whose end was not recorded, that is the next start, long after
+    /// [`Report::at`].
     #[must_use]
     pub fn made_ms(&self) -> u64 {
         self.0.get(..TIME_DIGITS).and_then(|time| time.parse().ok()).unwrap_or(0)
     }
 
-    /// Whose.
     #[must_use]
     pub fn node(&self) -> NodeId {
         NodeId(self.0.split('-').nth(1).and_then(|node| node.parse().ok()).unwrap_or(0))
     }
 
-    /// As it is written.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -141,14 +133,14 @@ impl From<CrashId> for String {
     }
 }
 
-/// Memory of the process and of what it lives in, in bytes, as seen last.
+/// The last measurement of the memory of the process and its machine, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Memory {
     pub resident: Option<u64>,
-    /// The most that it was.
+    /// The highest resident size.
     pub peak: Option<u64>,
-    /// What its control group may have.
+    /// The limit of its cgroup.
     pub limit: Option<u64>,
     pub machine_free: Option<u64>,
 }
@@ -161,15 +153,13 @@ pub struct Disk {
     pub total: u64,
 }
 
-/// A report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// See [`VERSION`].
     pub version: u32,
     pub id: CrashId,
     pub node: NodeId,
     pub name: String,
-    /// When it was seen, wall clock of that machine. Of a run whose end was not noted: its last sign of life.
+    /// When it happened, by that machine's wall clock. For a run whose end was not recorded, its last sign of life.
     pub at: String,
     /// The same in milliseconds since 1970.
     pub at_ms: u64,
@@ -177,16 +167,15 @@ pub struct Report {
     /// The commit that was built.
     pub build: String,
     pub kind: Kind,
-    /// Why, for people.
     pub reason: String,
-    /// Whether the process ended by it.
+    /// Whether it ended the process.
     pub fatal: bool,
     /// Groups reports of one cause.
     pub fingerprint: String,
-    /// Whether the node serves its rescue console from then on: it had failed at too many starts in a row.
+    /// Whether the node switched to its rescue console, after too many failed starts in a row.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
-    /// How many more of this cause there were that made no report of their own.
+    /// Further failures with this cause that got no report of their own.
     #[serde(default)]
     pub repeats: u64,
     #[serde(default)]
@@ -202,35 +191,33 @@ pub struct Report {
     /// The last events, oldest first.
     #[serde(default)]
     pub events: Vec<String>,
-    /// Whom the node saw, and how.
+    /// The node's view of the members.
     #[serde(default)]
     pub members: Vec<String>,
-    /// What it was doing, by kind of request.
+    /// Its work in progress, by kind of request.
     #[serde(default)]
     pub doing: Vec<WorkInProgress>,
-    /// Its threads and what each waited for, where they could be looked at.
+    /// Its threads and what each waited for, if they could be inspected.
     #[serde(default)]
     pub threads: Vec<String>,
-    /// How long it had run.
     #[serde(default)]
     pub uptime_ms: u64,
-    /// Of a run whose end was not noted: when it began, milliseconds since 1970 by that machine's clock.
+    /// For a run whose end was not recorded, its start in milliseconds since 1970 by that machine's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
     #[serde(default)]
     pub memory: Memory,
-    /// Files that it had open.
     #[serde(default)]
     pub open_files: Option<u64>,
     #[serde(default)]
     pub disk: Option<Disk>,
-    /// What the kernel says of memory.
+    /// The kernel's messages about memory.
     #[serde(default)]
     pub kernel: Vec<String>,
-    /// Always empty. Releases up to 0.1.0 wrote what no tool reads any more, and programs may look for the field.
+    /// Always empty. Releases up to 0.1.0 filled it, and programs may still expect the field.
     #[serde(default, deserialize_with = "nothing")]
     pub recorder: [(); 0],
-    /// What was cut, so that it fits.
+    /// What was cut to keep the report within its limits.
     #[serde(default)]
     pub cut: Vec<String>,
 }
@@ -239,7 +226,7 @@ fn nothing<'de, D: Deserializer<'de>>(from: D) -> Result<[(); 0], D::Error> {
     IgnoredAny::deserialize(from).map(|_| [])
 }
 
-/// A report in short, for lists.
+/// The summary of a report, for lists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Short {
     pub id: CrashId,
@@ -262,22 +249,18 @@ pub struct Short {
     pub repeats: u64,
 }
 
-/// Why bytes are no report. Nothing of them is kept.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CrashError {
-    /// Too many bytes.
     #[error("it has {0} bytes, and a report has at most {CRASH_BYTES_MAX}")]
     TooLarge(usize),
-    /// Not the JSON of a report.
     #[error("it is not a crash report: {0}")]
     Content(String),
-    /// Id and content name different nodes.
     #[error("its id is of another node than it says")]
     OtherNode,
 }
 
 impl Report {
-    /// A report with nothing in it but what every one has.
+    /// A report with only the required fields.
     #[must_use]
     pub fn new(id: CrashId, at: String, at_ms: u64, kind: Kind, reason: String) -> Self {
         Self {
@@ -314,20 +297,20 @@ impl Report {
         }
     }
 
-    /// Finishes it: printable, within limits, with its fingerprint.
+    /// Adds the fingerprint, and makes the report printable and bounded.
     #[must_use]
     pub fn finish(self) -> Self {
         let fingerprint = fingerprint(self.kind, &self.reason, &self.backtrace);
         Self { fingerprint, ..self }.bounded()
     }
 
-    /// Its bytes; at most [`CRASH_BYTES_MAX`].
+    /// At most [`CRASH_BYTES_MAX`] bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).unwrap_or_default()
     }
 
-    /// Reads one from anywhere.
+    /// Parses and bounds a report from an untrusted source.
     pub fn parse(bytes: &[u8]) -> Result<Self, CrashError> {
         if bytes.len() > CRASH_BYTES_MAX {
             return Err(CrashError::TooLarge(bytes.len()));
@@ -340,7 +323,6 @@ impl Report {
         Ok(report.bounded())
     }
 
-    /// In short.
     #[must_use]
     pub fn short(&self) -> Short {
         Short {
@@ -410,10 +392,10 @@ impl Report {
 }
 
 impl Short {
-    /// Reads one that another node sent; `None` for anything else.
+    /// Parses and bounds a summary from another node.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        // The reason is the longest of it.
+        // The reason is the longest field.
         let fits = bytes.len() <= 8 * CRASH_LINE_BYTES;
         let short: Self = fits.then(|| serde_json::from_slice(bytes).ok()).flatten()?;
         (short.id.node() == short.node).then(|| Self {
@@ -427,23 +409,22 @@ impl Short {
         })
     }
 
-    /// Its bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 }
 
-/// The lines of a report are those of standard error, which shows the code that makes the first user. Reports are read by
-/// support, and leave the site. Done when one is read too: older releases stored the code.
+/// Removes the code that creates the first user. It appears on standard error, and reports leave the site for support.
+/// This also runs when a report is read, because older releases stored the code.
 fn hide_code(line: &mut String) {
     if let Some((before, rest)) = line.split_once(" code=\"") {
         *line = format!("{before} code=(not written){}", rest.split_once('"').map_or("", |(_code, behind)| behind));
     }
 }
 
-/// One printable line of at most so many bytes. Nothing in it moves a cursor, changes the direction of text, or needs more
-/// than one escaped byte in JSON.
+/// Makes one printable line of at most `max` bytes. Nothing in it moves a cursor, changes the direction of text, or
+/// needs more than one escape byte in JSON.
 #[must_use]
 pub fn line(text: String, max: usize) -> String {
     let bad = |c: char| {
@@ -469,7 +450,7 @@ pub fn line(text: String, max: usize) -> String {
     text
 }
 
-/// Groups what has one cause: the kind, the reason without what differs from time to time, and our own innermost frames.
+/// Identifies a cause by the kind, the reason without its numbers, and Ringfort's innermost frames.
 #[must_use]
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     let own = backtrace.iter().filter(|frame| frame.contains("ringfort::")).filter(|frame| !is_ours_to_report(frame));
@@ -493,7 +474,7 @@ fn bare(frame: &str) -> &str {
     }
 }
 
-/// Numbers and addresses become one sign.
+/// Replaces each word that contains a digit, such as an address, by `#`.
 fn normal(reason: &str) -> String {
     let mut normal = String::new();
     for word in reason.split_inclusive(|c: char| !c.is_alphanumeric()) {
@@ -508,8 +489,8 @@ fn normal(reason: &str) -> String {
     normal
 }
 
-/// Frames of a backtrace as the standard library writes it: names, without the places between them. Our crates get
-/// the names that users know.
+/// Extracts the function names from a backtrace of the standard library, without source locations. Ringfort's crates
+/// get the names that users know.
 #[must_use]
 pub fn frames(backtrace: &str) -> Vec<String> {
     let is_frame = |line: &&str| {
@@ -519,7 +500,6 @@ pub fn frames(backtrace: &str) -> Vec<String> {
     backtrace.lines().map(str::trim).filter(is_frame).map(module_name::for_users).collect()
 }
 
-/// A signal in words.
 #[must_use]
 pub fn signal_in_words(signal: i32) -> String {
     let (name, means) = match signal {

@@ -13,64 +13,61 @@ use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 
-/// What is asked. Variants are appended, never reordered.
+/// Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiagnosisRequest {
-    /// Crash reports that you keep, your own and others', in short.
+    /// Summaries of the crash reports that the node keeps, its own and other nodes'.
     Crashes,
     Crash {
         id: String,
     },
-    /// Keep this report of mine: its JSON.
+    /// Stores a report of the sender, given as JSON.
     KeepCrash(Blob),
     Inside,
     Lines(Box<LinesRequest>),
-    /// How far do you keep this log of mine?
+    /// Asks how much of the sender's log the node holds.
     LogEnd {
         log: String,
     },
-    /// Keep these lines of this log of mine, in order.
+    /// Stores these encoded lines of the sender's log, in order.
     KeepLines {
         log: String,
-        /// Lines as they are written.
         lines: Vec<Blob>,
     },
-    /// Log this part of the program so for a time.
+    /// Sets a target's log level for a time.
     SetLevel {
         target: String,
         level: Level,
         for_ms: u64,
     },
-    /// What is wrong, as you see it.
+    /// The alarms that the node sees.
     Alarms,
-    /// What changed, as you saw it: the newest entries.
+    /// The newest timeline entries.
     Timeline {
-        /// As this node saw it, from the black box; as you did where none is named.
+        /// Reads this node's timeline from the black box. `None` means the receiver's own.
         of: Option<NodeId>,
-        /// Wall milliseconds from which on.
+        /// The range, in wall milliseconds.
         since_ms: u64,
-        /// Wall milliseconds up to which.
         until_ms: u64,
     },
     /// The last lines of a log.
     LogTail {
-        /// Of this node, from the black box; of the asked one itself where none is named.
+        /// Reads this node's log from the black box. `None` means the receiver's own.
         of: Option<NodeId>,
         log: String,
-        /// At most so many.
         lines_max: u32,
     },
-    /// Whose logs do you keep?
+    /// Asks whose logs the node holds.
     Boxes,
-    /// Crash reports that you keep and that say something, in short.
+    /// Summaries of the crash reports that match a search.
     FindCrashes(filter::Search),
-    /// What you did lately, and what the buckets hold in some of your partitions.
+    /// The node's recent activity, and the bucket sizes in some of its partitions.
     Activity {
-        /// How far back, in seconds; one of those that charts have.
+        /// One of the spans that charts offer.
         span_s: u64,
         partitions: Partitions,
     },
-    /// Of the signed file of a release.
+    /// A piece of a release's signed file.
     ReleasePiece {
         release: String,
         offset: u64,
@@ -85,87 +82,80 @@ pub enum Question {
     Refusals,
     Availability,
     Backups,
-    /// Which of the cluster's settings does your own configuration override?
+    /// Asks which cluster settings the node's own configuration overrides.
     Locks,
-    /// Try the settings of this group.
+    /// Tests the settings of this group.
     Test(String),
     Restart,
 }
 
-/// Lines that are looked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinesRequest {
-    /// Of this node, from the black box; of the asked one itself where none is named.
+    /// Reads this node's log from the black box. `None` means the receiver's own.
     pub of: Option<NodeId>,
     pub search: Search,
-    /// Only behind this one.
     pub after: Option<Key>,
-    /// Only before this one.
     pub before: Option<Key>,
     pub direction: Direction,
-    /// At most so many.
     pub lines_max: u32,
 }
 
-/// Lines that were found.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LinesFound {
-    /// As they are written, in the direction asked for.
+    /// Encoded lines, in the requested direction.
     pub lines: Vec<Blob>,
-    /// Where not everything was looked through: the stamp up to which it was.
+    /// The stamp that the search reached, if it ended early.
     pub reached: Option<u64>,
     /// Lines that could not be read.
     pub damaged: u64,
-    /// The last line of that log, whatever it says.
+    /// The last line of that log, whether or not it matches.
     pub last: Option<Key>,
 }
 
-/// What is answered. Variants are appended, never reordered.
+/// Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiagnosisResponse {
-    /// Reports in short, a JSON object each.
+    /// One JSON summary for each report.
     Crashes(Vec<Blob>),
-    /// A whole report, where it is kept here.
+    /// `None` if the node does not have the report.
     Crash(Option<Blob>),
-    /// It is kept, and synced.
+    /// The data is stored and synced.
     Kept,
-    /// This node cannot say, or did not understand.
+    /// The node cannot answer, or did not understand the request.
     Nothing,
     Inside(Blob),
     Lines(Box<LinesFound>),
-    /// The stamp of the last line that is kept of a log; none where nothing is.
+    /// The stamp of the last stored line; `None` if there is none.
     LogEnd(Option<u64>),
     LevelSet,
-    /// It is not done, for this reason.
     Refused(String),
-    /// What is wrong, a JSON object each.
+    /// One JSON object for each alarm.
     Alarms(Vec<Blob>),
-    /// What changed, newest first, a line each.
+    /// One line for each entry, newest first.
     Timeline(Vec<Blob>),
-    /// Lines as they are written, oldest first.
+    /// Encoded lines, oldest first.
     LogTail(Vec<Blob>),
-    /// Whose logs are kept, a JSON object each.
+    /// One JSON object for each node whose logs are held.
     Boxes(Vec<Blob>),
-    /// Reports in short that say it, a JSON object each.
+    /// One JSON summary for each matching report.
     CrashesFound {
         reports: Vec<Blob>,
-        /// Not all could be looked through in time: the oldest ones are missing.
+        /// The search ran out of time, so the oldest reports are missing.
         cut: bool,
     },
     Activity(Box<ActivityFound>),
-    /// Empty behind the end.
+    /// Empty after the end of the file.
     ReleasePiece(Blob),
     Json(Blob),
 }
 
-/// What a node did, and what it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ActivityFound {
     /// Samples of its history, sealed, oldest first.
     pub samples: Blob,
-    /// One over the last minute, sealed.
+    /// One sealed sample over the last minute.
     pub minute: Blob,
     pub sizes: Vec<(BucketId, BucketSize)>,
-    /// In so many of the partitions that were asked for.
+    /// How many of the requested partitions `sizes` covers.
     pub counted: u32,
 }

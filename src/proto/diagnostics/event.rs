@@ -13,115 +13,105 @@ pub mod presence;
 #[cfg(test)]
 mod tests;
 
-/// Events that a node keeps for those who come back: a day of a cluster that changes, about 300 KiB.
+/// Events kept for returning followers: a day of a changing cluster, about 300 KiB.
 const EVENTS_KEPT: usize = 1000;
-/// Looks without a further repair after which it is told how many there were.
+/// Checks without a further repair before the count is reported.
 const REPAIR_REST_LOOKS: u8 = 3;
-/// Repairs of one node within this time are one entry: at most thirty an hour, so that a page of them shows some hours also
-/// where all nodes repair all the time; and still within the time in which a cause is looked for (`TIMELINE_CAUSE_MS`).
+/// A node's repairs within this time become one entry. At most thirty an hour, so a page spans hours even if all nodes
+/// repair constantly. It is still within the time in which causes are searched (`TIMELINE_CAUSE_MS`).
 const REPAIRS_TOGETHER_MS: u64 = 2 * 60 * 1000;
 
-/// What is seen at one moment.
+/// The cluster as one node sees it at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterSnapshot {
-    /// Nodes that were ever let in and are not forgotten.
+    /// All nodes that were ever admitted and are not forgotten.
     pub members: BTreeMap<NodeId, MemberSnapshot>,
-    /// Who owns what, in short.
     pub layout: LayoutSnapshot,
-    /// The number of the plan that waits.
+    /// The number of the staged plan.
     pub staged: Option<u64>,
     pub alarms: BTreeMap<Key, AlarmSnapshot>,
-    /// When it is seen, in wall milliseconds: how long an alarm stood is told of.
+    /// Wall time, to report how long an alarm lasted.
     pub at_ms: u64,
-    /// Who orders changes of the control state, in which term; the last one known where there is none.
+    /// The leader of the control group and its term, or the last known one.
     pub leader: Option<(NodeId, u64)>,
     pub paused: Option<String>,
-    /// The node that looks, while it gets back what it lost, and why.
+    /// This node and the reason, while it recovers lost data.
     pub recovering: Option<(NodeId, String)>,
 }
 
-/// A node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberSnapshot {
     pub name: String,
-    /// How far its part in the cluster goes.
     pub part: MemberState,
     pub addresses: Vec<String>,
     pub status: Status,
     pub reason: &'static str,
-    /// Why devices are asked to go elsewhere.
+    /// Why devices are sent to other nodes.
     pub drained: Option<String>,
 }
 
-/// The layout in short.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LayoutSnapshot {
-    /// The version in which it was last decided who is to own what.
+    /// The version of the last decision on ownership.
     pub planned: u64,
     pub settled: usize,
-    /// Partitions whose old and new owners are written to and whose old ones are read.
+    /// Partitions that write to old and new owners and read from the old ones.
     pub both: usize,
-    /// Partitions whose new owners are read.
+    /// Partitions that read from their new owners.
     pub read_next: usize,
 }
 
-/// The kind of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The node that tells this began to.
+    /// The reporting node started.
     NodeStarted,
-    /// A node was let in.
     MemberJoined,
-    /// It is reached at other addresses.
+    /// A node's addresses changed.
     MemberMoved,
     MemberUp,
-    /// It did not answer, and may object.
+    /// A node missed a probe.
     MemberSuspect,
     MemberDown,
-    /// It said that it stops or restarts.
+    /// A node announced a stop or a restart.
     MemberStopping,
-    /// It stopped in order.
+    /// A node stopped in an orderly way.
     MemberGone,
-    /// It gives away what it owns.
+    /// A node hands its data to the others.
     MemberLeaving,
     MemberRemoved,
-    /// Devices are asked to go elsewhere.
+    /// Devices are sent to other nodes.
     MemberDrained,
-    /// They are not any more.
     MemberUndrained,
     PlanStaged,
-    /// It does not any more, and was not begun.
+    /// The staged plan was dropped.
     PlanCleared,
-    /// It was decided who is to own what.
+    /// Ownership was reassigned.
     LayoutCommitted,
-    /// Partitions came into another phase of a change.
+    /// Partitions entered another phase of a transition.
     LayoutPhase,
     LayoutAtRest,
-    /// A process of a node failed, or something in it.
+    /// A node's process crashed.
     Crash,
     AlarmRaised,
-    /// It is not any more.
     AlarmCleared,
-    /// This node stops in order.
+    /// The reporting node stops in an orderly way.
     NodeStopped,
-    /// Something in a node failed, and the node went on.
+    /// Something in a node failed, and the node kept running.
     Failure,
-    /// An operator gave an order that changes the cluster.
+    /// An operator changed the cluster.
     Ordered,
-    /// A node read its configuration anew.
+    /// A node reloaded its configuration.
     ConfigReloaded,
     HandoffPaused,
     HandoffResumed,
-    /// Keys that differed were made the same.
+    /// Differing keys were repaired.
     Repaired,
-    /// A node gets back what it lost.
+    /// A node began to recover lost data.
     RecoveryBegun,
     RecoveryEnded,
-    /// Another node orders the changes of the control state.
     LeaderChanged,
 }
 
-/// All of them.
 pub const KINDS: [Kind; 30] = [
     Kind::NodeStarted,
     Kind::MemberJoined,
@@ -156,7 +146,6 @@ pub const KINDS: [Kind; 30] = [
 ];
 
 impl Kind {
-    /// The name for programs.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -193,36 +182,31 @@ impl Kind {
         }
     }
 
-    /// The one of this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         KINDS.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Whether it is worth keeping for long: what only lasts a moment is not.
+    /// Whether events of this kind go to disk. Transient ones do not.
     #[must_use]
     pub fn is_kept(self) -> bool {
         !matches!(self, Self::LayoutPhase)
     }
 }
 
-/// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     pub kind: Kind,
-    /// With whom, where it is about a node.
     pub node: Option<NodeId>,
     pub code: Option<&'static str>,
-    /// For people.
     pub text: String,
-    /// The number of what it is about, where it has one that all nodes know. 0: none.
+    /// A number by which all nodes identify the subject, or 0.
     pub epoch: u64,
     /// Who ordered it.
     pub by: Option<String>,
 }
 
 impl Event {
-    /// About a node.
     #[must_use]
     pub fn of_node(kind: Kind, node: NodeId, text: String) -> Self {
         Self { node: Some(node), ..Self::of_all(kind, text) }
@@ -232,14 +216,13 @@ impl Event {
         Self { kind, node: None, code: None, text, epoch: 0, by: None }
     }
 
-    /// An order of an operator, by its number in the audit.
+    /// An operator's command. `seq` is its number in the audit log.
     #[must_use]
     pub fn ordered(seq: u64, by: &str, words: &str) -> Self {
         let order = Self::of_all(Kind::Ordered, format!("{by}: {words}"));
         Self { epoch: seq, by: Some(by.to_owned()), ..order }
     }
 
-    /// Keys that were made the same again.
     #[must_use]
     pub fn repaired(node: NodeId, repaired: Repaired) -> Self {
         let Repaired { keys, times, over_ms } = repaired;
@@ -249,7 +232,7 @@ impl Event {
     }
 }
 
-/// What happened between two looks, members first: what follows is often their doing.
+/// The events between two snapshots. Members come first, because they often cause the rest.
 #[must_use]
 pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
     let mut events = Vec::new();
@@ -289,32 +272,30 @@ fn control(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<E
     }
 }
 
-/// Repairs that are told of together.
+/// Repairs that are reported together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Repaired {
-    /// Keys that were made the same.
     pub keys: u64,
-    /// How often that was begun.
+    /// The number of separate bursts.
     pub times: u64,
-    /// Between the first time and the last, in milliseconds.
+    /// From the first repair to the last.
     pub over_ms: u64,
 }
 
-/// Counts repairs until there are no further ones. Those that come again and again are told of together, so that they do not
-/// fill the list of what changed.
+/// Counts repairs until they pause. Recurring repairs are reported together, so that they do not fill the timeline.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Repairs {
     seen: u64,
     rest: u8,
-    /// What is not told yet, and since when.
+    /// The unreported repairs, and when they began.
     waits: Option<(Repaired, u64)>,
-    /// When it was told last, on the steady clock.
+    /// The last report, on the steady clock.
     told_ms: Option<u64>,
 }
 
 impl Repairs {
-    /// So many keys were repaired since the start; gives what was since it was told last, once they rest, and not soon after
-    /// that.
+    /// Takes the total of repaired keys. Returns the unreported repairs once they pause, unless the last report was
+    /// recent.
     pub fn look(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
         let new = count.saturating_sub(self.seen);
         if new > 0 {
@@ -334,7 +315,7 @@ impl Repairs {
         Some(told)
     }
 
-    /// Nobody looks any more: what is not told yet.
+    /// Takes the unreported repairs at once, as at shutdown.
     pub fn end(&mut self) -> Option<Repaired> {
         self.waits.take().map(|(repaired, _)| repaired)
     }
@@ -346,7 +327,7 @@ fn member(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, even
     let part_was = was.map(|was| was.part);
     match part {
         MemberState::Removed => {
-            // Of who was gone already nothing else is told.
+            // A removed node causes no other events.
             if part_was.is_some_and(|was| was != MemberState::Removed) {
                 tell(Kind::MemberRemoved, "is removed from the cluster".to_owned());
             }
@@ -365,7 +346,7 @@ fn member(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, even
         let list = |addresses: &[String]| addresses.join(", ");
         tell(Kind::MemberMoved, format!("has another address: {}, before {}", list(addresses), list(&was.addresses)));
     }
-    // Who was just let in and is not there yet is not called down.
+    // A node that was just admitted and has not been heard is not reported as down.
     let unheard = was.is_none() && *status == Status::Down;
     if was.map(|was| was.status) != Some(*status) && !unheard {
         let kind = match status {
@@ -412,7 +393,7 @@ fn layout(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
         );
         events.push(Event::of_all(Kind::LayoutPhase, text));
     }
-    // What came and went between two looks is told of as well.
+    // This also reports a transition that began and ended between two snapshots.
     if !moves && (was.both + was.read_next > 0 || was.planned != planned) {
         events.push(Event::of_all(Kind::LayoutAtRest, "all data is in place".to_owned()));
     }
@@ -429,7 +410,7 @@ fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Ev
         new.map(|(key, AlarmSnapshot { cause, to_do, .. })| of(Kind::AlarmRaised, key, format!("{cause} {to_do}"))),
     );
     let over = before.alarms.iter().filter(|(key, _)| !after.alarms.contains_key(key));
-    // Without what to do: there is nothing to do any more.
+    // The advice is left out, because nothing is left to do.
     let ended = |(key, seen): (&Key, &AlarmSnapshot)| {
         let stood = lasting(after.at_ms.saturating_sub(seen.since_ms));
         of(Kind::AlarmCleared, key, format!("Over after {stood}: {}", seen.cause))
@@ -437,7 +418,7 @@ fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Ev
     events.extend(over.map(ended));
 }
 
-/// A time that passed, for people.
+/// Formats a duration.
 #[must_use]
 pub fn lasting(ms: u64) -> String {
     let seconds = ms / 1000;
@@ -451,25 +432,22 @@ pub fn lasting(ms: u64) -> String {
     }
 }
 
-/// An alarm as it stood at a look.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AlarmSnapshot {
-    /// Since when, in wall milliseconds.
+    /// Wall time.
     pub since_ms: u64,
     pub cause: String,
     pub to_do: String,
 }
 
-/// An event with its number and its time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NumberedEvent {
     /// From 1, without a gap.
     pub seq: u64,
-    /// Wall milliseconds.
     pub at_ms: u64,
     /// Its position in the timeline.
     pub stamp: Stamp,
-    /// How many entries directly before it found no room in the queue to the disk.
+    /// How many entries directly before it were dropped because the queue to the disk was full.
     pub lost_before: u64,
     pub event: Event,
 }
@@ -481,10 +459,10 @@ pub struct RecentEvents {
     events: VecDeque<NumberedEvent>,
 }
 
-/// What whoever comes back is given.
+/// The events for a returning follower.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rest {
-    /// Whether some are not kept any more.
+    /// Some events are no longer available.
     pub missed: bool,
     pub events: Vec<NumberedEvent>,
 }
@@ -517,7 +495,7 @@ impl RecentEvents {
         self.last
     }
 
-    /// Those behind this number. One that was never given is of somebody else's events.
+    /// The events after `seq`. A number that was never issued comes from another node or run, and counts as a gap.
     #[must_use]
     pub fn after(&self, seq: u64) -> Rest {
         let missed = seq > self.last || seq < self.expired();

@@ -7,45 +7,41 @@ use crate::diagnostics::logline::stamp::Stamp;
 use crate::diagnostics::logline::{Level, Record};
 use ringfort_base::id::NodeId;
 
-/// Of lines that are figures.
+/// The log target of samples.
 pub const TARGET: &str = "figures";
 
-/// One figure. Variants are appended, never reordered: charts and tables follow their order.
+/// Variants are appended, never reordered: charts and tables follow their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Figure {
-    /// Bytes of the process in memory.
+    /// The resident bytes of the process.
     Memory,
-    /// Bytes that the machine has left.
+    /// The machine's free memory in bytes.
     MachineFree,
-    /// Files that are open, of all kinds.
+    /// Open file descriptors.
     OpenFiles,
     /// Free bytes of the disk.
     DiskFree,
-    /// Bytes a second by which that grew; below 0 it shrank.
+    /// The change of the free bytes per second.
     DiskRate,
     /// Per cent of the machine's processors.
     Load,
-    /// Values read a second.
+    /// Reads per second. The other requests are counted likewise.
     Gets,
     Puts,
     Deletes,
     Lists,
-    /// Requests with many in one.
     Batches,
     Others,
-    /// Of all these a second, answers of class 4xx.
+    /// 4xx responses per second.
     Refused,
-    /// Those of class 5xx.
+    /// 5xx responses per second.
     Failed,
-    /// Microseconds within which half of the reads were answered,
+    /// Latency in microseconds, as are the next three.
     GetP50,
-    /// and 99 of 100.
     GetP99,
-    /// The same of the writes.
     PutP50,
-    /// See [`Figure::PutP50`].
     PutP99,
-    /// Milliseconds within which 99 of 100 syncs of the journal ended.
+    /// The 99th percentile of journal syncs, in milliseconds.
     SyncP99,
     /// Bytes that wait for the index.
     Overlay,
@@ -53,11 +49,11 @@ pub enum Figure {
     /// Bytes that wait for other nodes.
     Lanes,
     Tasks,
-    /// Milliseconds by which the runtime was late at the most.
+    /// The longest delay of the runtime, in milliseconds.
     Lag,
 }
 
-/// All of them, as they are called in lines and for programs.
+/// Each figure with its name in records and in the API.
 pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::Memory, "memory_bytes"),
     (Figure::MachineFree, "machine_free_bytes"),
@@ -85,7 +81,7 @@ pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::Lag, "lag_ms"),
 ];
 
-/// One look.
+/// One sample.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Look {
     pub stamp: Stamp,
@@ -93,13 +89,11 @@ pub struct Look {
 }
 
 impl Look {
-    /// A figure; 0 where the line has none.
     #[must_use]
     pub fn of(&self, figure: Figure) -> f64 {
         self.figures.get(&figure).copied().unwrap_or_default()
     }
 
-    /// As a line.
     #[must_use]
     pub fn to_record(&self, node: NodeId, n: u64) -> Record {
         let known = FIGURES.iter().map(|(figure, name)| (*name, self.of(*figure)));
@@ -116,8 +110,7 @@ impl Look {
         }
     }
 
-    /// Reads a line; `None` for one that is no look. What is not understood of it is left out: a later release may look at
-    /// more.
+    /// `None` if the record is not a sample. Unknown fields are ignored, because a later release may measure more.
     #[must_use]
     pub fn of_record(record: &Record) -> Option<Self> {
         let read = |(figure, name): &(Figure, &str)| {
@@ -129,10 +122,10 @@ impl Look {
     }
 }
 
-/// What is less is written as nothing.
+/// Smaller values are omitted.
 const LEAST: f64 = 0.05;
 
-/// With one digit behind the point, where that is not 0.
+/// Formats with one decimal, unless that is 0.
 #[must_use]
 pub fn text(value: f64) -> String {
     let text = format!("{value:.1}");

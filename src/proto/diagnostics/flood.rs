@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
-/// Lines that one place in the code may log at once: a burst that somebody reads.
+/// Lines that one call site may log at once: a burst that is still readable.
 const LOG_SITE_BURST: u32 = 500;
-/// Lines a second that it may log on and on: more is a storm, of which the number says enough.
+/// The sustained rate of one call site. Beyond it a count says enough.
 const LOG_SITE_PER_SECOND: u32 = 50;
-/// How often such a place's dropped lines are told at most; and how long it must be quiet before they are told without it.
+/// The shortest interval between reports of a site's dropped lines, and the quiet time after which they are reported
+/// without a line.
 const LOG_SITE_TELL_MS: u64 = 1000;
 
-/// A thousandth of a line.
+/// The tokens that one line costs.
 const LINE: u64 = 1000;
 
 #[derive(Debug, Clone, Copy)]
@@ -19,20 +20,18 @@ struct Bucket {
     tokens: u64,
     at_ms: u64,
     dropped: u64,
-    /// When what was dropped was told last.
+    /// When dropped lines were last reported.
     told_ms: Option<u64>,
 }
 
-/// What becomes of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is taken; before it this many were dropped, which is to be told.
+    /// The line is logged. The caller reports `dropped` earlier lines.
     Taken { dropped: u64 },
-    /// It is dropped and counted.
     Dropped,
 }
 
-/// All places. There are as many as the program has calls, so their number is bounded.
+/// The buckets of all call sites. The program's code bounds their number.
 #[derive(Debug)]
 pub struct Flood<P> {
     places: BTreeMap<P, Bucket>,
@@ -46,7 +45,6 @@ impl<P> Default for Flood<P> {
 }
 
 impl<P: Ord + Copy> Flood<P> {
-    /// A line of this place comes now.
     pub fn handle_line(&mut self, place: P, now_ms: u64) -> Verdict {
         let full = u64::from(LOG_SITE_BURST) * LINE;
         let bucket =
@@ -56,7 +54,7 @@ impl<P: Ord + Copy> Flood<P> {
         bucket.at_ms = now_ms.max(bucket.at_ms);
         if let Some(tokens) = bucket.tokens.checked_sub(LINE) {
             bucket.tokens = tokens;
-            // In a storm one line of each few is taken: a count with each would double what is kept.
+            // In a flood few lines pass, and a count with each would double the volume.
             let due = bucket.told_ms.is_none_or(|told_ms| now_ms.saturating_sub(told_ms) >= LOG_SITE_TELL_MS);
             let dropped = if due { std::mem::take(&mut bucket.dropped) } else { 0 };
             if dropped > 0 {
@@ -69,7 +67,7 @@ impl<P: Ord + Copy> Flood<P> {
         Verdict::Dropped
     }
 
-    /// Call sites that have been quiet for a while, each with what was dropped there and was not told.
+    /// The call sites that have gone quiet, each with its unreported dropped lines.
     pub fn handle_timeout(&mut self, now_ms: u64) -> Vec<(P, u64)> {
         let mut told = Vec::new();
         for (place, bucket) in &mut self.places {
@@ -80,7 +78,6 @@ impl<P: Ord + Copy> Flood<P> {
         told
     }
 
-    /// All that was ever dropped.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped

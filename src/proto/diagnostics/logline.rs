@@ -26,18 +26,18 @@ pub mod text;
 
 use stamp::Stamp;
 
-/// Bytes of the message of a line; what is longer is cut, with a word. Twice this still fits where all of it is escaped.
+/// A longer message is cut, with a note. Twice this still fits a line, which leaves room for escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
-/// Fields of a line, and spans; no call has half as many.
+/// The limit on fields, and on spans. No call has half as many.
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
-/// How important a line is; the first is the most important.
+/// The most important comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Error,
     Warn,
-    /// A state that an operator acts on.
+    /// A state that matters to an operator.
     Info,
     /// A branch that was taken.
     Debug,
@@ -45,10 +45,8 @@ pub enum Level {
 }
 
 impl Level {
-    /// All of them, the most important first.
     pub const ALL: [Self; 5] = [Self::Error, Self::Warn, Self::Info, Self::Debug, Self::Trace];
 
-    /// As it is written.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -60,7 +58,6 @@ impl Level {
         }
     }
 
-    /// Reverses [`Self::name`].
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|level| level.name() == name)
@@ -78,7 +75,7 @@ impl Level {
         }
     }
 
-    /// The priority by which `journald` and `syslog` know it.
+    /// The priority in `journald` and `syslog`.
     #[must_use]
     pub fn syslog(self) -> u8 {
         match self {
@@ -96,20 +93,19 @@ impl fmt::Display for Level {
     }
 }
 
-/// A line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// When, so that what was said before comes before.
+    /// A hybrid stamp, so that causes sort before their effects.
     pub stamp: Stamp,
     pub node: NodeId,
     pub n: u64,
     pub level: Level,
-    /// Which part of the program.
+    /// The module path.
     pub target: String,
     pub message: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fields: BTreeMap<String, String>,
-    /// Doing what, the outermost first.
+    /// The outermost first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub spans: Vec<String>,
 }
@@ -123,7 +119,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// Before all lines of this instant.
+    /// Sorts before all lines with this stamp.
     #[must_use]
     pub fn at(stamp: Stamp) -> Self {
         Self { stamp, node: NodeId(0), n: 0 }
@@ -146,23 +142,22 @@ impl fmt::Display for Key {
     }
 }
 
-/// What is known of a line from its beginning.
+/// The part of a line that is read without a parser.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
     pub key: Key,
     pub level: Level,
-    /// Of its target: [`target_marks`].
+    /// The [`target_marks`] of its target.
     pub marks: u128,
 }
 
 impl Record {
-    /// Its place among all.
     #[must_use]
     pub fn key(&self) -> Key {
         Key { stamp: self.stamp, node: self.node, n: self.n }
     }
 
-    /// The line, without a newline; at most [`LOG_LINE_BYTES_MAX`] bytes. What is too long is cut, with a word.
+    /// The line without a newline, at most [`LOG_LINE_BYTES_MAX`] bytes. Text that is too long is cut, with a note.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut record = self.clone();
@@ -171,7 +166,7 @@ impl Record {
         if line.len() <= LOG_LINE_BYTES_MAX {
             return line;
         }
-        // Each byte may be six when it is escaped.
+        // An escaped byte can take six.
         record.fit(LOG_MESSAGE_BYTES_MAX / 8, LOG_FIELD_BYTES_MAX / 16);
         record.fields = record.fields.into_iter().take(LOG_FIELDS_MAX / 2).collect();
         record.spans.truncate(LOG_FIELDS_MAX / 4);
@@ -191,7 +186,7 @@ impl Record {
         self.spans.iter_mut().for_each(|span| text::cut(span, field_max));
     }
 
-    /// Reverses [`Self::encode`]; `None` for what is none, or too long.
+    /// `None` if the line is invalid or too long.
     #[must_use]
     pub fn parse(line: &[u8]) -> Option<Self> {
         if line.len() > LOG_LINE_BYTES_MAX {
@@ -201,7 +196,7 @@ impl Record {
     }
 }
 
-/// Reads a line's beginning without its rest; `None` for what is no line.
+/// Reads only a line's first members. `None` if the line is invalid.
 #[must_use]
 pub fn head(line: &[u8]) -> Option<Head> {
     let rest = line.strip_prefix(b"{\"stamp\":\"")?;
@@ -223,7 +218,7 @@ fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
 }
 
-/// A bit for a target and one for each path above it, so that a search by any of them can pass over blocks.
+/// One bit for the target and one for each parent path, so that a search by any of them can skip blocks.
 #[must_use]
 pub fn target_marks(target: &str) -> u128 {
     let above = target.match_indices("::").filter_map(|(at, _)| target.get(..at));

@@ -102,7 +102,7 @@ impl Row {
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     pub rows: BTreeMap<Group, Row>,
-    /// Refusals of groups that had to make room.
+    /// Refusals of groups that were evicted.
     pub dropped: u64,
 }
 

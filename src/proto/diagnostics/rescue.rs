@@ -9,11 +9,10 @@ use crate::diagnostics::crash::Kind;
 use ringfort_base::flight::cut;
 use ringfort_base::limits::RESCUE_AFTER_ENDS;
 
-/// A worker that lived this long was well: longer than any start but a very long replay takes.
+/// A worker that ran this long counts as healthy. Only a start with a very long replay takes longer.
 const WELL_AFTER: Duration = Duration::from_secs(30);
-/// Bytes of what the supervisor tells a rescue console: some numbers and one reason, in an environment variable.
+/// The limit on the handover, an environment variable with some numbers and one reason.
 const RESCUE_WORD_BYTES_MAX: usize = 16 * 1024;
-/// Bytes of the reason in it.
 const RESCUE_REASON_BYTES_MAX: usize = 2048;
 
 /// The first restart is quick; each further one in a row waits longer, up to five seconds.
@@ -25,23 +24,22 @@ const BACKOFF: [Duration; 5] = [
     Duration::from_secs(5),
 ];
 
-/// The pause before whoever ended so often in a row is started again.
+/// The pause before a restart after this many exits in a row.
 #[must_use]
 pub fn pause(ends_before: u32) -> Duration {
     let at = usize::try_from(ends_before).unwrap_or(usize::MAX);
     BACKOFF.get(at).or(BACKOFF.last()).copied().unwrap_or_default()
 }
 
-/// What comes after an end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// Another worker, after this pause.
+    /// Start another worker after this pause.
     Again(Duration),
-    /// The rescue console: one more start would end like those before.
+    /// Start the rescue console, because another worker would fail the same way.
     Rescue,
 }
 
-/// How the workers of one supervisor lived.
+/// Counts the early exits of one supervisor's workers.
 #[derive(Debug, Clone, Default)]
 pub struct Lives {
     ends: u32,
@@ -49,7 +47,7 @@ pub struct Lives {
 }
 
 impl Lives {
-    /// A worker ended that lived so long; `now_ms` is the wall clock, for people.
+    /// Records the exit of a worker. `now_ms` is wall time, for display.
     pub fn ended(&mut self, lived: Duration, now_ms: u64) -> Next {
         if lived >= WELL_AFTER {
             self.ends = 0;
@@ -63,36 +61,34 @@ impl Lives {
         if self.ends >= RESCUE_AFTER_ENDS { Next::Rescue } else { Next::Again(pause(before)) }
     }
 
-    /// Ends in a row, each soon after its start.
+    /// Consecutive early exits.
     #[must_use]
     pub fn ends(&self) -> u32 {
         self.ends
     }
 
-    /// When the first of them was, milliseconds since 1970.
+    /// The wall time of the first of them.
     #[must_use]
     pub fn since_ms(&self) -> u64 {
         self.since_ms
     }
 }
 
-/// The end that was last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastEnd {
-    /// Its report, where one could be kept.
+    /// Its crash report, if one could be stored.
     pub id: Option<String>,
     pub kind: Kind,
-    /// Why, for people.
     pub reason: String,
-    /// When, milliseconds since 1970.
+    /// Wall time.
     pub at_ms: u64,
 }
 
-/// What a supervisor tells the rescue console that it starts: the disk may be what is full.
+/// What the supervisor passes to the rescue console. It does not use the disk, which may be full.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RescueHandover {
     pub ends: u32,
-    /// When the first of them was.
+    /// The time of the first early exit.
     pub since_ms: u64,
     /// When a worker is tried again.
     pub next_ms: u64,
@@ -100,7 +96,7 @@ pub struct RescueHandover {
 }
 
 impl RescueHandover {
-    /// As one word of the environment.
+    /// The value of the environment variable.
     #[must_use]
     pub fn encode(&self) -> String {
         let mut told = self.clone();
@@ -110,7 +106,7 @@ impl RescueHandover {
         serde_json::to_string(&told).unwrap_or_default()
     }
 
-    /// Reverses [`Self::encode`]; `None` for what is none, or too long.
+    /// `None` if the value is invalid or too long.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         if word.len() > RESCUE_WORD_BYTES_MAX {
@@ -120,31 +116,27 @@ impl RescueHandover {
     }
 }
 
-/// Why a node does not come up, as far as it decides what to do.
+/// Why a node fails to start, as far as that changes the advice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// There is no room on the disk.
     DiskFull,
-    /// The kernel ended it for memory.
     OutOfMemory,
-    /// Its disk did not do what it was told.
+    /// Reading or writing the disk failed.
     Store,
-    /// It could not start, and says why.
+    /// It could not start, and logged the reason.
     NotYet,
-    /// It ended itself with another status.
+    /// It exited with another status.
     Exit,
     Panic,
     Signal,
     Stuck,
-    /// Nothing is known of an end.
     Unknown,
 }
 
-/// One thing to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Step {
     pub words: &'static str,
-    /// A command that does it or shows more; empty where there is none.
+    /// A command that does it or shows more, or empty.
     pub command: &'static str,
 }
 
@@ -164,7 +156,7 @@ const LOOK: Step = step("Have everything stored read and checked; nothing is cha
 const AGAIN: Step = step("Then start it again at once.", "ringfort rescue --again");
 
 impl Cause {
-    /// By the last end, and whether the disk has less room than is kept in reserve.
+    /// `lacks_room` means that the disk has less free space than the reserve.
     #[must_use]
     pub fn judge(last: Option<&LastEnd>, lacks_room: bool) -> Self {
         if lacks_room {
@@ -184,7 +176,6 @@ impl Cause {
         }
     }
 
-    /// What it means, in a sentence.
     #[must_use]
     pub fn means(self) -> &'static str {
         match self {
@@ -200,7 +191,7 @@ impl Cause {
         }
     }
 
-    /// What to do, in this order.
+    /// The advice, in order.
     #[must_use]
     pub fn steps(self) -> &'static [Step] {
         const DISK_FULL: &[Step] =

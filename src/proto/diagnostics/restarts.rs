@@ -8,29 +8,26 @@ use std::time::Duration;
 
 use ringfort_base::time;
 
-/// Times that a part of the process may fail within [`RESTARTS_WITHIN`] before all of it is begun anew: with its pauses that is
-/// a second and a half, long enough for what was only out of order for a moment.
+/// Failures of a task within [`RESTARTS_WITHIN`] before the process restarts. The pauses add up to 1.5 s, enough for a
+/// transient fault.
 const RESTARTS_MAX: usize = 5;
-/// See [`RESTARTS_MAX`].
 const RESTARTS_WITHIN: Duration = Duration::from_secs(60);
 
-/// What to do with a part that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Start it again after this pause.
+    /// Restart the task after this pause.
     Again(Duration),
-    /// It failed too often: whoever is above has to be started anew.
+    /// The task failed too often, so the process must restart.
     GiveUp,
 }
 
-/// The failures of one part.
+/// The recent failures of one task.
 #[derive(Debug, Clone, Default)]
 pub struct Restarts {
     failed_ms: VecDeque<u64>,
 }
 
 impl Restarts {
-    /// It failed now.
     pub fn failed(&mut self, now_ms: u64) -> Verdict {
         let old_ms = now_ms.saturating_sub(time::millis(RESTARTS_WITHIN));
         while self.failed_ms.front().is_some_and(|failed| *failed < old_ms) {
@@ -71,7 +68,7 @@ mod tests {
         for at in 0..20 {
             assert_eq!(restarts.failed(at * apart), Verdict::Again(Duration::ZERO), "{at}");
         }
-        // Failures at the very edge do.
+        // Failures at the very edge of the window count.
         let mut restarts = Restarts::default();
         for _ in 0..RESTARTS_MAX {
             restarts.failed(0);

@@ -13,24 +13,23 @@ mod tests;
 
 pub use pieces::PIECES;
 
-/// How state is kept the same, or is not.
+/// How a piece of state is kept consistent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Ordered by one small group, and the same everywhere.
+    /// Ordered by the control group, and the same everywhere.
     Consensus,
-    /// Agreed on by enough owners of a key, each key for itself.
+    /// Agreed by a quorum of each key's owners.
     Quorum,
-    /// Passed on, and old for a moment.
+    /// Gossiped, so briefly stale.
     Gossip,
     Local,
 }
 
 impl Kind {
-    /// All, the dearest first.
+    /// The most expensive first.
     pub const ALL: [Self; 4] = [Self::Consensus, Self::Quorum, Self::Gossip, Self::Local];
 
-    /// Its name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -41,7 +40,6 @@ impl Kind {
         }
     }
 
-    /// What it means.
     #[must_use]
     pub fn meaning(self) -> &'static str {
         match self {
@@ -61,7 +59,7 @@ impl Kind {
         }
     }
 
-    /// What a change takes.
+    /// The cost of a change.
     #[must_use]
     pub fn cost(self) -> &'static str {
         match self {
@@ -77,7 +75,6 @@ impl Kind {
     }
 }
 
-/// Names a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Id {
     Identity,
@@ -97,21 +94,21 @@ pub enum Id {
     Documents,
     Values,
     Liveness,
-    /// What nodes say of themselves.
+    /// The nodes' reports on themselves.
     News,
     Hints,
-    /// What this node promised about the layout.
+    /// This node's promises about the layout.
     Marks,
-    /// How far others said that their journals reach.
+    /// The journal positions that other nodes reported.
     Reaches,
-    /// What was found in partitions, to compare them.
+    /// The digests of partitions for anti-entropy.
     Surveys,
     /// The authority and this node's certificates.
     Certificates,
     Configuration,
     Events,
     History,
-    /// One-time links and waits of those who guess.
+    /// One-time sign-in links, and the delays after wrong passwords.
     Door,
 }
 
@@ -119,18 +116,16 @@ pub enum Id {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
     pub id: Id,
-    /// For people and programs.
     pub name: &'static str,
     pub kind: Kind,
     pub what: &'static str,
-    /// Why it is of this kind and no cheaper one.
+    /// Why no cheaper kind would do.
     pub why: &'static str,
     pub stops: &'static str,
-    /// What goes on without it.
+    /// What keeps working without it.
     pub goes_on: &'static str,
 }
 
-/// How much of a piece there is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Held {
     pub entries: u64,
@@ -138,10 +133,10 @@ pub struct Held {
     pub bytes: u64,
 }
 
-/// How much of each piece the control state holds.
+/// The size of each piece of the control state.
 #[must_use]
 pub fn held(state: &State) -> Vec<(Id, Held)> {
-    // Every field by its name: a new one does not compile before it has a place here.
+    // Naming every field makes a new one a compile error until it is counted here.
     let State {
         birth,
         buckets,
@@ -192,7 +187,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
     ]
 }
 
-/// What this takes stored, without storing it.
+/// The serialized size, computed without serializing.
 fn bytes(value: &impl Serialize) -> u64 {
     postcard::experimental::serialized_size(value).unwrap_or_default() as u64
 }

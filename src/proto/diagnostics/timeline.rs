@@ -15,61 +15,59 @@ pub mod orders;
 #[cfg(test)]
 mod tests;
 
-/// What several nodes tell of one thing within this time is one thing: whoever sees it last does so a few seconds later.
+/// Reports of the same change within this time become one entry. The last node sees a change a few seconds after the
+/// first.
 const TIMELINE_TOGETHER_MS: u64 = 10_000;
-/// What is over for longer than this is not why something happens: an alarm is raised some seconds after what it is about.
+/// A condition that ended longer ago than this is not a cause. An alarm is raised a few seconds after its cause.
 const TIMELINE_OVER_MS: u64 = 5_000;
 /// Two tasks record a lost machine and raise its alarms, and on a busy node the first may be this much later.
 const TIMELINE_LAG_MS: u64 = 2_000;
 
-/// Of lines that are entries.
+/// The log target of entries.
 pub const TARGET: &str = "timeline";
 
-/// Names an entry: `NODE.LIFE.NUMBER`, of the one who tells it.
+/// `NODE.RUN.NUMBER`, of the reporting node.
 pub type EntryId = String;
 
-/// What changed, as one node saw it. On disk and between nodes it is a line of a log ([`Record`]), of target [`TARGET`], so
-/// that the black box keeps it as it keeps those.
+/// A change as one node saw it. On disk and on the wire it is a log [`Record`] with the target [`TARGET`], so the black
+/// box stores it like any line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub id: EntryId,
-    /// When, so that what was told before comes before.
+    /// A hybrid stamp, so that causes sort before their effects.
     pub stamp: Stamp,
     pub teller: NodeId,
-    /// Of what kind, by its name: a later release may tell others.
+    /// The name of a [`Kind`]. It is a string because a later release may report other kinds.
     pub kind: String,
-    /// The node that it is about; none: all together.
+    /// `None` if it concerns the whole cluster.
     pub node: Option<NodeId>,
     pub code: Option<String>,
-    /// The number of what it is about, where it has one: the same for all who tell of it. 0: none.
+    /// A number by which all nodes identify the subject, or 0.
     pub epoch: u64,
     /// Who ordered it.
     pub by: Option<String>,
-    /// For people.
     pub text: String,
 }
 
-/// An entry among all.
+/// A merged entry with its links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Linked {
-    /// As it was told first.
+    /// The first report.
     pub entry: Entry,
-    /// All who tell it, in the order in which they did.
+    /// All reporting nodes, in order.
     pub told_by: Vec<NodeId>,
-    /// The entry that it follows from.
     pub cause: Option<EntryId>,
-    /// The entry that is over with it: of an alarm, that it was raised.
+    /// For a cleared alarm, the entry that raised it.
     pub ends: Option<EntryId>,
 }
 
 impl Entry {
-    /// Wall milliseconds.
     #[must_use]
     pub fn at_ms(&self) -> u64 {
         self.stamp.ms()
     }
 
-    /// As a line; it is given its number by the second part of its id.
+    /// `life` and `n` are the run and the number in its id.
     #[must_use]
     pub fn to_record(&self, life: u64, n: u64) -> Record {
         let known = [
@@ -98,7 +96,7 @@ impl Entry {
         }
     }
 
-    /// Reads a line; `None` for one that is no entry. What cannot be shown is replaced.
+    /// `None` if the record is not an entry. Escapes unsafe characters.
     #[must_use]
     pub fn of_record(record: Record) -> Option<Self> {
         let Record { stamp, node, n, target, message, mut fields, .. } = text::plain_record(record);
@@ -126,24 +124,24 @@ impl Entry {
         self.code.as_deref().and_then(Code::named)
     }
 
-    /// An end that the node only supposes afterwards: it is as another one tells it who heard of it then.
+    /// Whether the node only guessed afterwards how it crashed. A peer that heard of the crash at the time knows
+    /// better.
     fn is_supposed(&self) -> bool {
         self.kind() == Some(Kind::Crash) && self.text.contains(UNNOTED)
     }
 
-    /// Whether both are about the same thing.
     fn is_of_the_same(&self, other: &Self) -> bool {
         (&self.kind, self.node, &self.code, self.epoch) == (&other.kind, other.node, &other.code, other.epoch)
     }
 }
 
-/// A stamp behind this one.
+/// The next stamp after `last`.
 #[must_use]
 pub fn stamp_after(last: u64, clock: u64) -> u64 {
     clock.max(last.saturating_add(1))
 }
 
-/// Puts together what nodes told; oldest first, each with its cause.
+/// Merges the entries of all nodes, oldest first, and links each to its cause.
 #[must_use]
 pub fn link(mut entries: Vec<Entry>) -> Vec<Linked> {
     entries.sort_by(|one, other| (one.stamp, &one.id).cmp(&(other.stamp, &other.id)));
@@ -156,7 +154,7 @@ pub fn link(mut entries: Vec<Entry>) -> Vec<Linked> {
     linked
 }
 
-/// The beginning of what is over: the nearest before it, however long ago.
+/// For a cleared alarm, the nearest earlier entry that raised it, however old.
 fn ends(linked: &[Linked], at: usize) -> Option<EntryId> {
     let end = &linked.get(at)?.entry;
     if end.kind() != Some(Kind::AlarmCleared) {
@@ -168,7 +166,7 @@ fn ends(linked: &[Linked], at: usize) -> Option<EntryId> {
     begun.map(|link| link.entry.id.clone())
 }
 
-/// What several nodes tell of one thing becomes one entry. The same node telling again means that it was so again.
+/// Merges different nodes' reports of one change. A second report from the same node means that it happened again.
 fn together(entries: Vec<Entry>) -> Vec<Linked> {
     let mut linked: Vec<Linked> = Vec::new();
     let mut open: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> = BTreeMap::new();
@@ -191,12 +189,12 @@ fn together(entries: Vec<Entry>) -> Vec<Linked> {
     linked
 }
 
-/// Whether an entry is what this one of those before it told already.
+/// Whether `entry` reports the same change as `linked[at]`.
 fn is_known(linked: &[Linked], at: usize, entry: &Entry) -> bool {
     let Some(known) = linked.get(at) else { return false };
     let apart_ms = |before: &Linked| entry.at_ms().saturating_sub(before.entry.at_ms());
     let near = entry.epoch > 0 || apart_ms(known) <= TIMELINE_TOGETHER_MS;
-    // A node supposes when it begins again. Had it begun before, what is known is of an earlier end.
+    // A node makes its guess when it restarts. If it restarted in between, the known entry is of an earlier crash.
     let began = |link: &Linked| {
         let began = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
         began && link.entry.node == entry.node && apart_ms(link) > TIMELINE_OVER_MS
@@ -207,15 +205,15 @@ fn is_known(linked: &[Linked], at: usize, entry: &Entry) -> bool {
         && known.entry.is_of_the_same(entry)
 }
 
-/// Which entries one may follow from.
+/// Selects the entries that may be the cause of another.
 struct Rule {
     kind: Kind,
     code: Option<Code>,
-    /// About the same node.
+    /// The cause must concern the same node.
     same_node: bool,
-    /// Told later than what follows from it: found out afterwards, until the node was there again.
+    /// The cause may be reported after its effect, until the node is up again.
     also_later: bool,
-    /// Seen at about the same time, by others also a little earlier; but not before the node was lost or in doubt.
+    /// The cause may be reported shortly after its effect. It may not precede the node's last suspicion or failure.
     about_then: bool,
     /// It may be recorded this long after its effect.
     lag_ms: Option<u64>,
@@ -230,17 +228,17 @@ impl Rule {
         Self { same_node: true, ..Self::of(kind) }
     }
 
-    /// Of a node that is there: its beginning, which others see when it tells that, or a moment before; or that it was let in.
+    /// A node's start or admission, which peers may see just before the node reports it.
     fn arrival(kind: Kind) -> Self {
         Self { about_then: true, ..Self::same(kind) }
     }
 
-    /// An end that is only known when it was looked into.
+    /// A crash, which is often reported only afterwards.
     fn end() -> Self {
         Self::later(Kind::Crash)
     }
 
-    /// About the same node, also where it is known only afterwards.
+    /// A cause on the same node that may be reported afterwards.
     fn later(kind: Kind) -> Self {
         Self { also_later: true, ..Self::same(kind) }
     }
@@ -265,13 +263,13 @@ impl Rule {
     }
 }
 
-/// Whether what was, is no more when something else happens: a machine that is there again, an alarm that was cleared, or
-/// one that a machine raised about itself and forgot when it started anew.
+/// Whether the cause had ended before the effect: the machine was up again, the alarm was cleared, or the machine that
+/// raised it had restarted.
 fn is_over(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
     let Some(cause) = linked.get(cause_at).map(|link| &link.entry) else { return true };
     let between = linked.get(cause_at + 1..effect_at).unwrap_or_default();
     let effect_ms = linked.get(effect_at).map_or(0, |link| link.entry.at_ms());
-    // What was seen a moment after the end of its cause may have begun before it.
+    // An effect that is seen just after its cause ended may have begun earlier.
     let long_ago = |link: &&Linked| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_OVER_MS;
     let mut ends = between.iter().take_while(|link| long_ago(link)).map(|link| &link.entry);
     match cause.kind() {
@@ -287,13 +285,13 @@ fn is_over(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
     }
 }
 
-/// Whether a node is the one that the control group was led by before, in the words of that entry.
+/// Whether the text of a `LeaderChanged` entry names this node as the previous leader.
 fn is_led_no_more_by(effect: &Entry, node: NodeId) -> bool {
     let before = effect.text.split_once("instead of node ").map(|(_, rest)| rest);
     before.is_some_and(|rest| rest.split(|c: char| !c.is_ascii_digit()).next() == Some(node.to_string().as_str()))
 }
 
-/// Whether an alarm explains such an end: a full or slow disk ends no process that says another reason.
+/// Whether an alarm explains a crash. A full or slow disk does not explain one that gives another reason.
 fn is_why_it_failed(crash: &Entry, alarm: &Entry) -> bool {
     let says = |words: &[&str]| words.iter().any(|words| crash.text.contains(words));
     match alarm.code() {
@@ -303,7 +301,7 @@ fn is_why_it_failed(crash: &Entry, alarm: &Entry) -> bool {
     }
 }
 
-/// The nearest entry that the first rule finds that finds one.
+/// The nearest match of the first rule that has any.
 fn cause(linked: &[Linked], at: usize) -> Option<EntryId> {
     let effect = &linked.get(at)?.entry;
     rules(effect).iter().find_map(|rule| rule.find(linked, at, effect)).map(|link| link.entry.id.clone())
@@ -331,7 +329,7 @@ impl Rule {
             if !self.also_later {
                 return apart_ms(link) > TIMELINE_TOGETHER_MS;
             }
-            // Others hear that it is there before it has told how it ended.
+            // Peers see that the node is up before it reports how it crashed.
             if up_ms.is_none() && is(link, Kind::MemberUp) {
                 up_ms = Some(link.entry.at_ms());
             }
@@ -394,7 +392,7 @@ fn rules(effect: &Entry) -> Vec<Rule> {
     }
 }
 
-/// An alarm follows from what happened, or from the alarm that it may fold under.
+/// An alarm follows from an event, or from an alarm that it may fold under.
 fn raised(code: Code) -> Vec<Rule> {
     let mut rules = match code {
         Code::CrashLoop => vec![Rule::same(Kind::Crash)],
@@ -464,7 +462,7 @@ fn raised(code: Code) -> Vec<Rule> {
     rules
 }
 
-/// Whether an alarm follows from another one only where both are about the same node.
+/// Whether `parent` causes `code` only on the same node.
 fn is_its_own(code: Code, parent: Code) -> bool {
     matches!(
         (code, parent),
@@ -495,7 +493,7 @@ fn is_its_own(code: Code, parent: Code) -> bool {
     )
 }
 
-/// What ended it.
+/// The events that may have cleared an alarm.
 fn cleared(code: Code) -> Vec<Rule> {
     match code {
         Code::CrashLoop | Code::MemberDown | Code::MemberVanished | Code::VoterLost => {

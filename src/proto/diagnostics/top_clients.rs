@@ -9,21 +9,19 @@ use std::time::Duration;
 use ringfort_base::limits::ASKERS_WINDOW;
 use ringfort_base::time::millis;
 
-/// In steps of this.
 const ASKERS_STEP: Duration = Duration::from_secs(10);
-/// Clients that are counted apart in each step: whoever asks a fiftieth of all is among them.
+/// Clients that are counted separately in each step. Any client with a fiftieth of the requests is among them.
 const ASKERS_KEPT: usize = 64;
 
-/// Somebody who asks: from there, by that name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Client {
-    /// Where from; none through the control socket.
+    /// `None` for the control socket.
     pub from: Option<IpAddr>,
-    /// Of the token or user.
+    /// The name of the token or user.
     pub name: Arc<str>,
 }
 
-/// Requests of the last [`ASKERS_WINDOW`] by who asked.
+/// The requests within [`ASKERS_WINDOW`], by client.
 #[derive(Debug, Clone, Default)]
 pub struct ClientCounts {
     steps: VecDeque<Step>,
@@ -33,20 +31,18 @@ pub struct ClientCounts {
 struct Step {
     began_ms: u64,
     all: u64,
-    /// After Misra and Gries: who does not fit takes one from each that is there.
+    /// Misra-Gries: a client that finds no room decrements every count.
     by: BTreeMap<Client, u64>,
 }
 
-/// Who asked how much.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopClients {
     pub all: u64,
-    /// Those who asked most, most first, with how much at least.
+    /// The heaviest client first, each with a lower bound on its requests.
     pub most: Vec<(Client, u64)>,
 }
 
 impl ClientCounts {
-    /// Somebody asked.
     pub fn note(&mut self, asker: Client, now_ms: u64) {
         self.look(now_ms);
         let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(ASKERS_STEP);
@@ -67,7 +63,7 @@ impl ClientCounts {
         }
     }
 
-    /// What is old is forgotten.
+    /// Drops the steps that have left the window.
     fn look(&mut self, now_ms: u64) {
         let is_old = |step: &Step| now_ms.saturating_sub(step.began_ms) >= millis(ASKERS_WINDOW);
         while self.steps.front().is_some_and(is_old) {
@@ -75,7 +71,7 @@ impl ClientCounts {
         }
     }
 
-    /// So many of those who asked most.
+    /// The `count` heaviest clients.
     #[must_use]
     pub fn lately(&mut self, count: usize, now_ms: u64) -> TopClients {
         self.look(now_ms);
@@ -101,7 +97,7 @@ mod tests {
     #[test]
     fn whoever_asks_much_is_found_among_very_many_and_in_bounded_room() {
         let mut askers = ClientCounts::default();
-        // Of ten requests one is of the wild one, the others are each of another device.
+        // One request in ten comes from the runaway device. Each of the others comes from a different one.
         for at in 0..50_000_u32 {
             let from = if at % 10 == 0 { 7 } else { 1_000 + at };
             askers.note(asker(from), u64::from(at));

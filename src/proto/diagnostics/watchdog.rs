@@ -7,25 +7,23 @@ use ringfort_base::flight::Beats;
 use ringfort_base::limits::RUNTIME_SILENCE_MAX;
 use ringfort_base::time::millis;
 
-/// A supervisor that was itself away for so long knows nothing of the time between.
+/// After a longer gap between checks, the supervisor itself was paused and knows nothing of that time.
 const WATCH_GAP: Duration = Duration::from_secs(1);
 
-/// What is remembered between two looks.
 #[derive(Debug, Clone, Default)]
 pub struct Watchdog {
     last: Option<(u64, Beats)>,
-    /// How long the process beat while its runtime did not.
+    /// How long the heartbeat has continued without progress of the runtime.
     silent_ms: u64,
 }
 
 impl Watchdog {
-    /// A look, and when it is. True where the process is to be ended.
+    /// Returns whether to kill the process.
     pub fn look(&mut self, now_ms: u64, beats: Beats) -> bool {
         let Some((then_ms, before)) = self.last.replace((now_ms, beats)) else { return false };
         let passed_ms = now_ms.saturating_sub(then_ms);
         let turns = beats.runtime != before.runtime || beats.runtime == 0;
         let is_still = beats.process == before.process;
-        // Who was away knows nothing of the time between.
         if turns || is_still || passed_ms > millis(WATCH_GAP) {
             self.silent_ms = 0;
         } else {
@@ -40,7 +38,7 @@ mod tests {
     use super::Watchdog;
     use ringfort_base::flight::Beats;
 
-    /// Looks every 250 ms with so many beats in between; the look that ended it.
+    /// Checks every 250 ms with the given beats in between. Returns the check that kills.
     fn first_bite(looks: impl Iterator<Item = (u64, u64)>) -> Option<usize> {
         let mut dog = Watchdog::default();
         let mut beats = Beats { process: 1, runtime: 1 };
@@ -60,7 +58,7 @@ mod tests {
     #[test]
     fn a_process_that_does_not_beat_is_left_alone_however_long() {
         assert_eq!(first_bite(std::iter::repeat_n((0, 0), 1000)), None);
-        // Thawed, it needs a moment; that does not count for what it did before.
+        // A thawed process needs a moment, which is not added to its silence before the freeze.
         let frozen = std::iter::repeat_n((2, 0), 8).chain(std::iter::repeat_n((0, 0), 40));
         assert_eq!(first_bite(frozen.chain(std::iter::repeat_n((2, 0), 8))), None);
     }

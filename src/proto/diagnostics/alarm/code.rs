@@ -4,20 +4,19 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-/// Of what kind an alarm is. In order of how much it matters, within a severity.
+/// Ordered by importance within a severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
-    /// The cluster refuses this node for ever.
+    /// The cluster has removed this node for good.
     Removed,
-    /// Two machines show the number of one node.
+    /// Two machines use the same node id.
     Twin,
-    /// A node has lost what it had acked.
+    /// A node has lost acked data.
     Recovering,
     /// The files of a running node were removed or renamed.
     FilesGone,
-    /// There is no room for new data.
     DiskFull,
-    /// The index does not take changes.
+    /// The index does not accept changes.
     IndexFailed,
     /// A partition has too few owners.
     NoQuorum,
@@ -27,62 +26,51 @@ pub enum Code {
     RestoreUnfinished,
     /// A node fails at every start.
     CrashLoop,
-    /// A node fell silent without a word.
     MemberVanished,
     MemberDown,
-    /// A node can open no more files or connections.
+    /// A node cannot open more files or connections.
     FilesUsedUp,
-    /// A node gets no more threads from the system.
+    /// A node cannot start more threads.
     ThreadsUsedUp,
-    /// A node waits for memory that is on a disk.
+    /// A node waits for memory to be paged in.
     MemoryShort,
-    /// A node gets too little of its processor.
+    /// A node gets too little processor time.
     Starved,
-    /// Many requests are refused for their token.
+    /// Many requests are refused because of their token.
     AccessRefused,
-    /// Much of what devices ask is refused.
+    /// A large share of device requests is refused.
     RequestsRefused,
-    /// What was stored cannot be read.
     CorruptRecord,
-    /// One more loss, and requests are refused.
+    /// One more failure would make requests fail.
     QuorumAtRisk,
-    /// A voter of the control group is not there.
+    /// A voter of the control group is down.
     VoterLost,
-    /// There will be no room soon.
+    /// The disk will be full soon.
     DiskForecast,
-    /// The disk takes long for a sync.
+    /// Syncs take too long.
     SlowDisk,
     /// The index hangs on one step.
     IndexSlow,
     /// The index does not keep up.
     IndexBehind,
-    /// What moves does not move.
+    /// Handoff makes no progress.
     TransferStuck,
-    /// Somebody let what moves wait.
     HandoffPaused,
     /// A node's clock is wrong, or was set.
     ClockSkew,
-    /// A node is there and is not reached.
     LinkBroken,
-    /// Connections to a node break off again and again.
     LinkFlaps,
-    /// A node is reached slowly.
     LinkSlow,
-    /// A node answers only now and then.
     MemberFlaps,
-    /// What was configured last was not taken.
     ConfigRefused,
     /// The program of a running node was removed or replaced.
     ProgramReplaced,
     /// A certificate is near its end.
     CertificateEnds,
-    /// A node could not make its backup.
     BackupFailed,
     /// The last run of a task did not succeed.
     TaskFailing,
-    /// A node cannot send its mail.
     MailFailing,
-    /// A node does not reach its `snmpd`.
     SnmpFailing,
     /// A source cannot import its file.
     SourceFailed,
@@ -90,7 +78,6 @@ pub enum Code {
     SiteFailing,
     /// The clocks of the two sites differ.
     SiteClockSkew,
-    /// Changes have waited longer than their sink allows.
     SinkBehind,
     /// A receiver has rejected changes.
     SinkParked,
@@ -106,7 +93,7 @@ pub enum Code {
     LogDropped,
 }
 
-/// All of them, in their order.
+/// In the order of the enum.
 pub const CODES: [Code; 49] = [
     Code::Removed,
     Code::Twin,
@@ -159,12 +146,12 @@ pub const CODES: [Code; 49] = [
     Code::LogDropped,
 ];
 
-/// Some of them, as nodes tell each other: a bit for each, which stays the same in all releases.
+/// A set of codes for gossip. Each code keeps its bit in all releases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CodeSet(u64);
 
 impl CodeSet {
-    /// Those in it that this release knows, in their order.
+    /// Skips bits that this release does not know.
     pub fn iter(self) -> impl Iterator<Item = Code> {
         CODES.into_iter().filter(move |code| self.0 & code.bit() != 0)
     }
@@ -176,21 +163,18 @@ impl FromIterator<Code> for CodeSet {
     }
 }
 
-/// How bad it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Somebody is refused, or data is in danger.
+    /// Requests fail, or data is in danger.
     Critical,
     Warning,
 }
 
-/// How long something has to stand before it is an alarm, and to be gone before it is none.
+/// How long a finding must last to raise an alarm, and be absent to clear it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Patience {
-    /// Milliseconds before it is raised.
     pub raise_ms: u64,
-    /// Milliseconds before it is cleared.
     pub clear_ms: u64,
 }
 
@@ -228,7 +212,7 @@ impl Code {
     fn row(self) -> Row {
         match self {
             Self::Removed => critical(0, "removed", "was removed from the cluster and cannot come back"),
-            // Who comes back is heard once or twice before it is sure.
+            // Here and below, a returning node must be heard once or twice before its alarm clears.
             Self::Twin => critical(1, "twin", "runs twice: two machines have a copy of its data").patience_ms(0, 2_000),
             Self::Recovering => {
                 critical(2, "recovering", "lost data that it had confirmed, and gets it back from the others")
@@ -237,36 +221,33 @@ impl Code {
             Self::FilesGone => critical(3, "files_gone", "lost its files: they were removed or renamed while it runs"),
             Self::DiskFull => critical(4, "disk_full", "has no room for new data").causes(&[Self::DiskForecast]),
             Self::IndexFailed => critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone]),
-            // A node that starts has not heard the others yet; a change of voters or owners takes a moment.
+            // Here and for `NoControl`: a starting node has not heard the others yet, and a change of voters or owners
+            // takes a moment.
             Self::NoQuorum => {
                 critical(6, "no_quorum", "refuses some requests: too few machines with their data are up")
                     .patience_ms(1_000, 2_000)
                     .causes(&[Self::MemberDown, Self::Recovering, Self::Twin, Self::LinkBroken])
             }
-            // A node that starts has not heard the others yet; a change of voters or owners takes a moment.
             Self::NoControl => critical(7, "no_control", "cannot change settings: too few machines are up")
                 .patience_ms(1_000, 2_000)
                 .causes(&[Self::MemberDown, Self::Recovering]),
-            // Who comes back is heard once or twice before it is sure.
             Self::CrashLoop => warning(8, "crash_loop", "fails at every start").patience_ms(0, 2_000),
-            // Who comes back is heard once or twice before it is sure.
             Self::MemberVanished => warning(9, "member_vanished", "fell silent without a word")
                 .patience_ms(0, 2_000)
                 .causes(&[Self::MemberFlaps]),
-            // Who comes back is heard once or twice before it is sure.
             Self::MemberDown => warning(10, "member_down", "is down").patience_ms(0, 2_000).causes(&[
                 Self::CrashLoop,
                 Self::MemberVanished,
                 Self::MemberFlaps,
             ]),
-            // One burst of connections is none; it is met again and again where it is one.
+            // One burst of connections is no alarm. A real shortage recurs.
             Self::FilesUsedUp => {
                 critical(11, "files_used_up", "can open no more files or connections").patience_ms(2_000, 30_000)
             }
             // Judged over a minute.
             Self::ThreadsUsedUp => critical(32, "threads_used_up", "gets no more threads from the system"),
             Self::MemoryShort => warning(34, "memory_short", "is short of memory").patience_ms(0, 30_000),
-            // A moment's load is none. Who waits for memory runs late.
+            // Brief load is no alarm. A process that waits for memory also runs late.
             Self::Starved => warning(12, "starved", "gets too little processor time")
                 .patience_ms(5_000, 30_000)
                 .causes(&[Self::MemoryShort]),
@@ -289,7 +270,7 @@ impl Code {
                     Self::Starved,
                 ])
             }
-            // Found by a request now and then: it stands until nobody has met it for long.
+            // Requests hit the record only now and then, so the alarm stays until none has for a long time.
             Self::CorruptRecord => critical(14, "corrupt_record", "found stored data that it cannot read")
                 .patience_ms(0, 600_000)
                 .causes(&[Self::FilesGone]),
@@ -319,15 +300,15 @@ impl Code {
                 .patience_ms(0, 10_000)
                 .causes(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk]),
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // A jump is one at once; whether clocks differ is judged by who finds it.
+            // A jump is an alarm at once. The check for differing clocks has its own delay.
             Self::ClockSkew => {
                 warning(23, "clock_skew", "has a wrong clock, or one that was set").patience_ms(0, 15_000)
             }
-            // A connection that broke is made anew within a second or two.
+            // A broken connection is restored within a second or two.
             Self::LinkBroken => {
                 warning(24, "link_broken", "is up, and another machine cannot reach it").patience_ms(5_000, 5_000)
             }
-            // Counted over a minute: it comes and goes with that.
+            // Counted over a minute.
             Self::LinkFlaps => warning(31, "link_flaps", "loses its connections again and again")
                 .patience_ms(0, 10_000)
                 .causes(&[Self::MemberFlaps]),
@@ -336,12 +317,12 @@ impl Code {
                 Self::MemoryShort,
                 Self::Starved,
             ]),
-            // Counted over a minute: it comes and goes with that.
+            // Counted over a minute.
             Self::MemberFlaps => warning(25, "member_flaps", "answers only now and then")
                 .patience_ms(0, 10_000)
                 .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             Self::ConfigRefused => warning(29, "config_refused", "did not accept its last configuration"),
-            // Whoever updates it starts it anew in a moment.
+            // An update restarts the node within moments.
             Self::ProgramReplaced => {
                 warning(33, "program_replaced", "runs a program whose file was replaced or removed")
                     .patience_ms(10_000, 0)
@@ -367,26 +348,25 @@ impl Code {
             }
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
-            // Counted now and then: a storm is over when there was none for a minute.
+            // Drops are counted only now and then, so the alarm clears after a minute without any.
             Self::LogDropped => warning(27, "log_dropped", "drops lines of its log")
                 .patience_ms(0, 60_000)
                 .causes(&[Self::DiskFull, Self::SlowDisk]),
         }
     }
 
-    /// The name for programs.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.row().name
     }
 
-    /// What it says of the node that it is about, behind the node's name.
+    /// A phrase to follow the node's name.
     #[must_use]
     pub fn says(self) -> &'static str {
         self.row().says
     }
 
-    /// It in one sentence without a full stop, of the machine with this name or of all together.
+    /// One sentence without a full stop, about the named machine or the whole cluster.
     #[must_use]
     pub fn summary(self, name: Option<&str>) -> String {
         match (self, name) {
@@ -422,30 +402,28 @@ impl Code {
         )
     }
 
-    /// The one of this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         CODES.into_iter().find(|code| code.name() == name)
     }
 
-    /// In a [`CodeSet`]: a new code takes the next number, and no number is used again.
+    /// Its bit in a [`CodeSet`]. A new code takes the next number, and no number is reused.
     fn bit(self) -> u64 {
         1 << self.row().bit
     }
 
-    /// How bad it is.
     #[must_use]
     pub fn severity(self) -> Severity {
         self.row().severity
     }
 
-    /// What was judged patiently before it is found is raised at once, and what is no matter of degree is over at once.
+    /// A finding that was already measured over time is raised at once. A yes-or-no condition is cleared at once.
     #[must_use]
     pub fn patience(self) -> Patience {
         self.row().patience
     }
 
-    /// What it may follow from, the likeliest first.
+    /// Its possible causes, the likeliest first.
     #[must_use]
     pub fn follows_from(self) -> &'static [Self] {
         self.row().follows_from
@@ -465,7 +443,6 @@ impl Serialize for Code {
 }
 
 impl Severity {
-    /// The name for programs.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

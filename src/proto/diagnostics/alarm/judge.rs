@@ -8,40 +8,39 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// Within this time a node to which the system refused a thread tells of it: those that it has go on, and what needs one
-/// more is seldom tried.
+/// How long a refused thread is reported. The existing threads keep running, and work that needs another is rare.
 const THREADS_MET_WITHIN: Duration = Duration::from_secs(60);
-/// Over this time requests whose token is refused are counted.
+/// Refused tokens are counted over this window, in steps of the next constant.
 const ACCESS_REFUSED_WINDOW: Duration = Duration::from_secs(60);
-/// In steps of this.
 const ACCESS_REFUSED_STEP: Duration = Duration::from_secs(5);
-/// Fewer in that window are no alarm: four broken devices that try again each second make 240, a person who mistypes a few.
+/// Fewer refusals in the window raise no alarm. Four broken devices that retry each second cause 240, a person who
+/// mistypes a few.
 const ACCESS_REFUSED_MIN: u64 = 300;
-/// Nor are those of fewer steps: a program that is stopped within ten seconds is mended already.
+/// The refusals must span this many steps. A program that stops within ten seconds is already fixed.
 const ACCESS_REFUSED_STEPS_MIN: usize = 3;
-/// When there was none for so long they are over: devices that have no way in try again within seconds.
+/// The alarm ends after this long without a refusal. Locked-out devices retry within seconds.
 const ACCESS_REFUSED_OVER: Duration = Duration::from_secs(15);
-/// Addresses that are counted apart in each step: of more it is only told that there are. Below 40 KiB in all.
+/// Addresses that are counted separately in each step. This keeps the total below 40 KiB.
 const ACCESS_REFUSED_ADDRESSES: usize = 64;
-/// Over this time it is looked how late what was to run ran.
+/// The window over which scheduling delay is measured.
 const STARVED_WINDOW: Duration = Duration::from_secs(10);
-/// How often it is looked for how long a limit held this process back: some times in that window.
+/// How often the time that a CPU limit throttled this process is sampled.
 const HELD_BACK_EVERY: Duration = Duration::from_millis(500);
-/// Of one gap so much counts: whoever is stopped for a minute has one, whoever is held back has many.
+/// The most that a single delay counts. A process that is stopped for a minute has one delay; a throttled one has many.
 const LATE_AT_ONCE: Duration = Duration::from_secs(1);
-/// One sync of a hundred may take so long: four times what a worn disk of a small machine takes.
+/// The limit on the 99th percentile of syncs: four times what the worn disk of a small machine takes.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
-/// Syncs in the window below which nothing is said: one slow one of a few is no habit.
+/// Fewer syncs in the window are not judged, because one slow sync among few is no pattern.
 const SLOW_SYNCS_MIN: u64 = 20;
-/// Looks at the syncs' times that the window spans: a minute of them.
+/// Samples of the sync histogram in the window: one minute.
 const SYNC_WINDOW_LOOKS: usize = 13;
-/// Steps in which it is counted how often a process waits for its memory.
+/// The step in which major page faults are counted.
 const FAULTS_STEP: Duration = Duration::from_secs(2);
-/// It has to do so in so many steps one after the other.
+/// The faults must last this many steps in a row.
 const FAULTS_STEPS: usize = 4;
 
-/// Whose clocks are wrong, by so many milliseconds against the middle of all; `ahead_ms` says by how much each is ahead of
-/// the one who asks, itself with 0. Of two nobody knows which is wrong: the other one is named.
+/// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds each node's offset from this
+/// node, including 0 for itself. With two nodes either may be wrong, and the other one is named.
 #[must_use]
 pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
     let mut sorted: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
@@ -56,10 +55,9 @@ pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
     off.filter(|(node, off)| off.saturating_abs() > max && (ahead_ms.len() != 2 || *node != me)).collect()
 }
 
-/// Syncs by how long they took: bucket i holds those below 2^i milliseconds and not in the one before it.
+/// Bucket i of the sync histogram counts durations below 2^i ms that fit no earlier bucket.
 pub const SYNC_BUCKETS: usize = 16;
 
-/// The bucket of a sync.
 #[must_use]
 pub fn sync_bucket(took_ms: u64) -> usize {
     let bits = usize::try_from(u64::BITS - took_ms.leading_zeros()).unwrap_or(SYNC_BUCKETS);
@@ -73,7 +71,7 @@ pub struct Syncs {
 }
 
 impl Syncs {
-    /// Notes how many there were since the start.
+    /// Takes the histogram of all syncs since the start.
     pub fn look(&mut self, counts: [u64; SYNC_BUCKETS]) {
         if self.looks.len() >= SYNC_WINDOW_LOOKS {
             self.looks.pop_front();
@@ -81,7 +79,7 @@ impl Syncs {
         self.looks.push_back(counts);
     }
 
-    /// Milliseconds within which 99 of 100 syncs of the last minute ended, where that is too long.
+    /// The 99th percentile of the last minute, if it is too slow.
     #[must_use]
     pub fn too_slow_ms(&self) -> Option<u64> {
         let first = self.looks.front()?;
@@ -95,7 +93,7 @@ impl Syncs {
     }
 }
 
-/// Milliseconds within which 99 of 100 of these syncs ended, read at the upper end of a bucket; none where there were none.
+/// The 99th percentile, rounded up to the end of its bucket; `None` without syncs.
 #[must_use]
 pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
     let rank = (counts.iter().sum::<u64>() * 99).div_ceil(100);
@@ -107,7 +105,7 @@ pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
     counts.iter().enumerate().find(fits).map(|(bucket, _)| 1_u64 << bucket)
 }
 
-/// How late what was to run ran, of the last while.
+/// How late a periodic check ran recently.
 #[derive(Debug, Clone, Default)]
 pub struct Lateness {
     looks: VecDeque<Look>,
@@ -115,15 +113,15 @@ pub struct Lateness {
 
 #[derive(Debug, Clone, Copy)]
 struct Look {
-    /// Milliseconds since the one before, and how many of them it was late; both as far as they count.
+    /// The time since the previous check, with the delay capped; then the capped and the full delay.
     took_ms: u64,
     counts_ms: u64,
     late_ms: u64,
 }
 
 impl Lateness {
-    /// A look that was due after `due_ms` came `late_ms` later. A single long gap is no want of a processor: a process that is
-    /// stopped and goes on has one.
+    /// Records a check that was due after `due_ms` and ran `late_ms` late. The delay is capped, because a single long
+    /// one means that the process was stopped, not starved.
     pub fn look(&mut self, due_ms: u64, late_ms: u64) {
         let counts_ms = late_ms.min(millis(LATE_AT_ONCE));
         self.looks.push_back(Look { took_ms: due_ms.saturating_add(counts_ms), counts_ms, late_ms });
@@ -134,7 +132,7 @@ impl Lateness {
         }
     }
 
-    /// The hundredths of that time for which it was late, and the longest single time in milliseconds.
+    /// The delay as a percentage of the window, and the longest single delay in milliseconds.
     #[must_use]
     pub fn late(&self) -> (u64, u64) {
         let all_ms: u64 = self.looks.iter().map(|look| look.took_ms).sum();
@@ -144,14 +142,14 @@ impl Lateness {
     }
 }
 
-/// How long a figure has stood still.
+/// Measures how long a transfer has made no progress.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Stall {
     seen: Option<((usize, u64), u64)>,
 }
 
 impl Stall {
-    /// What is left and what has come; returns the milliseconds for which neither changed. Nothing left is never still.
+    /// Returns the milliseconds for which neither number has changed; 0 if nothing is left.
     pub fn look(&mut self, left: usize, came: u64, now_ms: u64) -> u64 {
         self.seen = match self.seen {
             _ if left == 0 => None,
@@ -162,19 +160,19 @@ impl Stall {
     }
 }
 
-/// For how long a limit held this process back, of the last [`STARVED_WINDOW`].
+/// How long a CPU limit throttled this process within [`STARVED_WINDOW`].
 #[derive(Debug, Clone, Default)]
 pub struct HeldBack {
-    /// When it was looked, and for how long so far.
+    /// The time of each sample, and the total throttled time until then.
     looks: VecDeque<(u64, u64)>,
 }
 
 impl HeldBack {
-    /// It was held back for so long so far. The hundredths of the window for which it was, at most 100; 0 as long as too
-    /// little was seen to tell. Whoever looks more often than [`HELD_BACK_EVERY`] only asks.
+    /// Takes the total throttled time and returns its percentage of the window, or 0 while the samples are too few.
+    /// Calls within [`HELD_BACK_EVERY`] add no sample.
     pub fn look(&mut self, now_ms: u64, held_back_ms: u64) -> u64 {
         if self.looks.back().is_some_and(|(_, last)| *last > held_back_ms) {
-            // Another limit counts from its own beginning.
+            // The counter has restarted under another limit.
             self.looks.clear();
         }
         if self.looks.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(HELD_BACK_EVERY)) {
@@ -191,7 +189,7 @@ impl HeldBack {
     }
 }
 
-/// Threads that the system refused, as it counts them.
+/// Watches the system's count of refused threads.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RefusedThreads {
     seen: Option<u64>,
@@ -199,8 +197,7 @@ pub struct RefusedThreads {
 }
 
 impl RefusedThreads {
-    /// So many were refused so far. Whether some were within the last [`THREADS_MET_WITHIN`], as far as this was looked at:
-    /// what was refused before the first look is not told of.
+    /// Whether the count rose within [`THREADS_MET_WITHIN`]. Refusals before the first call are ignored.
     pub fn look(&mut self, now_ms: u64, refused: u64) -> bool {
         if self.seen.replace(refused).is_some_and(|seen| refused > seen) {
             self.rose_ms = Some(now_ms);
@@ -209,16 +206,16 @@ impl RefusedThreads {
     }
 }
 
-/// How often this process waited for a page of its memory to come from a disk.
+/// The rate of this process's major page faults.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
-    /// When it was looked, and how often so far.
+    /// The time of each sample, and the total faults until then.
     looks: VecDeque<(u64, u64)>,
 }
 
 impl Faults {
-    /// It did so often so far. How often a second it did in each of the last [`FAULTS_STEPS`] steps at least: a start reads its
-    /// program all at once, and not for long. 0 as long as it is too early to tell.
+    /// Takes the total and returns the lowest rate per second of the last [`FAULTS_STEPS`] steps, or 0 while the
+    /// samples are too few. The minimum ignores the short burst in which a start loads the program.
     pub fn look(&mut self, now_ms: u64, faults: u64) -> u64 {
         if self.looks.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULTS_STEP)) {
             self.looks.push_back((now_ms, faults));
@@ -237,18 +234,17 @@ impl Faults {
     }
 }
 
-/// Why a token did not open what was asked for.
+/// Why a request's token was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenRefusal {
-    /// There was none.
     Missing,
-    /// It is none of this cluster, is one no longer, or has ended.
+    /// It is unknown, removed or expired.
     Unknown,
-    /// It is one, for other things.
+    /// It is valid but lacks the right.
     NotEnough,
 }
 
-/// Requests that were refused for their token, of the last [`ACCESS_REFUSED_WINDOW`].
+/// Requests refused because of their token within [`ACCESS_REFUSED_WINDOW`].
 #[derive(Debug, Clone, Default)]
 pub struct RefusedTokens {
     steps: VecDeque<Step>,
@@ -260,30 +256,26 @@ struct Step {
     missing: u64,
     unknown: u64,
     not_enough: u64,
-    /// By where they came from; what does not fit is counted above only.
+    /// Refusals by address. Those beyond the limit count only in the totals.
     from: BTreeMap<IpAddr, u64>,
     not_all: bool,
 }
 
-/// Many were.
+/// A summary of refusals that justify an alarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManyRefused {
-    /// Of [`TokenRefusal::Missing`].
     pub missing: u64,
-    /// Of [`TokenRefusal::Unknown`].
     pub unknown: u64,
-    /// Of [`TokenRefusal::NotEnough`].
     pub not_enough: u64,
-    /// Where they came from, as far as that was noted.
+    /// Distinct addresses that were recorded.
     pub addresses: usize,
-    /// It was not noted of all.
+    /// Some addresses were not recorded.
     pub not_all: bool,
-    /// From where most came, and how many at least.
+    /// The most frequent address, with a lower bound on its count.
     pub most: Option<(IpAddr, u64)>,
 }
 
 impl RefusedTokens {
-    /// One more.
     pub fn note(&mut self, why: TokenRefusal, from: Option<IpAddr>, now_ms: u64) {
         self.forget(now_ms);
         let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
@@ -303,7 +295,7 @@ impl RefusedTokens {
         }
     }
 
-    /// What they are, where they are many, for some time, and not over.
+    /// A summary, if the refusals are many, have lasted and still continue.
     pub fn many(&mut self, now_ms: u64) -> Option<ManyRefused> {
         self.forget(now_ms);
         let last_ms = self.steps.back()?.began_ms;

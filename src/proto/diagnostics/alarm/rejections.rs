@@ -6,47 +6,44 @@ use std::time::Duration;
 
 use ringfort_base::time::millis;
 
-/// Over this time it is counted what devices are refused.
+/// Rejections are counted over this window, in steps of the next constant.
 const REJECTED_WINDOW: Duration = Duration::from_secs(60);
-/// In steps of this.
 const REJECTED_STEP: Duration = Duration::from_secs(5);
-/// Fewer in that window are no alarm: a device that tries again each few seconds makes as many.
+/// Fewer rejections in the window raise no alarm. One device that retries every few seconds causes this many.
 const REJECTED_MIN: u64 = 20;
-/// Nor are those of fewer steps: the loss of a machine refuses some requests for a moment.
+/// The rejections must span this many steps, because the loss of a machine fails some requests briefly.
 const REJECTED_STEPS_MIN: usize = 3;
-/// Nor fewer of a hundred, where it is the cluster's fault.
+/// The minimum share of requests if the cluster is at fault.
 const REJECTED_PERCENT: u64 = 5;
-/// Nor fewer of a hundred, where it is the fault of who asks: some programs ask for what is not there.
+/// The minimum share if the clients are at fault. Some programs routinely ask for missing keys.
 const REJECTED_THEIRS_PERCENT: u64 = 50;
-/// When there was none for so long they are over: devices try again within seconds.
+/// The alarm ends after this long without a rejection. Devices retry within seconds.
 const REJECTED_OVER: Duration = Duration::from_secs(15);
-/// Kinds of refusals that are counted apart in each step.
+/// Codes that are counted separately in each step.
 const REJECTED_CODES: usize = 8;
-/// Addresses of each kind that are counted apart in each step: of more it is only told how often. Below 300 KiB in all.
+/// Addresses that are counted separately for each code and step. This keeps the total below 300 KiB.
 const REJECTED_ADDRESSES: usize = 64;
 
-/// Whose fault a refusal is.
+/// Who is at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// The cluster's: what was asked was right.
+    /// The request was valid.
     Ours,
     Theirs,
 }
 
-/// One refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rejection<'t> {
-    /// The code of the problem, or of what happened before there was a request.
+    /// The problem code, or the code of a failure before any request.
     pub code: &'static str,
     pub fault: Fault,
-    /// What was said, or why, for people.
     pub text: &'t str,
     pub from: Option<IpAddr>,
-    /// It was one of the requests that are counted.
+    /// Whether the total of requests includes it.
     pub counted: bool,
 }
 
-/// What was refused in the last [`REJECTED_WINDOW`].
+/// The rejections within [`REJECTED_WINDOW`].
 #[derive(Debug, Clone, Default)]
 pub struct Rejections {
     steps: VecDeque<Step>,
@@ -55,10 +52,10 @@ pub struct Rejections {
 #[derive(Debug, Clone, Default)]
 struct Step {
     began_ms: u64,
-    /// Requests since the start, when it began.
+    /// The total of requests when the step began.
     asked: u64,
     by_code: BTreeMap<&'static str, Count>,
-    /// Refusals of what is no request: connections.
+    /// Rejected connections, which never became requests.
     uncounted: u64,
 }
 
@@ -67,28 +64,27 @@ struct Count {
     times: u64,
     fault: Fault,
     last: String,
-    /// What does not fit is counted above only.
+    /// Addresses beyond the limit count only in `times`.
     from: BTreeMap<IpAddr, u64>,
 }
 
-/// So much was refused that somebody should know.
+/// A summary of rejections that justify an alarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManyRejected {
     pub asked: u64,
-    /// So many were refused, whose fault that is.
+    /// Rejections with this `fault`.
     pub refused: u64,
     pub fault: Fault,
-    /// The commonest code, how often, and what was said the last time.
+    /// The most frequent code. `times` is its count.
     pub code: &'static str,
     pub times: u64,
-    /// What was said the last time. It may quote the request, so it must not be shown unchecked.
+    /// Its latest message. It may quote the request, so it must not be shown unchecked.
     pub last: String,
-    /// From where most of these came, and how many at least.
+    /// Its most frequent address, with a lower bound on the count.
     pub most: Option<(IpAddr, u64)>,
 }
 
 impl Rejections {
-    /// One more; `asked`: requests since the start.
     pub fn note(&mut self, rejection: Rejection<'_>, asked: u64, now_ms: u64) {
         self.look(asked, now_ms);
         let Some(step) = self.steps.back_mut() else { return };
@@ -109,7 +105,7 @@ impl Rejections {
         }
     }
 
-    /// Goes on with time; `asked`: requests since the start.
+    /// Advances the window. `asked` is the total of requests since the start.
     pub fn look(&mut self, asked: u64, now_ms: u64) {
         let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(REJECTED_STEP);
         if self.steps.back().is_none_or(is_new) {
@@ -121,7 +117,7 @@ impl Rejections {
         }
     }
 
-    /// What they are, where they are much, for some time, and not over.
+    /// A summary, if the rejections are a large share, have lasted and still continue.
     #[must_use]
     pub fn many(&mut self, asked: u64, now_ms: u64) -> Option<ManyRejected> {
         self.look(asked, now_ms);
@@ -187,7 +183,7 @@ mod tests {
         Rejection { code, fault, text: "two of three owners", from: Some([10, 0, 0, last].into()), counted: true }
     }
 
-    /// So many requests in each of so many seconds, of which the last few are refused.
+    /// Simulates `asked` requests in each second, including the `refused` ones.
     fn after(seconds: u64, asked: u64, refused: &[Rejection<'_>]) -> (Rejections, u64) {
         let mut away = Rejections::default();
         let mut all = 0;

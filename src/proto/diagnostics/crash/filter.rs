@@ -8,16 +8,15 @@ use crate::diagnostics::logline::filter;
 use crate::diagnostics::logline::filter::SearchError;
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 
-/// What is looked for, as it travels. Everything that is not given fits.
+/// A search on the wire. A missing field matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Search {
-    /// In any text of a report, whatever the case of its letters.
+    /// A case-insensitive substring of any text of a report.
     pub text: Option<String>,
-    /// An expression that one of its texts fits.
+    /// Must match one of the report's texts.
     pub regex: Option<String>,
 }
 
-/// A search, ready to be made.
 #[derive(Debug)]
 pub struct Filter {
     text: Option<String>,
@@ -25,7 +24,6 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Compiles a search.
     pub fn new(search: &Search) -> Result<Self, SearchError> {
         for (what, given) in [("text", &search.text), ("regex", &search.regex)] {
             if given.as_ref().is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX) {
@@ -36,13 +34,13 @@ impl Filter {
         Ok(Self { text: search.text.as_deref().map(str::to_lowercase), regex })
     }
 
-    /// Whether every report fits.
+    /// Whether every report matches.
     #[must_use]
     pub fn takes_all(&self) -> bool {
         self.text.is_none() && self.regex.is_none()
     }
 
-    /// Whether a report fits: its kind, its reason, its backtrace, the lines of its log, or another of its texts.
+    /// Searches the kind, reason, backtrace, log and the other texts.
     #[must_use]
     pub fn fits(&self, report: &Report) -> bool {
         self.says(report, &|said| self.text.as_ref().is_none_or(|text| said.to_lowercase().contains(text)))

@@ -10,21 +10,19 @@ use crate::diagnostics::alarm::{Key, Subject};
 use crate::diagnostics::event::{ClusterSnapshot, MemberSnapshot};
 use ringfort_base::id::NodeId;
 
-/// What there is to say of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// It failed; why, as a sentence.
+    /// It failed, with the cause as a sentence.
     Down(String),
     UpAgain,
-    /// It said that it stops or restarts; which, behind its name.
+    /// It announced a stop or a restart. The phrase follows its name.
     Stops(&'static str),
-    /// It gives away what it owns and will go.
+    /// It hands its data to the others.
     Leaves,
-    /// It is no member any more.
     Left,
 }
 
-/// What was said last of each machine.
+/// The last logged state of each machine.
 #[derive(Debug, Clone, Default)]
 pub struct Presence {
     said: BTreeMap<NodeId, LastPresence>,
@@ -44,12 +42,12 @@ enum PresenceState {
 }
 
 impl Presence {
-    /// The changes since the last look, each with the machine's name.
+    /// The changes since the last call, each with the machine's name.
     pub fn look(&mut self, scene: &ClusterSnapshot) -> Vec<(String, Change)> {
         self.said.retain(|node, _| scene.members.contains_key(node));
         let mut changes = Vec::new();
         for (node, seen) in &scene.members {
-            // Of who is new here nothing was said, and a machine that is there needs no line.
+            // A new machine is assumed to be up, which needs no line.
             let said = self.said.entry(*node).or_insert(LastPresence { is: PresenceState::Up, part: seen.part });
             let alarm = scene.alarms.get(&Key { code: Code::MemberDown, subject: Subject::Node(*node) });
             let now = LastPresence { is: is(seen, alarm.is_some()).unwrap_or(said.is), part: seen.part };
@@ -113,7 +111,7 @@ mod tests {
     #[test]
     fn a_machine_that_fails_and_comes_back_is_told_once_each() {
         let suspect = (Status::Suspect, "did not answer one probe", false);
-        // For a moment after its return the alarm still stands: it may fail again.
+        // The alarm stays briefly after the machine returns, because it may fail again.
         let shaky = (Status::Up, "answers", true);
         let looks = [UP, suspect, DOWN, DOWN, shaky, DOWN, shaky, UP, suspect, UP];
         assert_eq!(told(&looks), [Change::Down("It failed.".to_owned()), Change::UpAgain]);
@@ -136,7 +134,7 @@ mod tests {
         );
         let stays_away = told(&[UP, restarts, DOWN]);
         assert_eq!(stays_away, [Change::Stops("said that it restarts"), Change::Down("It failed.".to_owned())]);
-        // One that stopped for good is an alarm as well, and was told of as what it is.
+        // A machine that stopped for good also raises the alarm, but was already logged as stopping.
         let stopping = (Status::Leaving, "said that it stops", false);
         let stopped = (Status::Gone, "said that it stops, and did", true);
         assert_eq!(told(&[UP, stopping, stopped, stopped]), [Change::Stops("said that it stops")]);

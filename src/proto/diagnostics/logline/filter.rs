@@ -8,53 +8,47 @@ use serde::{Deserialize, Serialize};
 use crate::diagnostics::logline::{Key, Level, Record, head, path_mark};
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 
-/// Bytes that a compiled regular expression may take, and a search by it: far above any that is typed, far below harm.
+/// The memory of a compiled regular expression, and of a search with it. Far above any typed expression, and harmless.
 const LOG_REGEX_BYTES_MAX: usize = 1024 * 1024;
 /// Depth of parentheses in an expression.
 const LOG_REGEX_DEPTH_MAX: u32 = 32;
 
-/// What is looked for, as it travels. Everything that is not given fits.
+/// A search on the wire. A missing field matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Search {
     /// This level and more important ones.
     pub level: Option<Level>,
     /// This target and all under it.
     pub target: Option<String>,
-    /// In the message, a field or a span.
+    /// A substring of the message, a field or a span.
     pub text: Option<String>,
-    /// An expression, in the same places.
+    /// Matched against the same texts.
     pub regex: Option<String>,
-    /// From this instant on, milliseconds since 1970.
+    /// Milliseconds since 1970, inclusive.
     pub since_ms: Option<u64>,
-    /// Up to and with this one.
+    /// Inclusive.
     pub until_ms: Option<u64>,
 }
 
-/// Why something cannot be looked for.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SearchError {
     #[error("`{what}` has more than {LOG_SEARCH_BYTES_MAX} bytes; look for less")]
     TooLong { what: &'static str },
-    /// No expression, or too large a one.
     #[error("`regex` is not an expression that can be used: {reason}")]
     Regex { reason: String },
 }
 
-/// A search, ready to be made.
 #[derive(Debug)]
 pub struct Filter {
     search: Search,
     regex: Option<meta::Regex>,
-    /// What is in every line as it is written that fits.
+    /// Finds bytes that every matching encoded line contains.
     written: Option<Prefilter>,
-    /// Only lines behind this one.
     pub after: Option<Key>,
-    /// Only lines before this one.
     pub before: Option<Key>,
 }
 
 impl Filter {
-    /// Compiles a search.
     pub fn new(search: Search, after: Option<Key>, before: Option<Key>) -> Result<Self, SearchError> {
         for (what, given) in [("text", &search.text), ("regex", &search.regex), ("target", &search.target)] {
             if given.as_ref().is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX) {
@@ -70,40 +64,40 @@ impl Filter {
         Ok(Self { search, regex, written, after, before })
     }
 
-    /// This level and more important ones, as numbers.
+    /// The number of the least important level that matches.
     #[must_use]
     pub fn level_max(&self) -> u8 {
         self.search.level.map_or(u8::MAX, Level::number)
     }
 
-    /// Bits that each line has.
+    /// The target bits that every matching line has.
     #[must_use]
     pub fn marks(&self) -> u128 {
         self.search.target.as_deref().map_or(0, path_mark)
     }
 
-    /// The first stamp.
+    /// The first stamp that can match.
     #[must_use]
     pub fn since(&self) -> u64 {
         let since = self.search.since_ms.map_or(0, |ms| super::stamp::Stamp::of_ms(ms).0);
         since.max(self.after.map_or(0, |after| after.stamp.0))
     }
 
-    /// The last one.
+    /// The last stamp that can match.
     #[must_use]
     pub fn until(&self) -> u64 {
         let until = self.search.until_ms.map_or(u64::MAX, |ms| super::stamp::Stamp::end_of_ms(ms).0);
         until.min(self.before.map_or(u64::MAX, |before| before.stamp.0))
     }
 
-    /// Whether a line that fits may be in these bytes, which are many lines as they are written.
+    /// Whether a block of encoded lines may contain a match.
     #[must_use]
     pub fn may_be_in(&self, bytes: &[u8]) -> bool {
         let span = Span { start: 0, end: bytes.len() };
         self.written.as_ref().is_none_or(|written| written.find(bytes, span).is_some())
     }
 
-    /// Whether this line, as it is written, fits.
+    /// Whether an encoded line matches.
     #[must_use]
     pub fn fits(&self, line: &[u8]) -> bool {
         let Some(head) = head(line).filter(|head| self.fits_key(head.key)) else { return false };
@@ -122,7 +116,6 @@ impl Filter {
             && self.before.is_none_or(|before| key < before)
     }
 
-    /// The same for a record.
     #[must_use]
     pub fn fits_record(&self, record: &Record) -> bool {
         let under = |path: &String| {
@@ -142,10 +135,7 @@ impl Filter {
     }
 }
 
-/// Compiles an expression within bounds of what it may take.
-///
-/// # Errors
-/// [`SearchError::Regex`].
+/// Compiles an expression with limits on its size and depth.
 pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
     let config = meta::Config::new()
         .nfa_size_limit(Some(LOG_REGEX_BYTES_MAX))
@@ -156,20 +146,20 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
     let built = meta::Builder::new().configure(config).syntax(syntax).build(regex);
     built.map_err(|error| {
         let reason = error.syntax_error().map_or_else(|| error.to_string(), ToString::to_string);
-        // What the parser says is drawn over several lines; the last one is the reason.
+        // The parser's message spans several lines, and the last one is the reason.
         let last = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
         SearchError::Regex { reason: last.to_owned() }
     })
 }
 
-/// A text as it stands in a line.
+/// Searches for the text in its JSON-escaped form.
 fn written_text(text: &str) -> Option<Prefilter> {
     let written = serde_json::to_string(text).ok()?;
     let inner = written.strip_prefix('"')?.strip_suffix('"')?;
     (!inner.is_empty()).then(|| Prefilter::new(MatchKind::LeftmostFirst, &[inner.as_bytes()])).flatten()
 }
 
-/// What begins each match of an expression, where it is certain to stand in a line as it is.
+/// Searches for the prefix of every match, if JSON escaping cannot have changed it.
 fn written_regex(regex: &str) -> Option<Prefilter> {
     let mut after_backslash = false;
     for c in regex.chars() {

@@ -6,31 +6,28 @@ use serde::{Deserialize, Serialize};
 use crate::diagnostics::logline::stamp::Stamp;
 use crate::diagnostics::logline::{Key, Record};
 
-/// In which direction a page goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Direction {
     Forward,
     Backward,
 }
 
-/// What one node said.
+/// One node's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     pub records: Vec<Record>,
-    /// Where it ended before it had seen everything: how far it came.
+    /// How far the search got, if it ended early.
     pub reached: Option<Stamp>,
 }
 
-/// A page of all of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merged {
     /// The earliest first, whatever the direction.
     pub records: Vec<Record>,
-    /// Where to go on in the same direction; none where there is nothing more.
+    /// The cursor for the next page; `None` at the end.
     pub next: Option<Key>,
 }
 
-/// Merges; at most so many lines.
 #[must_use]
 pub fn merge(parts: Vec<Part>, direction: Direction, lines_max: usize) -> Merged {
     let stops = parts.iter().filter_map(|part| part.reached);

@@ -14,13 +14,13 @@ use ringfort_base::limits::LOG_AHEAD_MS_MAX;
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// The first of a millisecond.
+    /// The first stamp of a millisecond.
     #[must_use]
     pub fn of_ms(wall_ms: u64) -> Self {
         Self(wall_ms.min((1 << 48) - 1) << 16)
     }
 
-    /// The last of a millisecond.
+    /// The last stamp of a millisecond.
     #[must_use]
     pub fn end_of_ms(wall_ms: u64) -> Self {
         Self(Self::of_ms(wall_ms).0 | 0xffff)
@@ -32,26 +32,25 @@ impl Stamp {
         self.0 >> 16
     }
 
-    /// The stamp of what happens now, where this was the last one.
+    /// The stamp for a new event after this one.
     #[must_use]
     pub fn next(self, wall_ms: u64) -> Self {
         Self(Self::of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// The last one, unless the clock was set far back since. Then stamps start again from the clock: waiting for it would give
-    /// all further lines the same wrong date.
+    /// Resets the stamp if the clock was set far back. Otherwise all lines would get the same wrong date until the
+    /// clock caught up.
     #[must_use]
     pub fn unless_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) { Self::default() } else { self }
     }
 
-    /// The last one, after a stamp was heard. One that is too far ahead is of a clock gone wrong, and is left alone.
+    /// Advances to a received stamp, unless it is so far ahead that its clock must be wrong.
     #[must_use]
     pub fn hear(self, heard: Self, wall_ms: u64) -> Self {
         if heard.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) { self } else { self.max(heard) }
     }
 
-    /// Reads one.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let digits =

@@ -7,7 +7,7 @@ use crate::diagnostics::logline::Record;
 use crate::diagnostics::old_quotes;
 use ringfort_base::time;
 
-/// Cuts a text to so many bytes at the most, the word about it included where there is room for one.
+/// Cuts a text to `bytes_max`, including a note about the cut if that fits.
 pub fn cut(text: &mut String, bytes_max: usize) {
     if text.len() <= bytes_max {
         return;
@@ -20,28 +20,28 @@ pub fn cut(text: &mut String, bytes_max: usize) {
     }
 }
 
-/// Whether a character is shown as it is.
+/// Whether a character is shown unescaped.
 #[must_use]
 pub fn is_harmless(c: char) -> bool {
     let reorders = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{61c}');
     !c.is_control() && !reorders && !('\u{e0000}'..='\u{e0fff}').contains(&c)
 }
 
-/// Bytes as text: what is no UTF-8 as `\xff`.
+/// Shows invalid UTF-8 as `\xff`.
 #[must_use]
 pub fn from_bytes(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
         for byte in chunk.invalid() {
-            // A string takes everything.
+            // Writing to a string cannot fail.
             let _infallible = write!(text, "\\x{byte:02x}");
         }
     }
     text
 }
 
-/// Text without what would steer a terminal or reorder a line, wherever it is shown; its lines stay lines.
+/// Escapes the characters that control a terminal or reorder a line. Keeps line feeds and tabs.
 #[must_use]
 pub fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
@@ -51,7 +51,7 @@ pub fn plain(text: &str) -> String {
     plain
 }
 
-/// A bucket's definition as the audit keeps it, for people: `kind lww, n 3, r 2, w 2, ttl 3600000 ms, class normal`.
+/// Rephrases a bucket's definition from the audit log, such as `kind lww, n 3, r 2, w 2, ttl 3600000 ms, class normal`.
 fn bucket_in_words(text: &str) -> Option<String> {
     let (head, definition) = text.split_once("`: kind ")?;
     let parts: Vec<&str> = definition.split(", ").collect();
@@ -71,8 +71,8 @@ fn bucket_in_words(text: &str) -> Option<String> {
     Some(format!("{head}`: {copies}; {writers}; {life}{class}"))
 }
 
-/// Text for people of one that rules read: `node 2 (n2)` becomes `n2`, `node 2` alone `machine 2`, and numbers of a bucket get
-/// their words.
+/// Rewrites a timeline text for display: `node 2 (n2)` becomes `n2`, `node 2` becomes `machine 2`, and a bucket's
+/// numbers are explained.
 #[must_use]
 pub fn with_names(text: &str) -> String {
     const WORD: &str = "node ";
@@ -110,7 +110,7 @@ pub fn with_names(text: &str) -> String {
     shown + rest
 }
 
-/// A record with such text only, and without a request that an older release quoted in it.
+/// Escapes all texts of a record, and removes a request that an older release quoted in it.
 #[must_use]
 pub fn plain_record(mut record: Record) -> Record {
     old_quotes::remove(&mut record.message);
@@ -124,7 +124,7 @@ pub fn plain_record(mut record: Record) -> Record {
     }
 }
 
-/// One line of harmless text.
+/// Escapes line feeds and tabs too.
 #[must_use]
 pub fn one_line(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
@@ -132,8 +132,7 @@ pub fn one_line(text: &str) -> String {
     shown
 }
 
-/// The same, where lines of the text are lines again, each but the first behind four blanks, so that none can be taken for
-/// another record.
+/// Keeps line breaks, but indents the later lines by four spaces so that none looks like another record.
 #[must_use]
 pub fn lines(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());

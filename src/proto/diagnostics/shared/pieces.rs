@@ -1,8 +1,8 @@
-//! The table.
+//! The table of shared state.
 
 use crate::diagnostics::shared::{Id, Kind, Piece};
 
-/// All pieces, by kind, the dearest first.
+/// Grouped by kind, the most expensive first.
 pub const PIECES: &[Piece] = &[
     Piece {
         id: Id::Identity,

@@ -5,7 +5,7 @@ use crate::diagnostics::alarm::code::Code;
 use crate::diagnostics::event::Kind;
 use ringfort_base::id::NodeId;
 
-/// What the audit says of orders that change the cluster, and what they bring about. An order of another kind is no entry.
+/// The prefixes of audit texts that enter the timeline, each with the events that it can cause.
 const ORDERS: &[(&str, &[Kind])] = &[
     ("sends devices away from node", &[Kind::MemberDrained]),
     ("sends devices to node", &[Kind::MemberUndrained]),
@@ -19,7 +19,7 @@ const ORDERS: &[(&str, &[Kind])] = &[
     ("drops the staged plan", &[Kind::PlanCleared]),
     ("commits plan", &[Kind::LayoutCommitted]),
     ("sets bucket", &[Kind::LayoutCommitted]),
-    // From then on devices or people are refused what they had.
+    // These take access away from devices or people.
     ("removes bucket", &[Kind::AlarmRaised]),
     ("removes token", &[Kind::AlarmRaised]),
     ("removes fleet", &[Kind::AlarmRaised]),
@@ -54,17 +54,17 @@ fn order(words: &str) -> Option<&'static [Kind]> {
     ORDERS.iter().find(|(begins, _)| words.starts_with(begins)).map(|(_, brings)| *brings)
 }
 
-/// Whether an order, in the audit's words, belongs in the timeline.
+/// Whether an audit text belongs in the timeline.
 #[must_use]
 pub fn is_told(words: &str) -> bool {
     order(words).is_some()
 }
 
-/// Whether this came about by that order, of which it is told as `NAME WORDS`.
+/// Whether the command, given as `NAME: WORDS`, caused this entry.
 pub(super) fn is_ordered(effect: &Entry, told: &str) -> bool {
     let Some(words) = told.split_once(": ").map(|(_, words)| words) else { return false };
     let brings = order(words).is_some_and(|kinds| effect.kind().is_some_and(|kind| kinds.contains(&kind)));
-    // Whoever lost a token is refused for that, and who lost a bucket for this.
+    // A removed token explains `access_refused`, and a removed bucket `requests_refused`.
     let is_refused_for = |code| {
         let wrong = [
             (Code::AccessRefused, "removes bucket"),
@@ -80,7 +80,7 @@ pub(super) fn is_ordered(effect: &Entry, told: &str) -> bool {
             !words.get(at + found.len()..).is_some_and(|rest| rest.starts_with(|next: char| next.is_ascii_digit()))
         })
     };
-    // Who is let in has no number yet, and a token is good on every node.
+    // A node that is being admitted has no number yet, and a token is valid on every node.
     brings
         && effect.code().is_none_or(is_refused_for)
         && (effect.kind() == Some(Kind::AlarmRaised)
@@ -88,7 +88,7 @@ pub(super) fn is_ordered(effect: &Entry, told: &str) -> bool {
             || effect.node.is_none_or(names_it))
 }
 
-/// Whether an order, told as `NAME: WORDS`, can take data or access away.
+/// Whether a command, given as `NAME: WORDS`, can take data or access away.
 #[must_use]
 pub fn takes_away(told: &str) -> bool {
     let words = told.split_once(": ").map_or(told, |(_, words)| words);
