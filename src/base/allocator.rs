@@ -1,4 +1,4 @@
-//! The allocator of the program, and the way to give its free memory back to the operating system (ADR 9).
+//! The program's allocator, and how to return its free memory to the operating system (ADR 9).
 #![expect(unsafe_code, reason = "calls into the allocator that the whole program is linked with")]
 
 use std::alloc::{GlobalAlloc, Layout};
@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use libmimalloc_sys as mimalloc;
 
-/// Every block of mimalloc is aligned to this, where it is that long (`MI_MAX_ALIGN_SIZE`).
+/// mimalloc aligns every block of at least this size to it (`MI_MAX_ALIGN_SIZE`).
 const ALIGNED: usize = 16;
 
-/// mimalloc, asked for an alignment only where it would not give it anyway: each block that is asked for with one is looked for
-/// longer, and may be larger.
+/// Requests an alignment from mimalloc only if it would not provide it anyway. Aligned allocations are slower and may
+/// be larger.
 struct Mimalloc;
 
 #[global_allocator]
@@ -21,11 +21,11 @@ fn is_plain(layout: Layout) -> bool {
     layout.align() <= ALIGNED && layout.align() <= layout.size()
 }
 
-// SAFETY: mimalloc keeps the promises of an allocator: blocks do not overlap, are as long and as aligned as asked, and null says that
-// there is no memory. All of them end by the same `mi_free`.
+// SAFETY: mimalloc meets the allocator contract: blocks do not overlap and have the requested size and alignment, and
+// null means out of memory. `mi_free` frees blocks of every kind.
 unsafe impl GlobalAlloc for Mimalloc {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: any size and any power of two may be asked for.
+        // SAFETY: mimalloc accepts any size, and any power of two as the alignment.
         unsafe {
             if is_plain(layout) {
                 mimalloc::mi_malloc(layout.size()).cast()
@@ -47,12 +47,12 @@ unsafe impl GlobalAlloc for Mimalloc {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, _layout: Layout) {
-        // SAFETY: the caller gives back what it got here.
+        // SAFETY: the caller passes a block from this allocator.
         unsafe { mimalloc::mi_free(block.cast()) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller has the block from here.
+        // SAFETY: the caller passes a block from this allocator.
         unsafe {
             if layout.align() <= ALIGNED && layout.align() <= size {
                 mimalloc::mi_realloc(block.cast(), size).cast()
@@ -66,7 +66,7 @@ unsafe impl GlobalAlloc for Mimalloc {
 /// How often [`give_back`] was called.
 static ROUND: AtomicU64 = AtomicU64::new(0);
 
-/// Returns free memory to the operating system. Takes some milliseconds; for idle times.
+/// Returns free memory to the operating system. It takes a few milliseconds, so call it when idle.
 pub fn give_back() {
     ROUND.fetch_add(1, Ordering::Relaxed);
     join_give_back();

@@ -1,9 +1,8 @@
-//! How long to wait before trying again: longer after each failure, never twice as long for two of the same kind.
-//! Randomness is an input.
+//! Exponential backoff with jitter. The caller supplies the randomness.
 
 use std::time::Duration;
 
-/// The waits of one thing that is tried for ever.
+/// The waits of one operation that is retried forever.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -12,13 +11,13 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// From `first`, doubled up to `max`.
+    /// Starts at `first` and doubles up to `max`.
     #[must_use]
     pub fn new(first: Duration, max: Duration) -> Self {
         Self { first, max, next: first }
     }
 
-    /// The next wait: between half and all of what it would be without jitter.
+    /// The next wait: between half and all of its value without jitter.
     pub fn wait(&mut self, random: u64) -> Duration {
         let whole = self.next;
         self.next = (whole * 2).min(self.max);
@@ -26,7 +25,6 @@ impl Backoff {
         whole - Duration::from_micros(random % (half_us + 1))
     }
 
-    /// It went well.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

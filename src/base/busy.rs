@@ -1,8 +1,8 @@
-//! How busy this machine is, from what the system counts of its processors.
+//! Measures this machine's processor load from the kernel's counters.
 
 use std::fs;
 
-/// Where the system says it: the first line is all processors together.
+/// Its first line sums all processors.
 const COUNTS: &str = "/proc/stat";
 
 /// Ticks of all processors since the machine's start.
@@ -12,13 +12,13 @@ struct Ticks {
     all: u64,
 }
 
-/// Remembers the last look.
+/// Remembers the previous reading.
 #[derive(Debug, Default)]
 pub struct Busy(Option<Ticks>);
 
 impl Busy {
-    /// Per cent of the processors that were in use since the last look; 0 at the first one and where the system does not
-    /// say.
+    /// The percentage of processor time used since the previous call. 0 at the first call, and if the counters are
+    /// unreadable.
     pub fn look(&mut self) -> u8 {
         let now = fs::read_to_string(COUNTS).ok().as_deref().and_then(parse);
         let before = std::mem::replace(&mut self.0, now);
@@ -33,7 +33,8 @@ fn percent(before: Ticks, now: Ticks) -> u8 {
     u8::try_from(used).unwrap_or(100)
 }
 
-/// `cpu user nice system idle iowait irq softirq steal …`: who waits for a disk is idle, guests count within user.
+/// Parses `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle, and guest time is part of
+/// user.
 fn parse(text: &str) -> Option<Ticks> {
     let numbers = text.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
     let ticks: Vec<u64> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;

@@ -1,13 +1,13 @@
-//! What the control group of this process may use: memory, processors and threads. What cannot be read is no limit.
+//! Reads the limits of this process's control group: memory, processors and threads. An unreadable limit counts as
+//! none.
 
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// Bytes of one of these files.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// A text file of the kernel's; empty where it cannot be read.
+/// Reads a text file of the kernel. Empty if it is unreadable.
 #[must_use]
 pub fn read(path: impl AsRef<Path>) -> String {
     let mut text = Vec::new();
@@ -23,47 +23,45 @@ pub fn number(text: &str, name: &str) -> Option<u64> {
     line?.trim_start_matches([' ', '\t', ':']).split_whitespace().next()?.parse().ok()
 }
 
-/// The control group for memory that a process is in.
+/// The memory control group of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group(PathBuf);
 
 impl Group {
-    /// That of this process.
     #[must_use]
     pub fn own() -> Option<Self> {
         groups_for("memory").into_iter().next().map(Self)
     }
 
-    /// How often the kernel ended a process of it for memory, so far.
+    /// How many of its processes the kernel has killed for memory.
     #[must_use]
     pub fn killed(&self) -> u64 {
         let told = ["memory.events.local", "memory.events", "memory.oom_control"];
         told.iter().find_map(|name| number(&read(self.0.join(name)), "oom_kill")).unwrap_or(0)
     }
 
-    /// Bytes that it may have; `None` where there is no limit.
+    /// The memory limit in bytes, if there is one.
     #[must_use]
     pub fn limit(&self) -> Option<u64> {
         let told = ["memory.max", "memory.limit_in_bytes"];
         let limit: u64 = told.iter().find_map(|name| read(self.0.join(name)).trim().parse().ok())?;
-        // The old kind says "no limit" by a number as large as memory can be.
+        // cgroup v1 reports "no limit" as a huge number.
         (limit < 1 << 60).then_some(limit)
     }
 
-    /// For people.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
 }
 
-/// The control group of this process for something, then those around it.
+/// This process's control group for the controller `what`, then its ancestors.
 fn groups_for(what: &str) -> Vec<PathBuf> {
     groups_in(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"), what)
 }
 
-/// The same by the process's `cgroup` and `mountinfo`. A controller is either in a tree of its own (cgroup v1) or in the one of
-/// all others (v2).
+/// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree (cgroup v1) or shares
+/// one with all others (v2).
 fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
     let old = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -84,7 +82,7 @@ fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
             (kind, None) => kind == "cgroup2",
             _ => false,
         };
-        // In a container the path may be the one on its host, of which only its own group is mounted.
+        // In a container the path may be the host's, while only the container's own group is mounted.
         let below = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
         is_it.then(|| (top, top.join(below)))
     });
@@ -97,15 +95,15 @@ fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// What a service or container may use of the processors.
+/// The processor quota of a service or container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessorLimit {
     pub percent: u64,
-    /// For how long it wanted more so far, in whole periods of the limit.
+    /// The total time that it was throttled, in whole periods of the quota.
     pub held_back_ms: u64,
 }
 
-/// That of this process, where there is one: of its control group, or of one around that.
+/// The quota of this process's control group, or of the nearest ancestor that has one.
 #[must_use]
 pub fn processor_limit() -> Option<ProcessorLimit> {
     groups_for("cpu").iter().find_map(|group| {
@@ -119,28 +117,29 @@ pub fn processor_limit() -> Option<ProcessorLimit> {
     })
 }
 
-/// Of `quota period`, in microseconds; `None` is no limit, which is said by a word or by a number below zero.
+/// Parses `quota period`, in microseconds. `None` means no limit, which is written as a word or a negative number.
 fn quota(told: &str) -> Option<(u64, u64)> {
     let mut words = told.split_whitespace();
     Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
 }
 
-/// How many threads and processes a service or container may have, together.
+/// The limit on the threads and processes of a service or container, together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ThreadLimit {
     pub limit: u64,
-    /// How often the kernel refused one more, so far.
+    /// How often the kernel has refused one more.
     pub refused: u64,
 }
 
-/// The one of this process that has the least room left, where there is one: of its control group, or of one around that.
+/// The limit with the least room left, among this process's control group and its ancestors.
 #[must_use]
 pub fn thread_limit() -> Option<ThreadLimit> {
     let groups = groups_for("pids");
     let count = |group: &Path, name: &str| read(group.join(name)).trim().parse::<u64>().ok();
     let limits = groups.iter().filter_map(|group| Some((count(group, "pids.max")?, count(group, "pids.current")?)));
     let (limit, _) = limits.min_by_key(|(limit, now)| limit.saturating_sub(*now))?;
-    // Older kernels count in the group of whoever is refused, newer ones in that of the limit; and in all around it, for others too.
+    // Older kernels count a refusal in the group of the refused process, and newer ones in the group of the limit.
+    // Ancestors count it too, along with those of other processes.
     let count_of = |group: &Path, name: &str| number(&read(group.join(name)), "max");
     let above: u64 = groups.iter().skip(1).filter_map(|group| count_of(group, "pids.events.local")).sum();
     let refused = count_of(groups.first()?, "pids.events").unwrap_or(0).saturating_add(above);

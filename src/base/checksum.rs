@@ -1,14 +1,14 @@
-//! Checksums: CRC32C finds accidents, SHA-256 names content and chains groups.
+//! Checksums. CRC32C detects accidental damage. SHA-256 names content and chains groups.
 
 use sha2::{Digest, Sha256};
 
-/// CRC32C of the parts one after another.
+/// CRC32C of the concatenated parts.
 #[must_use]
 pub fn crc32c(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
-/// SHA-256 of the parts one after another. The parts are not delimited: give fixed widths or lengths where it matters.
+/// SHA-256 of the concatenated parts. They are not delimited, so use fixed widths or lengths where that matters.
 #[must_use]
 pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut hasher = Sha256::new();
@@ -18,17 +18,16 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// SHA-256 of what comes piece by piece.
+/// Incremental SHA-256.
 #[derive(Clone, Default)]
 pub struct Running(Sha256);
 
 impl Running {
-    /// Adds a piece.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// Of all pieces so far.
+    /// The hash of all pieces so far.
     #[must_use]
     pub fn sum(&self) -> [u8; 32] {
         self.0.clone().finalize().into()
@@ -55,7 +54,7 @@ pub fn sha256_u64(parts: &[&[u8]]) -> u64 {
     u64::from_le_bytes(short)
 }
 
-/// A key of HMAC-SHA-256 (RFC 2104), made ready once: half of the work for a short message is the key's own.
+/// A key for HMAC-SHA-256 (RFC 2104), prepared once. For a short message, the key is half of the work.
 #[derive(Clone)]
 pub struct HmacKey {
     inner: Sha256,
@@ -63,7 +62,6 @@ pub struct HmacKey {
 }
 
 impl HmacKey {
-    /// From 32 bytes.
     #[must_use]
     pub fn new(key: &[u8; 32]) -> Self {
         const BLOCK: usize = 64;
@@ -75,7 +73,7 @@ impl HmacKey {
         Self { inner: padded(0x36), outer: padded(0x5c) }
     }
 
-    /// The code of the parts one after another, cut to 16 bytes.
+    /// The MAC of the concatenated parts, cut to 16 bytes.
     #[must_use]
     pub fn mac_16(&self, parts: &[&[u8]]) -> [u8; 16] {
         let mut inner = self.inner.clone();

@@ -1,5 +1,5 @@
-//! How values become bytes on disk and in tokens: a version byte, postcard, a checksum. Also the byte strings that
-//! postcard should copy in one piece, and base64url.
+//! Encodes values for the disk and for tokens: a version byte, postcard and a checksum. Also provides byte strings that
+//! postcard copies in one piece, base64 and hex.
 
 use std::fmt;
 
@@ -13,16 +13,15 @@ use crate::checksum;
 /// Why bytes could not be decoded. Nothing is applied when this is returned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Too short, or the checksum does not fit.
+    /// Too short, or the checksum does not match.
     #[error("the checksum does not fit: these bytes are not what was written")]
     Checksum,
     #[error("format version {found} is not known to this release (it reads {known})")]
     Version {
-        /// In the bytes.
         found: u8,
         known: u8,
     },
-    /// Checksum and version fit, but the content does not parse.
+    /// The checksum and version match, but the content does not parse.
     #[error("the content does not parse")]
     Content,
 }
@@ -33,17 +32,17 @@ pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
     seal_about(version, context, value, 64)
 }
 
-/// The same for something of about so many bytes, for which memory is then asked once.
+/// Like [`seal`], with a size hint so that it allocates once.
 pub fn seal_about<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_about: usize) -> Vec<u8> {
     seal_onto(Vec::with_capacity(bytes_about), version, context, value)
 }
 
-/// The same, appended to `bytes`.
+/// Like [`seal`], but appends to `bytes`.
 pub fn seal_onto<T: Serialize>(mut bytes: Vec<u8>, version: u8, context: &[u8], value: &T) -> Vec<u8> {
     let start = bytes.len();
     bytes.push(version);
     let mut bytes = postcard::serialize_with_flavor(value, Append(bytes)).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here: a bug of ours, found by that type's first test.
+        // Only a type that postcard cannot represent fails here. That is a bug, and the type's first test finds it.
         unreachable!("a stored type must be representable: {error}")
     });
     let crc = checksum::crc32c(&[context, bytes.get(start..).unwrap_or_default()]);
@@ -75,8 +74,7 @@ impl postcard::ser_flavors::Flavor for Append {
     }
 }
 
-/// The same in one piece of memory; `None` where it is longer than `bytes_max`, which is found out before all of it is
-/// written.
+/// Like [`seal`], with one allocation. Stops early and returns `None` if the result would exceed `bytes_max`.
 pub fn seal_within<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_max: usize) -> Option<Vec<u8>> {
     let mut bytes = vec![0; bytes_max];
     let (first, rest) = bytes.split_first_mut()?;
@@ -89,10 +87,7 @@ pub fn seal_within<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_m
     Some(bytes)
 }
 
-/// Reverses [`seal`].
-///
-/// # Errors
-/// [`DecodeError`]; the bytes are never trusted before the checksum fits.
+/// Reverses [`seal`]. Verifies the checksum before it parses anything.
 pub fn unseal<T: DeserializeOwned>(known: u8, context: &[u8], bytes: &[u8]) -> Result<T, DecodeError> {
     let (rest, crc) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Checksum)?;
     if checksum::crc32c(&[context, rest]) != u32::from_le_bytes(*crc) {

@@ -13,13 +13,13 @@ use flate2::read::MultiGzDecoder;
 pub const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// Layers of gzip that are removed. A gzip file can contain itself.
 pub const LAYERS_MAX: usize = 4;
-/// Where a tar archive has its magic number.
+/// The offset of a tar archive's magic number.
 const TAR_MAGIC_AT: usize = 257;
 /// Enough bytes to recognise every format.
 const HEAD_BYTES: u64 = 512;
 /// One layer of gzip expands at most 1,032 times. Layers multiply that, so a tiny upload could keep a node busy for days.
 const EXPANSION_MAX: u64 = 1100;
-/// The same for an import, whose rows cost far more than a backup's bytes.
+/// The limit for an import, whose rows cost far more than a backup's bytes.
 const IMPORT_EXPANSION_MAX: u64 = 250;
 /// Up to this size a file may expand by any factor.
 const EXPANSION_FREE_BYTES: u64 = 64 << 20;
@@ -35,19 +35,15 @@ const FORMATS: [(&[u8], &str, &str, &str); 7] = [
     (b"7z\xbc\xaf\x27\x1c", "7z", "7z", "7z x"),
 ];
 
-/// The plain content of a file that may be gzip.
-///
-/// # Errors
-/// As [`gunzipped`]; `InvalidData` with [`advice`] for other compressors and for archives.
+/// The plain content of a file that may be gzip. Fails like [`gunzipped`], and with `InvalidData` and [`advice`] for
+/// other compressors and for archives.
 pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let (head, whole) = peek(gunzipped(reader)?)?;
     advice(&head).map_or(Ok(whole), |advice| Err(io::Error::new(io::ErrorKind::InvalidData, advice)))
 }
 
-/// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through.
-///
-/// # Errors
-/// The file cannot be read, or its gzip data is cut off (`UnexpectedEof`) or damaged. Later reads fail in the same way.
+/// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through. This call and later reads fail if
+/// the gzip data is cut off (`UnexpectedEof`) or damaged.
 pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     without_layers(reader, None)
 }
@@ -62,8 +58,7 @@ impl ImportLimit {
         Self(EXPANSION_FREE_BYTES.max(bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
     }
 
-    /// # Errors
-    /// `InvalidData` with this advice, if so many bytes exceed the limit.
+    /// Fails with `InvalidData` and `advice` if `bytes` exceeds the limit.
     pub fn check(self, bytes: u64, advice: &str) -> io::Result<()> {
         if bytes <= self.0 {
             return Ok(());
@@ -73,9 +68,6 @@ impl ImportLimit {
     }
 
     /// [`gunzipped`] within this limit.
-    ///
-    /// # Errors
-    /// As [`gunzipped`].
     pub fn gunzipped<'a>(self, reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         without_layers(reader, Some(self))
     }
@@ -126,9 +118,6 @@ pub fn inner_extension(mut path: &Path) -> Option<String> {
 }
 
 /// Reads enough bytes to recognise a format.
-///
-/// # Errors
-/// Of the reader.
 pub fn head(reader: impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     reader.take(HEAD_BYTES).read_to_end(&mut head)?;

@@ -1,45 +1,37 @@
 //! Exit statuses (sysexits, plus 3 to 5 of our own) and the one place that ends the process from within.
 
-/// How a process of ours ends; the number is part of the command line's contract.
+/// The numbers are part of the command line's contract.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// All went well.
     Ok = 0,
-    /// A check failed.
     CheckFailed = 3,
-    /// A check warned.
     CheckWarned = 4,
     /// Another release takes over.
     Switched = 5,
     /// The command line is wrong.
     Usage = 64,
-    /// The data given or found is bad.
+    /// Given or stored data is bad.
     BadData = 65,
-    /// An input is missing.
     NoInput = 66,
     /// The service cannot be reached or refuses for now.
     Unavailable = 69,
-    /// A bug of ours.
+    /// A bug in Ringfort.
     Internal = 70,
-    /// Reading or writing failed.
     Io = 74,
     /// A later try may succeed.
     TryAgain = 75,
-    /// Not allowed.
     Denied = 77,
-    /// The configuration is wrong.
     Config = 78,
 }
 
 impl Exit {
-    /// The number the operating system sees.
     #[must_use]
     pub fn code(self) -> u8 {
         self as u8
     }
 
-    /// What it means, for people who look at it afterwards.
+    /// The meaning of the status, for reports.
     #[must_use]
     pub fn means(self) -> &'static str {
         match self {
@@ -59,7 +51,6 @@ impl Exit {
         }
     }
 
-    /// The status with this number, where it is one of ours.
     #[must_use]
     pub fn from_code(code: i32) -> Option<Self> {
         use Exit::{
@@ -85,15 +76,14 @@ impl Exit {
     }
 }
 
-/// Ends the process at once, without unwinding or flushing: after a failed fsync nothing in memory may be trusted to
-/// reach the disk any more, and what a part cannot mend by its own restart the supervisor mends
-/// by one of all.
+/// Ends the process at once, without unwinding or flushing. After a failed fsync, nothing in memory can be trusted to
+/// reach the disk. If a subsystem cannot recover by restarting itself, the supervisor restarts the whole worker.
 pub fn die(exit: Exit) -> ! {
     #[expect(clippy::disallowed_methods, clippy::exit, reason = "the one place that may")]
     std::process::exit(i32::from(exit.code()))
 }
 
-/// Ends the process at once with a status that is none of ours, as a library might: for drills.
+/// Ends the process at once with a foreign status, as a library might. For drills.
 pub fn drill() -> ! {
     #[expect(clippy::disallowed_methods, clippy::exit, reason = "a drill: this is what it is for")]
     std::process::exit(1)

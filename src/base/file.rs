@@ -1,6 +1,6 @@
-//! Reads files that somebody else names (certificates, keys, tokens, the configuration): regular files only, never
-//! through a symbolic link, never from `/proc` or `/sys`, bounded before the first byte, and a secret only where no
-//! stranger could read or replace it.
+//! Reads files that somebody else names: certificates, keys, tokens and the configuration. It accepts only regular
+//! files of bounded size, never through a symbolic link or from `/proc` or `/sys`. It accepts a secret only if no other
+//! user could read or replace it.
 
 use std::fs::File;
 use std::io;
@@ -13,24 +13,22 @@ use rustix::fs::OFlags;
 /// Who may see a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privacy {
-    /// Everyone; only its owner, root, and a group of one of the two may change it.
+    /// Everyone. Only its owner, root, and the private group of either may change it.
     Public,
-    /// Its owner, root, and a group that was given it.
+    /// Its owner, root, and its group.
     Secret,
 }
 
-/// Why a file is not taken. Nothing was changed.
+/// Why a file is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    /// Not a regular file.
     #[error("{path} is {what}; name a regular file")]
     NotRegular { path: PathBuf, what: &'static str },
-    /// Too many bytes.
     #[error("{path} has more than {max} bytes; such a file is not what is meant here")]
     TooLarge { path: PathBuf, max: usize },
-    /// Strangers may do too much with it.
+    /// Its mode gives other users too much access.
     #[error("{path} can be {done} by other users of this machine (mode {mode:04o}); run `chmod {wanted} {path}`")]
     Open {
         path: PathBuf,
@@ -39,24 +37,21 @@ pub enum FileError {
         mode: u32,
         wanted: &'static str,
     },
-    /// A secret of somebody else's.
+    /// A secret that belongs to another user.
     #[error("{path} belongs to user {owner}, not to root or user {me} who runs this; run `chown {me} {path}`")]
     Foreign { path: PathBuf, owner: u32, me: u32 },
-    /// A credential that the service manager did not hand over.
+    /// A credential that the service manager did not provide.
     #[error("`credential:{name}` needs systemd's LoadCredential={name}:… in the unit of this service")]
     NoCredential { name: String },
 }
 
-/// Before the name of a credential that the service manager hands over.
+/// The prefix for a credential that the service manager provides.
 const CREDENTIAL: &str = "credential:";
 
-/// Magic numbers of `/proc` and `/sys` (`linux/magic.h`): their files are questions to the kernel.
+/// Magic numbers of `/proc` and `/sys` (`linux/magic.h`). Reading their files queries the kernel.
 const KERNEL_FILE_SYSTEMS: [i64; 2] = [0x9fa0, 0x6265_6572];
 
-/// Where a file is: a path, or `credential:NAME` for one in `$CREDENTIALS_DIRECTORY`.
-///
-/// # Errors
-/// [`FileError::NoCredential`] where there is none.
+/// Resolves a path, or `credential:NAME` for a file in `$CREDENTIALS_DIRECTORY`.
 pub fn locate(text: &str) -> Result<PathBuf, FileError> {
     let Some(name) = text.strip_prefix(CREDENTIAL) else { return Ok(text.into()) };
     let plain = !name.is_empty() && !name.contains('/') && name != "." && name != "..";
@@ -68,12 +63,12 @@ pub fn locate(text: &str) -> Result<PathBuf, FileError> {
 /// Reads a whole file of at most `max` bytes.
 pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileError> {
     let io = |source| FileError::Io { path: path.to_owned(), source };
-    // Looked at before it is opened: to open a device may already do something.
+    // Check before opening, because opening a device may have side effects.
     check_regular(path, &std::fs::symlink_metadata(path).map_err(io)?)?;
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
     let flags = i32::try_from(flags.bits()).unwrap_or_default();
     let file = File::options().read(true).custom_flags(flags).open(path).map_err(io)?;
-    // And again: another may have taken its place in between.
+    // Check again, because the file may have been replaced in between.
     let metadata = file.metadata().map_err(io)?;
     check_regular(path, &metadata)?;
     let file_system = rustix::fs::fstatfs(&file).map_err(|errno| io(errno.into()))?.f_type;
@@ -103,7 +98,6 @@ fn check_regular(path: &Path, metadata: &std::fs::Metadata) -> Result<(), FileEr
     Err(FileError::NotRegular { path: path.to_owned(), what })
 }
 
-/// Whose a file is, and its mode.
 struct Rights {
     mode: u32,
     owner: u32,
@@ -111,14 +105,14 @@ struct Rights {
 }
 
 impl Rights {
-    /// Whether nobody but the owner and root is in the group: it is root's, or has the owner's number, as `useradd` makes
-    /// a user's own. With such groups goes the umask 002, under which they may write every new file.
+    /// Whether only the owner and root are in the group: it is root's, or has the owner's number, as `useradd` creates
+    /// it. Such groups come with umask 002, which makes every new file group-writable.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }
 
-    /// What others may do that they must not, and the mode that would do. Who changes a configuration or a certificate
-    /// decides whom the node believes, so a group of several is as good as strangers.
+    /// The forbidden access that others have, and a mode that would be accepted. Whoever can change a configuration or
+    /// a certificate decides whom the node trusts, so a shared group counts as other users.
     fn open_to(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
         let world_writes = self.mode & 0o002 != 0;
         let group_writes = self.mode & 0o020 != 0;

@@ -1,23 +1,22 @@
-//! How large files of this process may become: a limit of the system (`RLIMIT_FSIZE`) that nothing of ours needs.
+//! Checks the limit on this process's file sizes (`RLIMIT_FSIZE`), which Ringfort has no use for.
 
 use std::io;
 
 use rustix::process::{Resource, getrlimit};
 
-/// Bytes that a file of ours may have to have: tables of the index and its journal have 64 MiB, segments of the journal 32, and
-/// what is written before it is split is somewhat more.
+/// The largest file that a node may need. Index tables and the index's journal have 64 MiB, and journal segments 32
+/// MiB. Data that is written before it is split takes somewhat more.
 const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 
-/// What is to be done about it.
 const TO_DO: &str = "set LimitFSIZE=infinity in its unit (`ulimit -f unlimited` in a shell) and start it again";
 
-/// The limit in bytes, where there is one.
+/// The limit in bytes, if there is one.
 #[must_use]
 pub fn limit() -> Option<u64> {
     getrlimit(Resource::Fsize).current
 }
 
-/// What keeps a node from running under a limit, as a sentence; `None` where it leaves enough.
+/// A sentence on why a node cannot run under `limit`. `None` if the limit is high enough.
 #[must_use]
 pub fn forbids(limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|limit| *limit < FILE_BYTES_NEEDED)?;
@@ -25,13 +24,13 @@ pub fn forbids(limit: Option<u64>) -> Option<String> {
     Some(format!("{}, and a node needs some of {needed} MiB; nothing was changed; {TO_DO}", in_words(limit)))
 }
 
-/// What made writes fail, where a limit is that low, as half a sentence.
+/// A clause that blames failed writes on `limit`, if it is too low.
 #[must_use]
 pub fn failed(limit: Option<u64>) -> Option<String> {
     limit.filter(|limit| *limit < FILE_BYTES_NEEDED).map(|limit| format!("{}: {TO_DO}", in_words(limit)))
 }
 
-/// What is behind an error that says that a file is too large, as half a sentence; `None` for every other error.
+/// A clause that explains a "file too large" error. `None` for any other error.
 #[must_use]
 pub fn behind(error: &io::Error, limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|_| error.kind() == io::ErrorKind::FileTooLarge)?;

@@ -1,9 +1,9 @@
-//! The crash buffer: memory that the supervisor shares with its worker. The worker records its state there without disk I/O,
-//! and the supervisor reads it after a crash. In a process without one, all notes are no-ops.
+//! The crash buffer (`DECK` in names): memory that the supervisor shares with its worker. The worker records its state
+//! there without disk I/O, and the supervisor reads it after a crash. In a process without one, all notes are no-ops.
 //!
 //! ```text
-//! 0     words, shared: magic, stage, two beats, ends of the rings, lengths of the slots, counts by kind of work
-//! …     ring of log lines, ring of events, slots (each sealed: what is torn is seen), lines of the supervisor ([`supervisor_log`])
+//! 0     shared words: magic, stage, two heartbeats, ends of the rings, lengths of the slots, counts by kind of work
+//! …     ring of log lines, ring of events, slots (sealed, to detect torn writes), lines of the supervisor
 //! ```
 
 use std::fs::File;
@@ -29,16 +29,16 @@ const DECK_LOG_BYTES: u64 = 128 * 1024;
 /// Bytes of the ring with the last events.
 const DECK_EVENT_BYTES: u64 = 16 * 1024;
 
-/// Names the descriptor to the worker.
+/// The environment variable that gives the worker the descriptor's number.
 pub const DECK: &str = "RINGFORT_DECK";
 
-/// Kinds of work that are counted apart.
+/// Kinds of work that are counted separately.
 pub const WORK_KINDS: usize = 8;
 /// Words in the shared page.
 const WORDS: usize = 512;
 /// "ringfort", version 1.
 const MAGIC: u64 = 0x0172_696e_6766_7274;
-/// Of what is sealed in a slot.
+/// The format version of the slots.
 const VERSION: u8 = 1;
 /// See [`codec::seal`].
 const CONTEXT: &[u8] = b"flight deck";
@@ -61,25 +61,21 @@ mod word {
 const LOG_AT: u64 = (WORDS * size_of::<u64>()) as u64;
 const EVENTS_AT: u64 = LOG_AT + DECK_LOG_BYTES;
 const SLOTS_AT: u64 = EVENTS_AT + DECK_EVENT_BYTES;
-/// Bytes of the slot for who it is.
 const WHO_BYTES: u64 = 4096;
-/// Bytes of the slot for whom it sees.
 const MEMBERS_BYTES: u64 = 32 * 1024;
-/// Bytes of the slot for what a panic said: its backtrace and words around it.
+/// Room for a panic's backtrace and its other fields.
 const PANIC_BYTES: u64 = CRASH_BACKTRACE_BYTES as u64 + 16 * 1024;
 const SAID_AT: u64 = SLOTS_AT + WHO_BYTES + MEMBERS_BYTES + PANIC_BYTES;
 const DECK_BYTES: u64 = SAID_AT + DECK_SAID_BYTES;
-/// Bytes of a panic's message.
 const MESSAGE_BYTES: usize = 8192;
 
-/// How far a worker has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// It has not taken its directory.
     Begun,
-    /// The directory is its own.
+    /// It holds its directory.
     Holds,
-    /// It is stopping in order.
+    /// It is stopping cleanly.
     Stops,
 }
 
@@ -101,7 +97,7 @@ enum Slot {
 }
 
 impl Slot {
-    /// Its word, where it begins, how long it is.
+    /// The slot's length word, offset and capacity.
     fn place(self) -> (usize, u64, u64) {
         match self {
             Self::Who => (word::SLOTS, SLOTS_AT, WHO_BYTES),
@@ -111,17 +107,14 @@ impl Slot {
     }
 }
 
-/// Who the worker is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WorkerIdentity {
     pub node: u64,
-    /// Its name for people.
     pub name: String,
     /// Kinds of work, in the order in which they are counted.
     pub work: Vec<String>,
 }
 
-/// What a panic said.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PanicRecord {
     /// Wall milliseconds.
@@ -130,23 +123,23 @@ pub struct PanicRecord {
     pub number: u64,
     pub message: String,
     pub thread: String,
-    /// In which task, where it was one of ours.
+    /// The name of the task, if it was one of ours.
     pub task: Option<String>,
     /// Function names, innermost first.
     pub backtrace: String,
 }
 
-/// A deck as the supervisor holds it.
+/// The supervisor's side.
 #[derive(Debug)]
 pub struct CrashBuffer {
     file: File,
 }
 
-/// The two beats.
+/// The two heartbeat counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Beats {
     pub process: u64,
-    /// Of its runtime; 0 = it did not begin to.
+    /// 0 until the runtime has begun.
     pub runtime: u64,
 }
 
@@ -154,15 +147,14 @@ pub struct Beats {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkInProgress {
     pub what: String,
-    /// Begun and not ended.
     pub running: u64,
     pub done: u64,
 }
 
-/// All that a deck tells afterwards.
+/// Everything that a crash buffer has recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CrashContext {
-    /// Who it was, where it came so far.
+    /// `None` if the worker ended before it recorded this.
     pub who: Option<WorkerIdentity>,
     pub members: Vec<String>,
     /// Its last lines, oldest first.
@@ -170,16 +162,13 @@ pub struct CrashContext {
     /// Its last events, oldest first.
     pub events: Vec<String>,
     pub doing: Vec<WorkInProgress>,
-    /// The last panic, where there was one,
+    /// The last panic, if any.
     pub panic: Option<PanicRecord>,
-    /// and the number of the last one that the worker has taken care of itself.
+    /// The number of the last panic that the worker reported itself.
     pub told: u64,
 }
 
-/// Makes a deck.
-///
-/// # Errors
-/// A kernel without `memfd`, or without memory.
+/// Fails on a kernel without `memfd`, or without free memory.
 pub fn make() -> io::Result<CrashBuffer> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let file = File::from(rustix::fs::memfd_create("ringfort-flight-deck", flags)?);
@@ -189,21 +178,15 @@ pub fn make() -> io::Result<CrashBuffer> {
     Ok(CrashBuffer { file })
 }
 
-/// Bytes for a child to read from their beginning, which no disk has to take.
-///
-/// # Errors
-/// As [`make`].
+/// An in-memory file with `bytes`, for a child to read from the beginning.
 pub fn parcel(bytes: &[u8]) -> io::Result<File> {
     let file = File::from(rustix::fs::memfd_create("ringfort-parcel", MemfdFlags::CLOEXEC)?);
-    // Leaves the place from which is read where it is.
+    // A positional write leaves the read position at the beginning.
     file.write_all_at(bytes, 0)?;
     Ok(file)
 }
 
-/// The same in a pipe, as far as one holds it without a reader: some 64 KiB.
-///
-/// # Errors
-/// Of the operating system; `WouldBlock` where it is too much.
+/// Like [`parcel`], but in a pipe. Fails with `WouldBlock` beyond what a pipe holds without a reader: about 64 KiB.
 pub fn piped(bytes: &[u8]) -> io::Result<File> {
     let (reader, mut writer) = io::pipe()?;
     rustix::fs::fcntl_setfl(&writer, OFlags::NONBLOCK)?;
@@ -212,11 +195,8 @@ pub fn piped(bytes: &[u8]) -> io::Result<File> {
 }
 
 impl CrashBuffer {
-    /// Starts a child that is handed this deck, which nobody else that is started meanwhile may be. Says to it by `DECK`
-    /// which descriptor it is.
-    ///
-    /// # Errors
-    /// Of `start`.
+    /// Starts a child that inherits this buffer. `start` gets the descriptor's number, to pass as [`DECK`]. No other
+    /// child may be started meanwhile, because it would inherit the buffer too.
     pub fn hand_to<T>(&self, start: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
         rustix::io::fcntl_setfd(&self.file, FdFlags::empty())?;
         let started = start(self.file.as_raw_fd().to_string());
@@ -230,13 +210,11 @@ impl CrashBuffer {
         read.map_or(0, |()| u64::from_ne_bytes(bytes))
     }
 
-    /// Both beats now.
     #[must_use]
     pub fn beats(&self) -> Beats {
         Beats { process: self.word(word::PROCESS_BEAT), runtime: self.word(word::RUNTIME_BEAT) }
     }
 
-    /// How far the worker has come.
     #[must_use]
     pub fn stage(&self) -> Stage {
         match self.word(word::STAGE) {
@@ -246,7 +224,7 @@ impl CrashBuffer {
         }
     }
 
-    /// All that it tells. What is torn or not ours is left out.
+    /// Reads the whole buffer, and leaves out torn or foreign data.
     #[must_use]
     pub fn crash_context(&self) -> CrashContext {
         let who: Option<WorkerIdentity> = self.slot(Slot::Who);
@@ -287,7 +265,7 @@ impl CrashBuffer {
         bytes.truncate(used);
         bytes.rotate_left(split.min(used));
         let text = String::from_utf8_lossy(&bytes);
-        // The first line of a full ring is the rest of one.
+        // The first line of a full ring is partial.
         let lines = text.lines().skip(usize::from(is_full));
         lines.filter(|line| !line.is_empty()).map(ToOwned::to_owned).collect()
     }
@@ -301,11 +279,11 @@ struct Board {
 
 static BOARD: OnceLock<Board> = OnceLock::new();
 
-/// Takes over the deck that this process was handed, where it was. Called first thing, before anything else is opened.
+/// Attaches the crash buffer that this process inherited, if any. Call it before anything else is opened.
 pub fn board() {
     let number = std::env::var(DECK).ok().and_then(|number| number.parse().ok());
     let Some(file) = number.and_then(memory::inherited) else { return };
-    // Whatever it starts itself is no worker.
+    // The worker's own children must not inherit it.
     let _refused = rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC);
     let fits = file.metadata().is_ok_and(|metadata| metadata.len() == DECK_BYTES);
     let Some(words) = memory::shared_words(&file, WORDS).filter(|_| fits) else { return };
@@ -337,7 +315,7 @@ impl Board {
         let offset = begin % size;
         let first = usize::try_from(size - offset).unwrap_or(0).min(bytes.len());
         let (head, rest) = bytes.split_at(first);
-        // It is memory: it fails only where there is none.
+        // The file is in memory, so this fails only when memory runs out.
         let _no_memory = self.file.write_all_at(head, at + offset);
         if !rest.is_empty() {
             let _no_memory = self.file.write_all_at(rest, at);
@@ -357,19 +335,18 @@ impl Board {
     }
 }
 
-/// Notes how far this process has come.
 pub fn note_stage(stage: Stage) {
     if let Some(word) = BOARD.get().and_then(|board| board.word(word::STAGE)) {
         word.store(stage.number(), Ordering::SeqCst);
     }
 }
 
-/// The process lives.
+/// Signals that the process is alive.
 pub fn beat_process() {
     add(word::PROCESS_BEAT, 1);
 }
 
-/// The runtime turns.
+/// Signals that the runtime makes progress.
 pub fn beat_runtime() {
     add(word::RUNTIME_BEAT, 1);
 }
@@ -389,28 +366,26 @@ fn add(at: usize, count: u64) {
     }
 }
 
-/// Notes a line of the log. Never waits for a disk.
+/// Records a log line. Never waits for a disk.
 pub fn note_line(line: &[u8]) {
     if let Some(board) = BOARD.get() {
         board.ring(word::LOG_END, LOG_AT, DECK_LOG_BYTES, line);
     }
 }
 
-/// Notes an event.
 pub fn note_event(line: &[u8]) {
     if let Some(board) = BOARD.get() {
         board.ring(word::EVENT_END, EVENTS_AT, DECK_EVENT_BYTES, line);
     }
 }
 
-/// Notes who this process is.
 pub fn note_who(who: &WorkerIdentity) {
     if let Some(board) = BOARD.get() {
         board.slot(Slot::Who, who);
     }
 }
 
-/// Notes whom it sees; what does not fit is left out at the end.
+/// Records the worker's view of the members. Drops trailing lines that do not fit.
 pub fn note_members(members: &[String]) {
     let Some(board) = BOARD.get() else { return };
     let mut room = usize::try_from(MEMBERS_BYTES).unwrap_or(0).saturating_sub(64);
@@ -423,31 +398,29 @@ pub fn note_members(members: &[String]) {
     board.slot(Slot::Members, &fits.collect::<Vec<_>>());
 }
 
-/// Notes what a panic says.
 pub fn note_panic(said: &PanicRecord) {
     if let Some(board) = BOARD.get() {
         board.slot(Slot::Panic, said);
     }
 }
 
-/// The worker has taken care of all panics up to this one.
+/// Records that the worker has reported all panics up to this one.
 pub fn note_panics_reported(number: u64) {
     if let Some(word) = BOARD.get().and_then(|board| board.word(word::TOLD)) {
         word.fetch_max(number, Ordering::SeqCst);
     }
 }
 
-/// All that this process has noted so far; `None` without a deck.
+/// Everything that this process has recorded so far. `None` without a crash buffer.
 #[must_use]
 pub fn own_crash_context() -> Option<CrashContext> {
     let board = BOARD.get()?;
     Some(CrashBuffer { file: board.file.try_clone().ok()? }.crash_context())
 }
 
-/// A piece of work from its begin to its end.
+/// Counts a piece of work as running until it is dropped.
 pub struct Work(usize);
 
-/// Begins a piece of work of this kind.
 #[must_use]
 pub fn begin_work(kind: usize) -> Work {
     let kind = kind.min(WORK_KINDS - 1);
@@ -465,7 +438,7 @@ impl Drop for Work {
 }
 
 impl PanicRecord {
-    /// Cuts what is too long for a deck.
+    /// Truncates the fields to fit the crash buffer.
     #[must_use]
     pub fn bounded(self) -> Self {
         Self {
@@ -478,7 +451,7 @@ impl PanicRecord {
     }
 }
 
-/// At most so many bytes of a text, whole characters.
+/// Truncates to at most `max` bytes, at a character boundary.
 #[must_use]
 pub fn cut(mut text: String, max: usize) -> String {
     let mut end = max.min(text.len());

@@ -1,22 +1,22 @@
-//! Newtypes for every id, so that no two of them can be exchanged.
+//! Newtypes for every id, so that they cannot be mixed up.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A cluster: random, made when its first node is born.
+/// Random, and chosen when the cluster's first node is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
-/// A node: given at admission, never reused. The first node of a cluster is 1.
+/// Assigned at admission and never reused. The first node of a cluster is 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// One life of a node's data: random at every open, so that a dot lost in a crash is never minted again.
+/// One run of a node's data. It is random at every open, so that a dot lost in a crash is never issued again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
-/// A bucket's number in keys on disk. A name made again after removal gets a new one.
+/// A bucket's number in keys on disk. A bucket that is created again under the same name gets a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BucketId(pub u32);
 

@@ -1,5 +1,5 @@
-//! The limits that several files share, each with the reason for its number. A constant that one file uses stands in
-//! that file.
+//! The limits that several files share, each with the reason for its value. A constant that only one file uses belongs
+//! in that file.
 
 use std::time::Duration;
 
@@ -40,18 +40,18 @@ pub const BUCKET_NAME_BYTES_MAX: usize = 63;
 /// Bytes in a value. A commit group of a few of these still syncs within the latency budget.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Bytes in a content type. Longer ones are not media types but attempts at something else.
+/// Bytes in a content type. A longer one is not a real media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 
-/// Random operation ids kept with one object: they guard against forwards and retries among nodes of the last seconds.
-/// A hot key would otherwise carry thousands of them into every record.
+/// Random operation ids kept with one object. They deduplicate forwards and retries between nodes in the last seconds.
+/// Without a limit, a hot key would carry thousands in every record.
 pub const RANDOM_OPS_MAX: usize = 16;
 
 /// How long an `Idempotency-Key` is remembered: longer than any client's retry loop.
 pub const KEYED_OP_TTL: Duration = Duration::from_secs(600);
 
-/// How long after its start a node takes every operation that it finds noted for remembered: whoever was answered by the
-/// life before has tried again by then.
+/// For this long after its start, a node treats every recorded operation id as still remembered. Clients of its
+/// previous run have retried by then.
 pub const MEMORY_GRACE: Duration = Duration::from_secs(30);
 
 /// The time one request may take once it has a slot; also how long a random operation id that may repeat stays known.
@@ -75,51 +75,52 @@ pub const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Time a client has to send its request's head.
 pub const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of a PEM file: TLS sends at most 64 KiB of certificates, and PEM is a third larger than they are.
+/// Bytes of a PEM file. TLS sends at most 64 KiB of certificates, and PEM makes them a third larger.
 pub const PEM_BYTES_MAX: usize = 96 * 1024;
 
-/// How long a server certificate of our own is valid from its making on. With `SERVER_CERTIFICATE_BACKDATE` that is 397 days:
-/// browsers refuse more than 398. Renewed in its last third.
+/// The validity of a server certificate that we issue, from its creation. With `SERVER_CERTIFICATE_BACKDATE` that is
+/// 397 days, and browsers refuse more than 398. It is renewed in its last third.
 pub const SERVER_CERTIFICATE_VALID: Duration = Duration::from_secs(395 * 24 * 3600);
 
-/// Over this time a node counts which clients ask most.
+/// The window in which a node counts its busiest clients.
 pub const ASKERS_WINDOW: Duration = Duration::from_secs(60);
 
 /// Bytes of a file with one secret in its first line.
 pub const SECRET_FILE_BYTES_MAX: usize = 64 * 1024;
 
-/// Buckets, tokens and users of a cluster: control state is held whole in memory on every node.
+/// Buckets of a cluster. Every node holds the whole control state in memory.
 pub const BUCKETS_MAX: usize = 1000;
 /// See [`BUCKETS_MAX`].
 pub const USERS_MAX: usize = 1000;
-/// Parts of the data that one token may be limited to; a site has a few buckets. Each request compares them one by one.
+/// Parts of the data to which one token may be limited. A site has a few buckets, and each request compares the parts
+/// one by one.
 pub const TOKEN_AREAS_MAX: usize = 16;
 
 /// How long a load run waits for an answer: longer than a node may take (`OPERATION_BUDGET`), so that a node's own
 /// refusal is seen.
 pub const LOAD_ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often a node writes down what it counted; also the beat of the console's live figures: fast enough to watch, slow
-/// enough that an idle node stays idle.
+/// How often a node samples its counters and the console refreshes its live figures. It is fast enough to watch, and
+/// slow enough that an idle node stays idle.
 pub const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
-/// Loads that differ by less, in per cent, are the same to a device that chooses a node: otherwise all of them would go to
-/// the idlest one at once.
+/// A device that chooses a node treats loads within this many percent as equal. Otherwise all devices would move to the
+/// idlest node at once.
 pub const LOAD_STEP: u8 = 25;
 
-/// Over this time it is counted how often another node gave no answer.
+/// The window in which a peer's missed answers are counted.
 pub const FLAPS_WINDOW: Duration = Duration::from_secs(60);
-/// Who said something of itself within this time is heard: what a node says goes with each of its messages, several a second,
-/// and nobody is called down before having been silent for longer.
+/// A node counts as heard if its status arrived within this time. Each of its messages carries that status, several
+/// times a second, and a node is declared down only after a longer silence.
 pub const HEARD_LATELY: Duration = Duration::from_secs(2);
-/// Another node is called down only when it was not heard for so long since this one knows it: it may be on its way.
+/// A node that was never heard is reported down only this long after it became known. It may still be starting.
 pub const UNHEARD_DOUBT: Duration = Duration::from_secs(5);
-/// Clocks that differ by more are told of: what is said of a clock is up to six seconds old.
+/// Clocks that differ by more raise an alarm. Gossip about a clock is up to six seconds old.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
-/// Hundredths from which on slow syncs are no matter of the disk: who asks for one is late as well.
+/// If timers run late for this percentage of the time, slow syncs are not blamed on the disk: their caller is late too.
 pub const LATE_PERCENT: u64 = 20;
 
-/// Live streams of the console at once: one to each open page, and each costs a connection.
+/// Concurrent live streams of the console. Each open page has one, and each costs a connection.
 pub const LIVE_STREAMS_MAX: usize = 64;
-/// Machines on one page of the console: 1.2 KiB each, so that it stays within 150 KiB with all it loads, however long the
-/// names are.
+/// Machines on one page of the console. At 1.2 KiB each, the page stays within 150 KiB with all that it loads, however
+/// long the names are.
 pub const MEMBERS_ROWS_MAX: usize = 50;

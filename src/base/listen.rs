@@ -1,16 +1,17 @@
-//! Where a node listens: `https://ADDRESS:PORT` anywhere, `http://ADDRESS:PORT` on loopback only, because a token would
-//! be readable on any other wire. The scheme is always written: whether a token travels in the clear is not guessed.
+//! The addresses on which a node listens: `https://ADDRESS:PORT` anywhere, and `http://ADDRESS:PORT` only on loopback,
+//! because a token would be readable on any other network. The scheme is mandatory, so that nothing guesses whether a
+//! token travels in the clear.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// Where a node listens that devices on other machines are to reach, for sentences that say so.
+/// The address that messages suggest for a node that devices on other machines must reach.
 pub const EVERYWHERE: &str = "https://0.0.0.0:7480";
 
 /// One address for devices and programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listen {
-    /// Address and port; port 0 lets the system choose.
+    /// Port 0 lets the system choose.
     pub address: SocketAddr,
     pub tls: bool,
 }
@@ -22,10 +23,7 @@ impl fmt::Display for Listen {
 }
 
 impl Listen {
-    /// Reads a URL of scheme, address and port.
-    ///
-    /// # Errors
-    /// A sentence that says what would do.
+    /// Parses a URL of scheme, address and port. An error suggests a valid form.
     pub fn parse(url: &str) -> Result<Self, String> {
         let (tls, address) = match url.split_once("://") {
             Some(("https", address)) => (true, address),
@@ -51,8 +49,8 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// What another machine listens on to be reached as one is that listens on these URLs: each port once, on all addresses.
-/// Empty where they are all on loopback.
+/// What another machine must listen on to be reachable like one that listens on `urls`: each port once, on all
+/// addresses. Empty if all of `urls` are on loopback.
 #[must_use]
 pub fn everywhere(urls: &[String]) -> Vec<Listen> {
     let mut all: Vec<Listen> = Vec::new();
@@ -69,7 +67,7 @@ pub fn everywhere(urls: &[String]) -> Vec<Listen> {
     all
 }
 
-/// The URL to open for one that is listened on: where that is all addresses, one of `mine`, the machine's own.
+/// The URL that a client can open for a listening URL. A wildcard address becomes one of `mine`, the machine's own.
 #[must_use]
 pub fn to_open(url: &str, mine: &[IpAddr]) -> String {
     let Ok(Listen { address, tls }) = Listen::parse(url) else { return url.to_owned() };
@@ -94,7 +92,7 @@ fn no_scheme(url: &str) -> String {
     }
 }
 
-/// `host:port` of what an operator wrote, which may be the host alone; an IPv6 address gets its brackets.
+/// Adds `port` if an operator gave only a host, and puts an IPv6 address in brackets.
 #[must_use]
 pub fn with_port(word: &str, port: u16) -> String {
     if word.parse::<Ipv6Addr>().is_ok() {

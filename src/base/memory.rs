@@ -1,4 +1,4 @@
-//! Memory and descriptors that processes share. Beside `allocator.rs` the one file with `unsafe`.
+//! Memory and descriptors that processes share. Only this file and `allocator.rs` contain `unsafe`.
 #![expect(unsafe_code, reason = "calls into the C library that the whole program is linked with")]
 
 use std::ffi::{c_int, c_void};
@@ -9,20 +9,21 @@ use rustix::fs::SealFlags;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::process::Signal;
 
-/// Has a write beyond the limit of file sizes fail, where the kernel would end the process without a word (`SIGXFSZ`). What is
-/// started from then on ignores it as well. Called once, before the process has threads.
+/// Ignores `SIGXFSZ`, so that a write beyond the file size limit fails instead of silently killing the process.
+/// Children inherit this. Call it once, before the process has threads.
 pub fn outlive_file_limit() {
     /// `SIG_IGN` of `signal.h`.
     const IGNORE: usize = 1;
     unsafe extern "C" {
         fn signal(number: c_int, handler: usize) -> usize;
     }
-    // SAFETY: `SIG_IGN` is no function, so nothing of ours runs in a signal; a number that is none the kernel refuses.
+    // SAFETY: `SIG_IGN` is not a function, so none of our code runs in a signal handler. The kernel refuses an invalid
+    // number.
     let _before = unsafe { signal(Signal::XFSZ.as_raw(), IGNORE) };
 }
 
-/// Maps the beginning of a file as numbers that several processes share, for as long as this process lives; `None` where the
-/// kernel refuses. The file must be that long, and must never become shorter: it is sealed against that.
+/// Maps the beginning of a file as atomics shared between processes, until this process ends. `None` if the kernel
+/// refuses. The file must be long enough, and sealed against shrinking.
 #[must_use]
 pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [AtomicU64]> {
     /// `PROT_READ | PROT_WRITE` and `MAP_SHARED` of `sys/mman.h`.
@@ -47,17 +48,17 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
     Some(unsafe { std::slice::from_raw_parts(at.cast::<AtomicU64>(), count) })
 }
 
-/// Takes over a sealed piece of memory that this process was started with; `None` where there is none under that number. To
-/// be called once for a number, before the process opens anything that could be given the same.
+/// Takes over an inherited, sealed memory file. `None` if `number` is not one. Call it once per number, before the
+/// process opens anything that could get the same number.
 #[must_use]
 pub fn inherited(number: c_int) -> Option<std::fs::File> {
-    // Nothing else of this program is ever sealed.
+    // This program seals no other file.
     let seals = |seen: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(seen).ok();
     let is_ours = |seen: BorrowedFd<'_>| seals(seen)?.contains(SealFlags::SHRINK | SealFlags::GROW).then_some(());
     inherited_if(number, is_ours).map(std::fs::File::from)
 }
 
-/// The same for a Unix datagram socket.
+/// Like [`inherited`], for a Unix datagram socket.
 #[must_use]
 pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
     inherited_if(number, |seen| {
@@ -67,21 +68,21 @@ pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
 }
 
 fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -> Option<OwnedFd> {
-    // Those are everybody's.
+    // Never take the standard streams.
     if number <= 2 {
         return None;
     }
-    // SAFETY: the descriptor is only looked at here, not closed; one that is not open is refused by the kernel.
+    // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not open.
     is_ours(unsafe { BorrowedFd::borrow_raw(number) })?;
-    // SAFETY: it is open and of a kind that only the starter makes, for this process alone (the contract above).
+    // SAFETY: it is open, and of a kind that only the parent creates, for this process alone (the contract above).
     Some(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Reads where nothing is, as a bug would: for drills, which see what becomes of it.
+/// Causes a segmentation fault, as a bug would. For drills.
 pub fn segfault() {
-    // Of the first page, which no process has.
+    // An address in the first page, which no process maps.
     let nowhere = std::hint::black_box(8_usize) as *const u64;
-    // SAFETY: none: this is the access that must fail. It touches memory of nobody, and ends the process.
+    // SAFETY: none. This access must fail. It touches no mapped memory and ends the process.
     let _never = std::hint::black_box(unsafe { std::ptr::read_volatile(nowhere) });
 }
 

@@ -1,4 +1,4 @@
-//! How many files this process may have open, and whether it met that limit.
+//! The limit on this process's open files, and whether it was hit.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,11 +8,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::time;
 
-/// Raises the limit of open files to the most that this process may have, and says how many that is. The soft limit of
-/// 1,024 is there for programs that still use `select`.
-///
-/// # Errors
-/// Where the system refuses; the limit is as it was.
+/// Raises the soft limit to the hard limit, and returns it. The soft limit of 1,024 exists for programs that still use
+/// `select`. After an error the limit is unchanged.
 pub fn raise_limit() -> io::Result<usize> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {
@@ -21,16 +18,15 @@ pub fn raise_limit() -> io::Result<usize> {
     Ok(limit())
 }
 
-/// How many files this process may have open now.
 #[must_use]
 pub fn limit() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
-/// When it was met last, by the steady clock in milliseconds; 0: never.
+/// When the limit was last hit, in steady milliseconds. 0 means never.
 static MET_MS: AtomicU64 = AtomicU64::new(0);
 
-/// Notes an error of opening or accepting something, where it says that there may be no more.
+/// Records an error from `open` or `accept` if it means that descriptors ran out.
 pub fn note(error: &io::Error) {
     let errno = rustix::io::Errno::from_io_error(error);
     if errno == Some(rustix::io::Errno::MFILE) || errno == Some(rustix::io::Errno::NFILE) {
@@ -38,7 +34,7 @@ pub fn note(error: &io::Error) {
     }
 }
 
-/// Whether it was met within this time.
+/// Whether the limit was hit within `window`.
 #[must_use]
 pub fn met_within(window: Duration) -> bool {
     let met_ms = MET_MS.load(Ordering::Relaxed);

@@ -1,11 +1,11 @@
-//! The file of this program: to start it once more, and whether it is still there.
+//! Finds this program's file in order to start it again, and detects that it was replaced.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What the kernel has of a program that runs, also where its file is gone.
+/// The kernel's link to the running program. It works even if the file is gone.
 const OWN: &str = "/proc/self/exe";
-/// Behind the path of a file that was removed or replaced (proc(5)).
+/// Follows the path of a file that was removed or replaced (proc(5)).
 const GONE: &str = " (deleted)";
 /// Where the Debian package puts the program.
 pub const PACKAGED: &str = "/usr/bin/ringfort";
@@ -16,11 +16,8 @@ pub fn is_packaged() -> bool {
     [PACKAGED, "/usr/lib/systemd/system/ringfort.service"].iter().all(|path| Path::new(path).exists())
 }
 
-/// Where to start this program from: what runs already goes on as what it is, also where its file was removed or replaced
-/// meanwhile. Without `/proc`, as in an empty root, the path that it was started by.
-///
-/// # Errors
-/// Where neither is known.
+/// The path from which to start this program again. It names the running program even if its file was removed or
+/// replaced. Without `/proc`, as in an empty root, it is the path by which the program was started.
 pub fn own() -> io::Result<PathBuf> {
     match std::env::current_exe() {
         Ok(path) if is_gone(&path.to_string_lossy()).is_none() => Ok(path),
@@ -29,7 +26,7 @@ pub fn own() -> io::Result<PathBuf> {
     }
 }
 
-/// The path of this program's file, where that was removed or replaced since it was started. Asks no disk.
+/// The path of this program's file, if that was removed or replaced since the start. Does not touch the disk.
 #[must_use]
 pub fn replaced() -> Option<String> {
     is_gone(&std::env::current_exe().ok()?.to_string_lossy()).map(ToOwned::to_owned)

@@ -10,31 +10,26 @@ use std::{io, thread};
 
 use crate::{flight, tasks, time};
 
-/// Between two beats.
 const BEAT: Duration = Duration::from_millis(100);
-/// Without a beat for so long the process stood still: longer than a busy machine keeps a thread waiting.
+/// A longer gap between beats counts as a pause. A busy machine does not delay a thread for this long.
 pub const STANDSTILL: Duration = Duration::from_millis(500);
-/// So long after it what waited before may still come in.
+/// For this long after a pause, requests that waited during it may still arrive.
 const AFTERMATH: Duration = Duration::from_millis(200);
 
-/// Milliseconds of the last beat, and of the end of the last standstill; 0 = none.
+/// The time of the last beat, in milliseconds. 0 means none.
 static LAST_BEAT: AtomicU64 = AtomicU64::new(0);
-/// See [`LAST_BEAT`].
+/// When the last pause ended. 0 means none.
 static ENDED: AtomicU64 = AtomicU64::new(0);
-/// How long that took.
+/// How long the last pause lasted.
 static LASTED: AtomicU64 = AtomicU64::new(0);
-/// How often.
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
 fn now_ms() -> u64 {
-    // Never 0: that is before the first beat.
+    // Never 0, which means that there was no beat yet.
     time::steady_ms().1 + 1
 }
 
-/// Begins to beat, once; until then the process never stands still.
-///
-/// # Errors
-/// There is no thread to be had.
+/// Starts the heartbeat thread, once. No pause is detected before this call.
 pub fn begin() -> io::Result<()> {
     static BEGUN: OnceLock<()> = OnceLock::new();
     if BEGUN.set(()).is_err() {
@@ -51,7 +46,7 @@ pub fn begin() -> io::Result<()> {
     Ok(())
 }
 
-/// One beat. `polls` holds [`tasks::polls`] of the beat before.
+/// One beat. `polls` holds [`tasks::polls`] as of the previous beat.
 pub(crate) fn beat(polls: &mut u64) {
     let _counted = standstills();
     flight::beat_process();
@@ -63,13 +58,13 @@ pub(crate) fn beat(polls: &mut u64) {
     }
 }
 
-/// How often this process has stood still so far: what came in under another number is of before.
+/// Counts the pauses of this process. A request that arrived under another count predates a pause.
 #[must_use]
 pub fn standstills() -> u64 {
     let last = LAST_BEAT.load(Ordering::SeqCst);
     let now = now_ms();
     let still = last != 0 && now.saturating_sub(last) > time::millis(STANDSTILL);
-    // Only one of those who notice counts it.
+    // Only one of the threads that notice the pause counts it.
     if still && LAST_BEAT.compare_exchange(last, now, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
         LASTED.store(now.saturating_sub(last), Ordering::SeqCst);
         ENDED.store(now, Ordering::SeqCst);
@@ -78,7 +73,7 @@ pub fn standstills() -> u64 {
     COUNT.load(Ordering::SeqCst)
 }
 
-/// How long the last standstill took, where it ended less than `age` ago; else nothing.
+/// The length of the last pause if it ended less than `age` ago, else zero.
 #[must_use]
 pub fn stood_still_within(age: Duration) -> Duration {
     let _noticed = standstills();
@@ -87,7 +82,7 @@ pub fn stood_still_within(age: Duration) -> Duration {
     if is_within { Duration::from_millis(LASTED.load(Ordering::SeqCst)) } else { Duration::ZERO }
 }
 
-/// Whether it has only just gone on: what comes in now may have waited.
+/// Whether the process has just resumed, so that arriving requests may have waited.
 #[must_use]
 pub fn just_stood_still() -> bool {
     let _noticed = standstills();

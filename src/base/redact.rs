@@ -7,12 +7,10 @@ use std::fmt;
 pub struct Redacted<T>(T);
 
 impl<T> Redacted<T> {
-    /// Wraps a secret.
     pub fn new(secret: T) -> Self {
         Self(secret)
     }
 
-    /// The secret itself, for the one place that needs it.
     pub fn reveal(&self) -> &T {
         &self.0
     }
@@ -30,8 +28,8 @@ impl<T> fmt::Display for Redacted<T> {
     }
 }
 
-/// A text without the names and passwords that stand in its addresses: of `user:password@host` the host is left. What follows a
-/// question mark goes too, as signed addresses have their signature there.
+/// Removes the credentials from the addresses in a text, so that only the host of `user:password@host` remains. Also
+/// removes queries, because signed URLs carry their signature there.
 #[must_use]
 pub fn addresses(text: &str) -> String {
     let text = &bare(text);
@@ -54,9 +52,9 @@ pub fn addresses(text: &str) -> String {
     shown
 }
 
-/// Stands in a saved address for the value of a parameter that is a secret.
+/// Replaces the value of a secret parameter in a saved address.
 const REMOVED: &str = "REMOVED";
-/// A parameter is taken for a secret if its name ends so, without dashes and underscores.
+/// A parameter counts as a secret if its name, without dashes and underscores, ends with one of these.
 const SECRET_ENDS: [&str; 10] = [
     "sig",
     "signature",
@@ -100,7 +98,8 @@ pub fn removed_parameters(address: &str) -> Vec<&str> {
     parameters.filter(|(_, value)| *value == REMOVED).map(|(name, _)| name).collect()
 }
 
-/// Of whole addresses everything between the scheme and the host goes, whatever letters a password has, and every query.
+/// In full URLs, removes everything between the scheme and the host, whatever characters a password has, and every
+/// query.
 fn bare(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;

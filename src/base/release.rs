@@ -8,7 +8,6 @@ use semver::Version;
 /// Lets a debug build pass for another release: tests need one to update to.
 pub const PRETENDED: &str = "RINGFORT_TEST_RELEASE";
 
-/// The release of this program.
 #[must_use]
 pub fn own() -> &'static str {
     static OWN: OnceLock<String> = OnceLock::new();
@@ -18,7 +17,7 @@ pub fn own() -> &'static str {
     })
 }
 
-/// Whether this names a release.
+/// Whether `name` is a valid release number.
 #[must_use]
 pub fn is_one(name: &str) -> bool {
     Version::parse(name).is_ok()
@@ -30,13 +29,13 @@ pub fn is_pre_release(name: &str) -> bool {
     Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
 }
 
-/// Whether the first is newer than the second. What is no release is older than every one.
+/// An invalid name is older than every release.
 #[must_use]
 pub fn is_newer(this: &str, than: &str) -> bool {
     compare(this, than) == Ordering::Greater
 }
 
-/// By age, the oldest first.
+/// Orders releases, oldest first.
 #[must_use]
 pub fn compare(one: &str, other: &str) -> Ordering {
     Version::parse(one).ok().cmp(&Version::parse(other).ok())

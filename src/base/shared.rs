@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Cheap to clone; to borrow it mutably copies it where it is shared. Stored as the value itself.
+/// Cheap to clone. A mutable borrow copies the value if it is shared. It is serialised as the value itself.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Shared<T>(Arc<T>);
 
@@ -17,7 +17,7 @@ impl<T> From<T> for Shared<T> {
 }
 
 impl<T> Shared<T> {
-    /// To keep the value beyond this state, and to see cheaply whether it has changed.
+    /// Lets a caller keep the value beyond this state, and check cheaply whether it has changed.
     #[must_use]
     pub fn arc(&self) -> &Arc<T> {
         &self.0

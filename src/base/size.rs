@@ -3,10 +3,7 @@
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 const NO_LIMIT: &str = "none";
 
-/// Parses `64MiB`, `1GiB`, `512KiB`.
-///
-/// # Errors
-/// A sentence that says what is expected.
+/// Parses `64MiB`, `1GiB` or `512KiB`. An error names the expected form.
 pub fn parse(text: &str) -> Result<u64, String> {
     let form = || format!("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB");
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
@@ -16,15 +13,12 @@ pub fn parse(text: &str) -> Result<u64, String> {
     number.checked_mul(factor).ok_or_else(form)
 }
 
-/// The same, or `none` for 0.
-///
-/// # Errors
-/// As [`parse`].
+/// Like [`parse`], and `none` means 0.
 pub fn parse_limit(text: &str) -> Result<u64, String> {
     if [NO_LIMIT, "0"].contains(&text) { Ok(0) } else { parse(text).map_err(|why| format!("{why}, or {NO_LIMIT}")) }
 }
 
-/// As [`parse_limit`] reads it, rounded up to whole KiB.
+/// Formats a limit as [`parse_limit`] reads it, rounded up to whole KiB.
 #[must_use]
 pub fn limit_in_words(bytes: u64) -> String {
     let (name, unit) = UNITS.into_iter().find(|(_, unit)| bytes.is_multiple_of(*unit)).unwrap_or(("KiB", 1 << 10));

@@ -14,22 +14,22 @@ mod meter;
 
 pub use meter::{Caught, Metered};
 
-/// Looks that are remembered: the last minute.
+/// Enough samples to cover the last minute.
 const TASK_SAMPLES: usize = 13;
 
-/// What becomes of a task that fails.
+/// What happens when a task fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Kept,
     Vital,
-    /// It is over, as it would be some time anyway.
+    /// It just ends, as it eventually would anyway.
     Once,
-    /// The same, on a thread that may wait.
+    /// Like `Once`, on a blocking thread.
     Blocking,
 }
 
 impl Kind {
-    /// For programs.
+    /// The name in the API.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -61,7 +61,6 @@ struct Last {
     failure: Option<Failure>,
 }
 
-/// How a task failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// Wall milliseconds.
@@ -69,32 +68,31 @@ pub struct Failure {
     pub why: String,
 }
 
-/// What is known of one name.
+/// The statistics of all tasks of one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskStats {
     pub name: &'static str,
-    /// What becomes of one that fails.
     pub kind: Kind,
     pub running: usize,
     pub begun: u64,
     pub failed: u64,
-    /// How often one was begun again.
+    /// Restarts.
     pub begun_again: u64,
-    /// When the last one was begun, in wall milliseconds.
+    /// When the last kept or vital task started, in wall milliseconds.
     pub since_ms: u64,
-    /// How the last one failed.
+    /// The last failure.
     pub failure: Option<Failure>,
-    /// How long they kept threads busy, since the process began.
+    /// Total busy time since the process started.
     pub busy: Duration,
     pub turns: u64,
-    /// The longest of these: so long nobody else had its thread.
+    /// The longest poll, during which no other task could use its thread.
     pub longest: Duration,
 }
 
 static ALL: OnceLock<RwLock<BTreeMap<&'static str, Arc<TaskGroup>>>> = OnceLock::new();
 static SAMPLES: Mutex<VecDeque<Sample>> = Mutex::new(VecDeque::new());
 
-/// How long all of them had been busy at one moment.
+/// The total busy time of each name at one moment.
 #[derive(Debug, Clone)]
 pub struct Sample {
     pub at: Instant,
@@ -105,7 +103,7 @@ fn all() -> &'static RwLock<BTreeMap<&'static str, Arc<TaskGroup>>> {
     ALL.get_or_init(RwLock::default)
 }
 
-/// Those of a name; the first that asks says of which kind they are.
+/// The group for `name`. The first caller sets its kind.
 #[must_use]
 pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
     if let Some(known) = all().read().unwrap_or_else(PoisonError::into_inner).get(name) {
@@ -132,31 +130,30 @@ impl TaskGroup {
         change(&mut self.last.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// One failed.
+    /// Records a failure.
     pub fn failed(&self, why: &str) {
         self.failed.fetch_add(1, Ordering::Relaxed);
         let failure = Failure { at_ms: time::wall_ms(), why: why.to_owned() };
         self.last(|last| last.failure = Some(failure));
     }
 
-    /// It runs again.
+    /// Records a restart.
     pub fn begun_again(&self) {
         self.begun_again.fetch_add(1, Ordering::Relaxed);
         self.note_begin();
     }
 
     fn note_begin(&self) {
-        // Of what comes and goes with requests nobody asks since when the last one runs, and the lock would be felt.
+        // Nobody needs the start time of per-request tasks, and the lock would be costly for them.
         if matches!(self.kind, Kind::Kept | Kind::Vital) {
             self.last(|last| last.begun_ms = time::wall_ms());
         }
     }
 }
 
-/// One that runs.
+/// Counts a task as running until it is dropped.
 pub struct Counted(Arc<TaskGroup>);
 
-/// Counts one in.
 #[must_use]
 pub fn enter(group: Arc<TaskGroup>) -> Counted {
     group.running.fetch_add(1, Ordering::Relaxed);
@@ -171,7 +168,7 @@ impl Drop for Counted {
     }
 }
 
-/// A turn of a task: what it does between two waits.
+/// One poll of a task.
 pub struct Turn<'c> {
     group: &'c TaskGroup,
     begun: Instant,
@@ -179,7 +176,7 @@ pub struct Turn<'c> {
 }
 
 impl Counted {
-    /// It does something, until what is returned is dropped.
+    /// Measures busy time until the result is dropped.
     #[must_use]
     pub fn turn(&self) -> Turn<'_> {
         Turn { group: &self.0, begun: time::mono(), is_over: false }
@@ -187,7 +184,7 @@ impl Counted {
 }
 
 impl Turn<'_> {
-    /// It ended in order.
+    /// Marks the turn as ended without a panic.
     pub fn over(mut self) {
         self.is_over = true;
     }
@@ -195,15 +192,15 @@ impl Turn<'_> {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        // Many turns are shorter than a microsecond, and there are many of them.
+        // Nanoseconds, because many turns are shorter than a microsecond and they add up.
         let ns = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.group.busy_ns.fetch_add(ns, Ordering::Relaxed);
         self.group.turns.fetch_add(1, Ordering::Relaxed);
-        // Mostly it is not, and a load is cheaper than a change.
+        // A new maximum is rare, and a load is cheaper than an update.
         if ns > self.group.longest_ns.load(Ordering::Relaxed) {
             self.group.longest_ns.fetch_max(ns, Ordering::Relaxed);
         }
-        // Those that are kept or vital note their own failures, with what was said.
+        // Kept and vital tasks record their own failures, with the message.
         if !self.is_over && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
             self.group.failed("a panic; the log has what it said");
         }
@@ -224,7 +221,7 @@ pub fn polls() -> u64 {
     all.values().filter(|group| group.kind != Kind::Blocking).map(|group| group.turns.load(Ordering::Relaxed)).sum()
 }
 
-/// What is known of all of them, in the order of their names.
+/// The statistics of all groups, sorted by name.
 #[must_use]
 pub fn look() -> Vec<TaskStats> {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
@@ -248,7 +245,7 @@ pub fn look() -> Vec<TaskStats> {
     all.iter().map(looked).collect()
 }
 
-/// Remembers how busy all of them were so far, so that [`window`] can tell it of the last while.
+/// Records the current busy times for [`window`].
 pub fn sample() {
     let busy = look().into_iter().map(|looked| (looked.name, looked.busy)).collect();
     let mut samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
@@ -258,7 +255,7 @@ pub fn sample() {
     }
 }
 
-/// The oldest sample that is remembered; none before the first.
+/// The oldest sample that is kept. `None` before the first.
 #[must_use]
 pub fn window() -> Option<Sample> {
     SAMPLES.lock().unwrap_or_else(PoisonError::into_inner).front().cloned()
@@ -269,8 +266,8 @@ pub fn once<T>(name: &'static str, task: impl Future<Output = T> + Send + 'stati
     Metered::new(enter(group_named(name, Kind::Once)), task)
 }
 
-/// A task without which the node is none and that cannot be begun again. What is done after a panic is to end the process:
-/// it is told the name, and what the panic said.
+/// A task that the node cannot run without and that cannot be restarted. After a panic, `end` gets the name and the
+/// message, and must end the process.
 pub fn vital<T: 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
@@ -282,7 +279,7 @@ pub fn vital<T: 'static>(
     })
 }
 
-/// What a panic said, where it said it in words.
+/// The message of a panic, if its payload is text.
 #[must_use]
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());

@@ -9,7 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// By how many milliseconds a drill moved the wall clock of this process.
 static MOVED_MS: AtomicI64 = AtomicI64::new(0);
 
-/// Moves the wall clock of this process, for a drill; 0 puts it right.
+/// Shifts the wall clock of this process for a drill. 0 resets it.
 pub fn move_wall(by_ms: i64) {
     MOVED_MS.store(by_ms, Ordering::Relaxed);
 }
@@ -22,23 +22,22 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_add_signed(MOVED_MS.load(Ordering::Relaxed))
 }
 
-/// The monotonic clock. It stands while the machine sleeps.
+/// The monotonic clock. It stops while the machine sleeps.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "the one reader of the monotonic clock")]
 pub fn mono() -> Instant {
     Instant::now()
 }
 
-/// Milliseconds since the machine started, by a clock that never jumps and goes on while the machine sleeps.
+/// Milliseconds since boot, by a clock that never jumps and keeps running while the machine sleeps.
 #[must_use]
 pub fn since_boot_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     u64::try_from(now.tv_sec).unwrap_or(0) * 1000 + u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000_000
 }
 
-/// A clock that never jumps while the process lives: the wall clock when it was asked first, and the time since, in which the
-/// machine may have slept. For the age of what is remembered for a while; milliseconds since about 1970, and since the
-/// process asked first.
+/// A clock that never jumps while the process lives: the wall clock at the first call, plus the time since, including
+/// sleep. Use it for the age of temporary records. Returns milliseconds since about 1970, and since the first call.
 #[must_use]
 pub fn steady_ms() -> (u64, u64) {
     static FIRST: OnceLock<(u64, u64)> = OnceLock::new();
@@ -75,8 +74,8 @@ pub fn rfc3339(wall_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}.{ms:03}Z")
 }
 
-/// Days from 1970 to a date of the calendar, after Hinnant's `days_from_civil`; 0 for earlier ones, `None` where month or
-/// day is none.
+/// Days from 1970 to a calendar date, after Hinnant's `days_from_civil`. 0 for earlier dates, and `None` if a part is
+/// out of range.
 #[must_use]
 pub fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) || year > 9999 {
@@ -106,11 +105,11 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let ms = format!("{digits:0<3}").get(..3).filter(|_| is_number)?.parse::<u64>().ok()?;
     let days = days_since_1970(year, month, day)?;
     let wall_ms = ((days * 24 + h) * 60 + m) * 60_000 + s * 1000 + ms;
-    // What does not come out as it went in was no instant.
+    // An invalid date does not survive the round trip.
     (rfc3339(wall_ms).get(..19) == text.get(..19)).then_some(wall_ms)
 }
 
-/// A duration in the largest unit that says it whole, as it can be typed again: `30d`.
+/// A duration in the largest unit that divides it, in a form that can be parsed again: `30d`.
 #[must_use]
 pub fn short_duration(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
@@ -118,10 +117,8 @@ pub fn short_duration(ms: u64) -> String {
     whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
 }
 
-/// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused: is it seconds?
-///
-/// # Errors
-/// A sentence saying what is expected.
+/// Parses `500ms`, `30s`, `10m`, `2h` or `7d` into milliseconds. A number without a unit is ambiguous and refused. An
+/// error names the expected form.
 pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);

@@ -63,40 +63,26 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// Opens a file for reading; `-` is standard input.
-///
-/// # Errors
-/// It cannot be opened or is a directory.
+/// Opens a file for reading. `-` is standard input, and a directory is an error.
 pub fn open(path: &Path) -> io::Result<File> {
     let is_stdin = path == Path::new("-") || descriptor(path) == Some(0);
     let file = if is_stdin { duplicate(io::stdin()) } else { File::open(path) }?;
     if file.metadata()?.is_dir() { Err(directory_error()) } else { Ok(file) }
 }
 
-/// Reads a whole file.
-///
-/// # Errors
-/// As [`open`], or it cannot be read.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open(path)?.read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Writes a whole file.
-///
-/// # Errors
-/// As [`Output::create`], or it cannot be written.
 pub fn write(path: &Path, bytes: &[u8], privacy: Privacy) -> io::Result<()> {
     let mut output = Output::create(path, privacy)?;
     output.write_all(bytes)?;
     output.finish()
 }
 
-/// Writes a secret without overwriting anything. An empty file, as `mktemp` makes it, counts as new.
-///
-/// # Errors
-/// As [`write()`], or the file has content.
+/// Writes a secret, and fails rather than overwrite anything. An empty file, as `mktemp` makes it, counts as new.
 pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if !is_stream(path) && fs::metadata(path).is_ok_and(|about| about.is_file() && about.len() > 0) {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the file exists; remove it or name another"));
@@ -123,10 +109,7 @@ enum Kind {
 }
 
 impl Output {
-    /// Opens a file for writing; `-` is standard output.
-    ///
-    /// # Errors
-    /// It cannot be written or is a directory.
+    /// Opens a file for writing. `-` is standard output, and a directory is an error.
     pub fn create(path: &Path, privacy: Privacy) -> io::Result<Self> {
         let target = follow_links(path)?;
         let stream = |file| Self { file, kind: Kind::Stream };
@@ -228,9 +211,6 @@ impl Drop for Output {
 }
 
 /// Writes a file, and creates the directories above it.
-///
-/// # Errors
-/// As [`write`].
 pub fn write_with_directories(path: &Path, bytes: &[u8]) -> io::Result<()> {
     check_directories(path)?;
     fs::create_dir_all(directory_of(path))?;

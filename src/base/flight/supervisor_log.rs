@@ -9,14 +9,14 @@ use crate::flight::{BOARD, Board, CrashBuffer, SAID_AT, word};
 use crate::limits::DECK_SAID_BYTES;
 
 impl CrashBuffer {
-    /// Whether the worker has a log by now, and reads here.
+    /// Whether the worker has a log yet and polls this buffer.
     #[must_use]
     pub fn is_heard(&self) -> bool {
         self.word(word::HEARS) != 0
     }
 
-    /// Says a line to the worker, behind so many bytes that were said before. Returns how many there are now; as many as before
-    /// where it does not fit.
+    /// Appends a line for the worker after the `said` bytes already written. Returns the new total, which is unchanged
+    /// if the line does not fit.
     #[must_use]
     pub fn say(&self, said: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
@@ -32,7 +32,7 @@ impl Board {
             word.store(1, Ordering::Relaxed);
         }
         let mut first = [0];
-        // Where all of it is read there is nothing behind it.
+        // Nothing new has been written.
         if self.file.read_exact_at(&mut first, SAID_AT + from).is_err() || first == [0] {
             return Vec::new();
         }
@@ -41,14 +41,14 @@ impl Board {
             return Vec::new();
         }
         bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
-        // Of one that is being written the rest comes next time.
+        // Leave a partly written line for the next call.
         bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1));
         bytes
     }
 }
 
-/// The lines that the supervisor of this process has said behind so many bytes, each with its end; nothing without a deck. The
-/// first call tells the supervisor that it is heard.
+/// The supervisor's whole lines after offset `from`. Empty without a crash buffer. The first call shows the supervisor
+/// that the worker is reading.
 #[must_use]
 pub fn hear(from: u64) -> Vec<u8> {
     BOARD.get().map(|board| board.hear(from)).unwrap_or_default()

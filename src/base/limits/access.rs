@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Bytes in the name of a token or a user.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Bytes in a password: above this argon2 would be a way to burn processor time.
+/// Bytes in a password. Longer ones would let a client burn processor time in argon2.
 pub const PASSWORD_BYTES_MAX: usize = 256;
 /// Characters in a password, at least (ASVS 6.2.1).
 pub const PASSWORD_CHARS_MIN: usize = 8;
@@ -13,5 +13,5 @@ pub const PASSWORD_CHARS_MIN: usize = 8;
 /// How long a browser stays signed in: a working day, with its breaks.
 pub const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 
-/// How long a sign-in link is good where nothing else is asked for: time to carry it to a browser.
+/// The default validity of a sign-in link: enough time to carry it to a browser.
 pub const SIGN_IN_LINK_TTL: Duration = Duration::from_secs(15 * 60);

@@ -1,4 +1,4 @@
-//! Limits of what is kept and told about processes that ended.
+//! Limits of crash reports and of the supervisor.
 
 use std::time::Duration;
 
@@ -10,27 +10,27 @@ pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
 pub const CRASH_ROWS: usize = 64;
 /// Bytes of a backtrace: the deepest of ours has a hundred frames.
 pub const CRASH_BACKTRACE_BYTES: usize = 64 * 1024;
-/// How long one node looks through its reports for what they say: with the way there and back within the time that all are
-/// given to answer.
+/// How long one node searches its reports. With the round trip, this stays within the time that all nodes have to
+/// answer.
 pub const CRASH_SEARCH_BUDGET: Duration = Duration::from_secs(1);
-/// Peers that keep a report: one of them may be gone as well.
+/// Peers that store a report. One of them may be down too.
 pub const CRASH_COPIES: usize = 2;
 
-/// Bytes of what a supervisor says during one life of its worker: a hundred lines, of which there are a few.
+/// Bytes of the supervisor's log during one run of its worker: a hundred lines, where a few are usual.
 pub const DECK_SAID_BYTES: u64 = 64 * 1024;
 
-/// Between two looks of the supervisor at its worker.
+/// How often the supervisor checks its worker.
 pub const WATCH_TICK: Duration = Duration::from_millis(250);
-/// A runtime that does not turn for so long, while its process lives, turns no more: ten times what a busy one takes.
+/// A runtime without progress for this long, in a live process, counts as hung. It is ten times what a busy one takes.
 pub const RUNTIME_SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Between two beats of the runtime.
+/// The interval of the runtime's heartbeat.
 pub const RUNTIME_BEAT: Duration = Duration::from_millis(250);
 
 /// How long a crash sender may take, with all peers together.
 pub const CRASH_SENDER_BUDGET: Duration = Duration::from_secs(10);
 
-/// Ends in a row, each soon after its start, after which a rescue console is served in place of a worker: one more of the same
-/// would only say the same, and with the pauses between them a passing cause has had its time.
+/// Consecutive ends, each soon after its start, after which a rescue console replaces the worker. Another attempt would
+/// fail alike, and the pauses between them have outlasted a transient cause.
 pub const RESCUE_AFTER_ENDS: u32 = 5;
-/// How long everything stored is read through at most, when an operator asks for it.
+/// The time limit when an operator has all stored data examined.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use crate::limits::LIST_PAGE_MAX;
 
-/// How long an HTTP/1 connection may rest between two requests, and an HTTP/2 one without any. Most devices report each
-/// minute, and many proxies keep a connection for one: closed just then, it takes the next request with it.
+/// How long an HTTP/1 connection may idle between two requests, and an HTTP/2 one without any. Most devices report each
+/// minute, and many proxies keep a connection for a minute. Closing it just then would lose the next request.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// How long a reader may keep an answer waiting while others need its room.
+/// How long a reader may stall an answer while other answers need its memory.
 pub const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Bytes of answers held in memory at once, small ones not counted: four of the largest batches.
 pub const ANSWER_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
 
-/// Bytes of an answer handed to an HTTP/1 connection at a time: what is not yet handed on is counted and can be cut.
+/// Bytes of an answer passed to an HTTP/1 connection at a time. The rest stays accounted for and can be cut off.
 pub const ANSWER_PIECE_BYTES: usize = 64 * 1024;
 
-/// Bodies and answers up to this size have room of their own, so that slow large ones cannot stop small ones.
+/// Bodies and answers up to this size have their own budget, so that slow large ones cannot block them.
 pub const SMALL_BYTES: usize = 16 * 1024;
 
 /// How long a refused sender may go on sending before its connection is cut: time to notice the answer.
@@ -26,19 +26,20 @@ pub const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections of one machine at once, however much memory it has.
 pub const CONNECTIONS_MAX: usize = 1_000_000;
 
-/// Connections of one address (of IPv6: one /64) at once, unless configured: few enough that no single one fills the house.
-/// Past it, its own idlest makes room. Loopback has no such limit: who is there is on this machine already, and it is where
-/// a proxy stands.
+/// Concurrent connections of one address (one /64 for IPv6) by default, so that no single address takes them all.
+/// Beyond it, that address's idlest connection is closed. Loopback has no such limit: its clients are on this machine
+/// already, and proxies connect from there.
 pub const CONNECTIONS_PER_ADDRESS: usize = 1000;
 
-/// Connections of the node's owner at once, through the control socket, beside all others: it always works.
+/// Concurrent connections of the node's owner through the control socket. They are counted separately, so the socket
+/// always works.
 pub const OWNER_CONNECTIONS_MAX: usize = 64;
 
 /// Bytes of one HTTP/2 stream's answer handed to the connection at a time: one frame.
 pub const H2_PIECE_BYTES: usize = 16 * 1024;
 
-/// Rows in one answer to another node: a full page and the dead among it; a longer one would be held for longer.
+/// Rows in one answer to another node: a full page and the tombstones in it. A longer answer would be held for longer.
 pub const ROWS_MAX: usize = 2 * LIST_PAGE_MAX;
-/// How long an owner may take for an answer with rows: its index may have to follow its journal first. Whoever is dead is
-/// noticed sooner, by its connection, and another owner has as long again.
+/// How long an owner may take for an answer with rows, because its index may have to catch up with its journal first. A
+/// dead owner is detected sooner, by its connection, and the next owner gets the same time.
 pub const ROWS_BUDGET: Duration = Duration::from_secs(4);

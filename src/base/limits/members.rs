@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// A sentence: why a node is drained.
+/// One sentence on why a node is drained.
 pub const DRAIN_REASON_BYTES_MAX: usize = 200;
 /// Nodes of a cluster that are not removed: gossip and layout are made for tens, and a list of owners has nine.
 pub const NODES_MAX: usize = 64;
@@ -10,20 +10,19 @@ pub const NODES_MAX: usize = 64;
 pub const NODE_ADDRESSES_MAX: usize = 8;
 /// Bytes in the name of a release.
 pub const RELEASE_BYTES_MAX: usize = 64;
-/// The share of a node of which nobody said another: enough for finer ones below it.
+/// The default weight of a node. It leaves room for finer weights below it.
 pub const NODE_WEIGHT_DEFAULT: u32 = 100;
-/// The largest share: a million gibibytes of one machine.
+/// The largest weight: a million gibibytes on one machine.
 pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
 
-/// Bytes of one packet of the membership protocol. A constant of the protocol, not a setting: nodes that differ in it would
-/// hear each other in one direction only. Below what one packet of any network carries.
+/// Bytes of one packet of the membership protocol. It fits into one packet on any network. It is not a setting, because
+/// nodes that differed in it would hear each other in one direction only.
 pub const SWIM_PACKET_BYTES: usize = 1100;
-/// Messages of a membership that wait to be sent: a few to every node. Beyond it the oldest goes, as a network would drop
-/// it.
+/// Queued membership messages: a few for every node. Beyond this the oldest is dropped, as a network would drop it.
 pub const MEMBER_MESSAGES_WAITING_MAX: usize = 4 * NODES_MAX;
-/// How long a node has to be away before it is taken for gone for good without a special word: longer than a reboot with
-/// updates or a check of its file system, and than somebody needs to plug it in again.
+/// How long a node must be away before it counts as gone for good without explicit confirmation. It is longer than a
+/// reboot with updates or a file system check, and than it takes to plug the machine in again.
 pub const GONE_AFTER: Duration = Duration::from_secs(3600);
 
-/// Characters of a join token: as many addresses as a node may have, each of the longest, in base64.
+/// Characters of a join token: enough for the most addresses of a node, each of maximum length, in base64.
 pub const JOIN_TOKEN_CHARS_MAX: usize = 4096;

@@ -10,12 +10,12 @@ pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// Bytes of one commit group: several largest values, a small part of a segment.
 pub const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Bytes of the record of an object that a write leaves: two largest values beside each other and what is remembered of
-/// them. A key with more has to be read and merged by its writers.
+/// Bytes of an object's record after a write: two values of maximum size as siblings, and their metadata. Writers must
+/// read and merge a key that has more.
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Bytes of one journal record: what the owners of a key took each for itself while they did not hear of each other must
-/// fit together, or they would never agree again. Within a segment.
+/// Bytes of one journal record. What the owners of a key accepted separately during a network partition must fit
+/// together, or they could never converge. It fits into a segment.
 pub const MERGED_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
 /// Bytes acked but not yet in the index before new writes are refused with 503 (they live in memory).

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 /// Bytes of a note, a URL or a cron expression: all of them are control state.
 pub const TASK_TEXT_BYTES_MAX: usize = 1024;
-/// The pause between a first try that failed and the second.
+/// The pause between a failed first try and the second.
 pub const TASK_RETRY_MS: u64 = 2000;
-/// How often a node with tasks looks for work: short beside the two seconds that a takeover may add to the patience.
+/// How often a node with tasks checks for work. It is short compared with the two seconds that a takeover may add to
+/// the patience.
 pub const TASK_POLL: Duration = Duration::from_millis(100);
-/// The longest time between two questions for a task, so that a corrected clock takes effect.
+/// The longest time between two requests for a task, so that a corrected clock takes effect.
 pub const TASK_ASK_MS_MAX: u64 = 5000;
 
 /// How long the ledger keeps a row: a year, and a month to look at it.

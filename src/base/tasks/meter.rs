@@ -8,18 +8,16 @@ use std::task::{Context, Poll};
 
 use crate::tasks::Counted;
 
-/// Any task with this output. The runtime's code for a task is compiled once for each type that it is given: without this
-/// it would be a twelfth of the program.
+/// A boxed task. The runtime's task code is compiled once per future type, and without boxing it would be a twelfth of
+/// the program.
 type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A task that is measured.
 pub struct Metered<T> {
     counted: Counted,
     task: Task<T>,
 }
 
 impl<T> Metered<T> {
-    /// Of one that was counted in.
     pub fn new(counted: Counted, task: impl Future<Output = T> + Send + 'static) -> Self {
         Self { counted, task: Box::pin(task) }
     }
@@ -37,11 +35,10 @@ impl<T> Future for Metered<T> {
     }
 }
 
-/// A task whose panic is its answer. Nothing of it is looked at again.
+/// Turns a task's panic into its result. The task's state is never used after that.
 pub struct Caught<T>(Task<T>);
 
 impl<T> Caught<T> {
-    /// Of this one.
     pub fn new(task: impl Future<Output = T> + Send + 'static) -> Self {
         Self(Box::pin(task))
     }

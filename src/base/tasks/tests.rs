@@ -1,4 +1,4 @@
-//! Each test has tasks of a name of its own, as the list of them is one for the process.
+//! Each test uses its own task name, because the process has one table.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -11,7 +11,7 @@ fn looked(name: &str) -> TaskStats {
     look().into_iter().find(|looked| looked.name == name).unwrap()
 }
 
-/// Ready at the turn behind so many.
+/// A future that is pending for `left` polls.
 fn turns(mut left: u32) -> impl Future<Output = ()> {
     std::future::poll_fn(move |_context| {
         let is_ready = left == 0;
