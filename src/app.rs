@@ -43,21 +43,21 @@ mod rescue;
 
 use reload::{Live, SetLog};
 
-/// How long a stop waits for its entry: a disk that hangs must not keep a machine up.
+/// How long a stop waits for its timeline entry. A hung disk must not keep a machine up.
 const TIMELINE_STOP: Duration = Duration::from_secs(2);
 
-/// How long a stopped worker waits for its blocking threads. The store is closed by then; one that is left waits for a mail
-/// relay or a vendor's server, which may take an hour.
+/// How long a stopped worker waits for its blocking threads. The store is closed by then. A remaining thread is waiting
+/// for a mail relay or a vendor's server, which may take an hour.
 const THREADS_END: Duration = Duration::from_secs(2);
 
-/// Runs the command line and returns the status to end with.
+/// Runs the command line and returns the exit status.
 #[must_use]
 pub fn main() -> u8 {
     memory::outlive_file_limit();
     let arguments = match Arguments::read() {
         Ok(arguments) => arguments,
         Err(usage) => {
-            // Help and version are answers; everything else is a wrong command line.
+            // Help and version are successes. Everything else is a usage error.
             let _gone = usage.print();
             return if usage.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() };
         }
@@ -82,13 +82,13 @@ fn run(arguments: &Arguments) -> Result<u8, Failure> {
     dispatch::run(arguments)
 }
 
-/// What changes the filter when the configuration is read anew.
+/// The callback that changes the log filter at a reload.
 fn set_log(logs: &Logs) -> SetLog {
     let logs = logs.clone();
     Box::new(move |filter| logs.set_filter(filter))
 }
 
-/// What a worker ends with is on its deck too, so that its report has it: the terminal may be nobody's.
+/// Records the worker's final error in the crash buffer for its report, because nobody may be watching the terminal.
 fn note_failure(failure: &Failure) {
     if !failure.message.is_empty() {
         let at = time::rfc3339(time::wall_ms());
@@ -97,7 +97,7 @@ fn note_failure(failure: &Failure) {
     }
 }
 
-/// `ringfort run`: the supervisor first, which starts this binary again as the worker.
+/// `ringfort run` begins as the supervisor, which starts this binary again as the worker.
 fn run_node(place: &RunArguments) -> Result<u8, Failure> {
     let worker_of = started_by(WORKER_OF);
     if worker_of.is_some() {
@@ -110,7 +110,8 @@ fn run_node(place: &RunArguments) -> Result<u8, Failure> {
     })
 }
 
-/// Says at once why nothing is started, and then the same to other nodes: here somebody may wait for it.
+/// Prints why the start is refused before it reports that to other nodes, because somebody may be waiting at the
+/// terminal.
 fn refuse(place: &RunArguments, failure: Failure) -> Failure {
     let Failure { exit, message } = failure;
     output::error(&message);
@@ -120,7 +121,7 @@ fn refuse(place: &RunArguments, failure: Failure) -> Failure {
     Failure::new(exit, "")
 }
 
-/// The process that a variable names as the one that started this one.
+/// The pid of the parent, from the environment variable `name`.
 fn started_by(name: &str) -> Option<u32> {
     std::env::var(name).ok().and_then(|pid| pid.parse().ok())
 }
@@ -129,7 +130,7 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
     let config = place.load_to_write()?;
     let logs = Logs::new();
     logs.listen(config.log());
-    // Before anything that only a node does: this process inherits the environment of one.
+    // Check this before any step that only a node takes, because a preflight process inherits a node's environment.
     if std::env::var_os(machine::PREFLIGHT).is_some() {
         return preflight::process(&config);
     }
@@ -177,19 +178,19 @@ fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     let served = runtime.block_on(serve(place, config, &logs, panics));
     runtime.shutdown_timeout(THREADS_END);
-    // Behind all that the end of the runtime says.
+    // Close the log last, so that it has the lines of the runtime's shutdown.
     logs.close();
     served.map(Exit::code)
 }
 
-/// `ringfort run` once more, for a moment: takes a crash report to other nodes.
+/// A short-lived `ringfort run` that sends a crash report to other nodes.
 fn crash_sender_process(data: &Path) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     Ok(runtime.block_on(crash_sender::run(data)).code())
 }
 
-/// The runtime says that it turns, for the watchdog of the supervisor.
+/// The runtime's heartbeat, for the supervisor's watchdog.
 async fn beat() {
     let mut tick = tokio::time::interval(RUNTIME_BEAT);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -199,7 +200,7 @@ async fn beat() {
     }
 }
 
-/// What has to be done about an error before a new start helps.
+/// What must be fixed about an error before a restart can help.
 fn mend_first(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
@@ -222,7 +223,7 @@ fn mend_first(error: &(dyn std::error::Error + 'static)) -> String {
     errors.find_map(to_do).map_or_else(String::new, |to_do| format!("; {to_do}"))
 }
 
-/// A journal that cannot be trusted any more ends the process; the supervisor starts it anew.
+/// Ends the process when a journal can no longer be trusted. The supervisor restarts it.
 fn die_on_poison() -> OnPoison {
     Box::new(|error| {
         let error = format!("{error}{}", mend_first(error));
@@ -232,14 +233,13 @@ fn die_on_poison() -> OnPoison {
     })
 }
 
-/// Everything that is served.
 #[must_use]
 pub fn route_sets() -> Vec<RouteSet> {
     vec![routes::route_set(), console::route_set()]
 }
 
-/// Who is in a cluster needs no token any more: the file that it was in may be gone when the supervisor starts a worker anew.
-/// An installation leaves its token in the data directory.
+/// An installation leaves its token in the data directory. A member needs no token, so its file may be gone when the
+/// supervisor restarts a worker.
 fn join_token(place: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
     let left = config.data().join(JOIN_FILE);
     let place = match &place.join {
@@ -252,7 +252,7 @@ fn join_token(place: &RunArguments, config: &Config) -> Result<Option<JoinToken>
     }
 }
 
-/// Why a node does not open, and what to do. A torn copy was made while its node ran.
+/// Why a node does not open, and what to do. A torn copy is one that was made while its node ran.
 fn no_start(error: &NodeOpenError, is_torn: bool) -> Failure {
     let exit = error.exit();
     let is_damaged = exit == Exit::BadData && !error.is_of_a_copy();
@@ -281,7 +281,7 @@ fn options(place: &RunArguments, config: &Config) -> Result<NodeOptions, Failure
     })
 }
 
-/// Serves until a stop, or until another release takes over; returns the status to end with.
+/// Serves until a stop, or until another release takes over. Returns the exit status.
 async fn serve(
     place: &RunArguments,
     config: &Config,
@@ -290,13 +290,13 @@ async fn serve(
 ) -> Result<Exit, Failure> {
     pulse::begin().map_err(|error| Failure::io("starting a thread", &error))?;
     worker::spawn("beat", beat());
-    // Before anything is opened: a stop during a long replay is an orderly one after it.
+    // Listen before anything is opened, so that a signal during a long replay causes a clean stop after it.
     let mut signals = Signals::listen()?;
     let options = options(place, config)?;
     let is_torn = data_dir::is_torn_copy(&options.data);
     let opened = open::open(options, die_on_poison).await.map_err(|error| no_start(&error, is_torn))?;
     let OpenNode { node, dir, way, said } = opened;
-    // Its secret is used up.
+    // The join token is used up.
     let _none = std::fs::remove_file(config.data().join(JOIN_FILE));
     node.black_box.keep_log(logs);
     let live = Live::start(place, config, &node, set_log(logs));
@@ -357,7 +357,7 @@ async fn serve(
     Ok(exit)
 }
 
-/// What asks a worker to stop, or to read its configuration anew.
+/// The signals that make a worker stop or reload its configuration.
 struct Signals {
     stop: StopSignals,
     hangup: unix::Signal,
@@ -381,7 +381,7 @@ impl StopSignals {
     async fn wait(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
-            // From a terminal; the supervisor hears it too and says TERM.
+            // From a terminal. The supervisor gets it too, and sends SIGTERM.
             _ = self.interrupt.recv() => {}
         }
     }

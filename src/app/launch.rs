@@ -35,19 +35,18 @@ mod probation;
 
 use output::Output;
 
-/// Tells a supervisor that this process started it, and judges it.
+/// Tells a supervisor that this process started it and runs its probation.
 pub const LAUNCHED_BY: &str = "RINGFORT_LAUNCHED_BY";
-/// How long a release that is given up may take to stop.
+/// How long an abandoned release may take to stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(20);
-/// For writing down which release runs.
+/// Attempts to record which release runs.
 const DECISION_TRIES: u32 = 60;
 const DECISION_PAUSE: Duration = Duration::from_secs(1);
 
-/// How a release ended.
 enum End {
-    /// All is over, with this status.
+    /// The launcher exits with this status.
     Over(u8),
-    /// Another one is to start.
+    /// Another release is to start.
     Next,
 }
 
@@ -55,21 +54,19 @@ struct Launcher {
     data: PathBuf,
     client: Client,
     arguments: Vec<OsString>,
-    /// For all that is started from here.
+    /// Inherited by every process started from here, to hand over the listeners.
     pair: Option<Pair>,
     signals: Signals,
-    /// A release whose program the system does not start.
+    /// A release whose program cannot be executed.
     unusable: Option<String>,
-    /// How the starts of a release ended that had passed its test.
+    /// The recent ends of a release that has passed its probation.
     lives: Lives,
 }
 
-/// Refuses another user's data directory. This comes before [`run`], which starts programs from there.
-///
-/// # Errors
-/// [`Exit::Denied`].
+/// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which starts programs from
+/// there.
 pub fn check_owner(data: &Path) -> Result<(), Failure> {
-    // Made now, so that nobody else makes it after the check. The worker reports other errors, with a crash report.
+    // Create it now, so that nobody else can after the check. The worker reports other errors, with a crash report.
     let checked = if data_dir::make(data).is_ok() { data_dir::claim(data) } else { data_dir::refuse_root(data) };
     match checked {
         Err(error @ DataDirError::NotOurs { .. }) => Err(Failure::new(Exit::Denied, error.to_string())),
@@ -77,10 +74,7 @@ pub fn check_owner(data: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Runs releases until one ends for good. Returns the status to end with.
-///
-/// # Errors
-/// Where the operating system gives no process or no signals.
+/// Runs releases until one ends for good. Returns the exit status.
 pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::Result<u8> {
     let client = Client::new(Target::Socket(config.control_socket()), None);
     let mut launcher = Launcher {
@@ -104,7 +98,7 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
         };
         match end {
             End::Over(code) => return Ok(code),
-            // It may have come while nobody listened.
+            // A stop signal may have arrived while nothing was waiting for one.
             End::Next if launcher.is_to_stop() => return Ok(Exit::Ok.code()),
             End::Next => {}
         }
@@ -149,18 +143,18 @@ impl Launcher {
         self.pair.iter().map(|pair| (handover::LISTENERS, pair.names())).collect()
     }
 
-    /// A release from its start to its end.
+    /// Runs one release to its end.
     async fn one_release(&mut self, release: &str, trial: Option<&Trial>) -> io::Result<End> {
         tracing::info!(release, "starting the release that this machine was updated to");
         let mut command = Command::new(slots::program(&self.data, release));
         command.args(&self.arguments).envs(self.environment()).env(INSTALLED, release::own());
-        // The watchdog of systemd listens to the new supervisor, and while that is on probation to this process too.
+        // systemd's watchdog listens to the new supervisor, and during its probation to this process too.
         command.env(LAUNCHED_BY, std::process::id().to_string()).env_remove("WATCHDOG_PID").kill_on_drop(true);
         let mut beat = trial.and_then(|_trial| Beat::begin());
         let mut output = Output::of(&mut command);
         let began = time::mono();
         let started = command.spawn();
-        // It holds the writing end of the pipe.
+        // The command holds the writing end of the pipe.
         drop(command);
         let mut child = match started {
             Ok(child) => child,
@@ -193,7 +187,7 @@ impl Launcher {
                             signal = self.signals.next() => {
                                 send(&child, signal);
                                 if signal == Signal::TERM {
-                                    // A stop says nothing about the release: its probation begins anew.
+                                    // A stop says nothing about the release, so this start does not count against it.
                                     if !is_judged {
                                         self.decide(|slots| slots.trial.iter_mut().for_each(|trial| trial.starts -= 1)).await;
                                     }
@@ -216,7 +210,8 @@ impl Launcher {
         }
     }
 
-    /// Starts a release again that died with its supervisor. After a crash loop the previous one starts, if it may.
+    /// Restarts a release that died with its supervisor. After a crash loop the previous release starts, if that is
+    /// allowed.
     async fn after_crash(&mut self, status: ExitStatus, lived: Duration, reason: &str) -> End {
         tracing::error!(reason, "the release ended together with its supervisor");
         match self.lives.ended(lived, time::wall_ms()) {
@@ -227,7 +222,7 @@ impl Launcher {
         End::Next
     }
 
-    /// The release on probation has failed: the one before it starts next.
+    /// The release has failed its probation, so the previous one starts next.
     fn give_up(&self, reason: &str) -> End {
         tracing::error!(reason, "the release is given up; the one before it starts again");
         let mut slots = Slots::read(&self.data);
@@ -238,7 +233,7 @@ impl Launcher {
         End::Next
     }
 
-    /// Tries for a while: a full disk may have room again.
+    /// Retries for a while, because a full disk may get room again.
     async fn decide(&self, change: impl Fn(&mut Slots)) {
         for _try in 0..DECISION_TRIES {
             let mut slots = Slots::read(&self.data);
@@ -262,7 +257,7 @@ async fn stop(child: &mut Child) {
 fn send(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(pid) = pid {
-        // It may have ended in this instant.
+        // It may have just ended.
         let _ended = rustix::process::kill_process(pid, signal);
     }
 }

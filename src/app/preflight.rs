@@ -9,7 +9,7 @@ use ringfort_control::recover;
 use ringfort_proto::control::update::Progress;
 use ringfort_store::{identity, slots};
 
-/// Reads what there is. That there is a configuration here says that it is good.
+/// Reads the node's files. The caller has already validated the configuration by loading it.
 pub(super) fn process(config: &Config) -> Result<u8, Failure> {
     let unreadable =
         |what: &str, error: &dyn std::fmt::Display| Failure::new(Exit::BadData, format!("{what}: {error}"));

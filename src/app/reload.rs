@@ -21,31 +21,28 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 use ringfort_runtime::settings::{Machine, Reload, ReloadRequest, Reloaded};
 
-/// How often it is looked at whether the server certificate still fits: an address by DHCP is shown soon after.
+/// How often to check that the server certificate still fits, so that it soon covers a new DHCP address.
 const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
 
-/// Changes what is logged.
+/// Changes the log filter.
 pub type SetLog = Box<dyn Fn(&str) + Send + Sync>;
 
-/// What runs by the configuration; the one owner of all of it.
+/// The sole owner of everything that runs according to the configuration.
 pub struct Live {
     arguments: RunArguments,
     in_force: Config,
-    /// As read last: differs where a restart is needed.
+    /// The configuration as last read. It differs from `in_force` where a restart is needed.
     read: Config,
     node: Node,
     tls: Option<Tls>,
     certificate: Option<CertificateView>,
-    /// What is shown, with all that goes with it.
+    /// The whole certificate chain that is served.
     chain: Vec<CertificateDer<'static>>,
     set_log: SetLog,
 }
 
 impl Live {
-    /// Checks or issues the certificate for HTTPS, where it is spoken.
-    ///
-    /// # Errors
-    /// A sentence; nothing was changed.
+    /// Checks or issues the certificate, if HTTPS is used. An error means that nothing was changed.
     pub fn start(arguments: &RunArguments, config: &Config, node: &Node, set_log: SetLog) -> Result<Self, String> {
         let mut live = Self {
             arguments: arguments.clone(),
@@ -66,12 +63,11 @@ impl Live {
         Ok(live)
     }
 
-    /// For the listeners.
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
 
-    /// Hears signals and wishes, and looks at the certificate, for ever.
+    /// Handles SIGHUP and reload requests, and checks the certificate periodically.
     pub async fn watch(mut self, mut hangup: unix::Signal, mut wishes: mpsc::Receiver<ReloadRequest>) {
         let mut every = tokio::time::interval(CERTIFICATE_CHECK_EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -83,7 +79,7 @@ impl Live {
                     None => return,
                 },
                 request = wishes.recv() => match request {
-                    // Who has gone does not hear the answer.
+                    // The requester may be gone.
                     Some((what, answer)) => { let _gone = answer.send(self.answer(what)); }
                     None => return,
                 },
@@ -93,7 +89,7 @@ impl Live {
                         tracing::error!("the server certificate is not renewed: {trouble}");
                         self.note_refused(format!("the server certificate is not renewed: {trouble}"));
                     }
-                    // Also where what is shown is still good.
+                    // Clear the error even if the served certificate did not change.
                     if trouble.is_some() && now.is_none() {
                         self.note();
                     }
@@ -113,7 +109,7 @@ impl Live {
             }
             Reload::Check => block_in_place(|| {
                 let read = self.arguments.read().map_err(|error| error.to_string())?;
-                // A start takes a certificate of any date.
+                // A start accepts a certificate with any dates.
                 let files = files_of(&read)?;
                 files
                     .map(|files| certificate::customers_of_any_date(&files))
@@ -129,7 +125,7 @@ impl Live {
         self.node.configuration.change_machine(|machine| machine.refused = Some(reason));
     }
 
-    /// Reads everything anew. May wait for a disk.
+    /// Reloads everything. May block on the disk.
     fn reload(&mut self) -> Result<Reloaded, String> {
         let done = block_in_place(|| self.try_reload());
         match &done {
@@ -158,7 +154,7 @@ impl Live {
         Ok(Reloaded { changed, changes, needs_restart, certificate_changed, warnings: self.warnings() })
     }
 
-    /// Looks at the node's own certificate. The customer's is read when that is asked for.
+    /// Renews the node's own certificate if needed. The customer's is read only on request.
     fn renew(&mut self) -> Result<(), String> {
         if self.certificate.as_ref().is_some_and(CertificateView::is_own) {
             let shown = block_in_place(|| self.certificate_for(&self.in_force))?;
@@ -170,7 +166,7 @@ impl Live {
         Ok(())
     }
 
-    /// The certificate by this configuration, checked; files that are named are checked also where nothing speaks HTTPS.
+    /// The validated certificate for `config`. Configured files are checked even if no listener uses HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, String> {
         let wanted = CertificateOptions { files: files_of(config)?, names: config.names(), listen: config.listen() };
         let speaks_tls = wanted.listen.iter().any(|listen| listen.tls);
@@ -181,7 +177,7 @@ impl Live {
         Ok(speaks_tls.then_some(shown))
     }
 
-    /// A reload by signal: its outcome is in the log, and in the audit where something was done.
+    /// A reload by signal. The outcome is logged, and a successful reload is audited.
     async fn reload_for_owner(&mut self) {
         let Ok(done) = self.reload() else { return };
         if let Err(error) = self.node.reloads.audit_reload(&Caller::local(), &done).await {
@@ -189,7 +185,8 @@ impl Live {
         }
     }
 
-    /// A full disk or a lost key of the authority must not keep a node with a valid certificate from starting, nor a date.
+    /// The fallback at a start. A full disk or a lost key of the authority must not stop a node that has a valid
+    /// certificate. Nor must a certificate's dates.
     fn certificate_of_before(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
         if let Some(files) = files_of(&self.in_force).map_err(|_unclear| reason.clone())? {
             let shown = certificate::customers_of_any_date(&files).map_err(|_unfit| reason.clone())?;
@@ -201,10 +198,10 @@ impl Live {
         Ok(Some(shown))
     }
 
-    /// Shows it; whether it is another one.
+    /// Serves the certificate. Returns whether it changed.
     fn show(&mut self, shown: Option<ServerCertificate>) -> Result<bool, String> {
         let (Some(tls), Some(shown)) = (&self.tls, shown) else { return Ok(false) };
-        // The whole chain counts: an intermediate that was missing may have been added.
+        // Compare the whole chain, because a missing intermediate may have been added.
         if self.chain == shown.certified.cert {
             return Ok(false);
         }
@@ -219,7 +216,7 @@ impl Live {
         self.read.warnings.iter().cloned().chain(ending).collect()
     }
 
-    /// Tells the node, for everyone who asks it.
+    /// Publishes the current state to the node.
     fn note(&self) {
         let in_force = self.in_force.clone();
         let read = self.read.clone();

@@ -1,5 +1,6 @@
-//! The process of a rescue console: the same binary with the same arguments, in place of a worker that fails at every start. It
-//! listens where the worker would, opens nothing of the store, and ends when it is told to or when a worker is to be tried.
+//! The rescue console's process: the same binary with the same arguments, in place of a worker that fails at every
+//! start. It listens where the worker would and does not open the store. It ends on a stop signal, or when a worker is
+//! to be tried.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -30,12 +31,12 @@ use ringfort_runtime::worker;
 
 /// Threads that may wait for a disk at once.
 const THREADS: usize = 4;
-/// For how long one that has nothing to do is kept: as long as this process lives.
+/// Idle threads are kept for the life of the process.
 const KEPT: Duration = Duration::from_secs(u32::MAX as u64);
-/// How long the end waits for threads that wait for a disk.
+/// How long the exit waits for threads that are blocked on a disk.
 const END: Duration = Duration::from_millis(500);
 
-/// Serves until a stop, or until a worker is to be tried; returns the status to end with.
+/// Serves until a stop, or until a worker is to be tried. Returns the exit status.
 pub(super) fn process(config: &Config, logs: &Logs, told: &str) -> Result<u8, Failure> {
     let runtime = runtime().map_err(|error| Failure::io("starting", &error))?;
     let served = runtime.block_on(serve(config, logs, told));
@@ -44,9 +45,9 @@ pub(super) fn process(config: &Config, logs: &Logs, told: &str) -> Result<u8, Fa
     served.map(Exit::code)
 }
 
-/// A few browsers need one thread, and one that waits for the disk. Where the system gives no more than these that has to do.
+/// A few browsers need one thread, plus one for the disk. The console must work even if the system allows no more.
 fn runtime() -> io::Result<Runtime> {
-    // The runtime would panic where it gets not even one.
+    // The runtime would panic if it could not get even one thread.
     thread::Builder::new().spawn(|| ())?.join().map_err(|_panicked| io::Error::other("a thread failed at once"))?;
     let mut builder = runtime::Builder::new_current_thread();
     builder.enable_all().thread_name("rescue").max_blocking_threads(THREADS).thread_keep_alive(KEPT);
@@ -80,7 +81,7 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
         tokio::select! {
             () = signals.stop.wait() => break Exit::Ok,
             () = &mut again => break AGAIN,
-            // The supervisor hears it too, and tries a worker with what is configured now.
+            // The supervisor gets it too, and tries a worker with the current configuration.
             _heard = signals.hangup.recv() => {}
         }
     };
@@ -90,7 +91,7 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
     Ok(exit)
 }
 
-/// All that the worker would listen on; where one of it cannot be had, the control socket at least.
+/// Binds everything that the worker would. If that fails, it binds only the control socket.
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
     let files = config.tls_files().ok().flatten().map(|(certificate, key)| Files { certificate, key });
     let files = files.or_else(|| certificate::uploaded::files(&config.data()));

@@ -18,10 +18,10 @@ use ringfort_diagnostics::logs;
 const LINES_KEPT: usize = 50;
 /// A longer line counts as several.
 const LINE_BYTES_MAX: u64 = 4096;
-/// How long the rest of the output may take. A child of the release may keep the pipe open.
+/// How long to wait for the rest of the output. A child of the release may keep the pipe open.
 const END_WAIT: Duration = Duration::from_millis(500);
 
-/// Passes a release's standard error on, and keeps its end.
+/// Forwards a release's standard error, and keeps its last lines.
 pub struct Output {
     lines: Arc<Mutex<VecDeque<String>>>,
     ended: oneshot::Receiver<()>,
@@ -46,12 +46,12 @@ impl Output {
         Self { lines, ended }
     }
 
-    /// Waits for the rest of it.
+    /// Waits for the rest of the output.
     pub async fn end(&mut self) {
         let _still_open = tokio::time::timeout(END_WAIT, &mut self.ended).await;
     }
 
-    /// Keeps a crash report with it, and returns the report's reason.
+    /// Stores a crash report with the output, and returns the report's reason.
     pub fn report(&self, data: &Path, release: &str, status: ExitStatus, lived: Duration) -> String {
         whole_program::report(data, release, status, lived, self.lines.lock().iter().cloned().collect())
     }

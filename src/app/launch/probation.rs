@@ -12,19 +12,19 @@ use ringfort_cli::client::{Client, escape};
 use ringfort_runtime::procfs;
 use ringfort_store::slots::Trial;
 
-/// A start after an orderly stop takes a second; one after a power cut reads its journal first.
+/// A start after a clean stop takes a second. After a power cut it replays the journal first.
 const START_PATIENCE: Duration = Duration::from_secs(180);
-/// For one question.
+/// The timeout of one request.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_secs(1);
-/// Looks in a row at which it may not be ready: another machine may be missed for a moment.
+/// Consecutive checks that may find it not ready. Another machine may be unreachable for a moment.
 const NOT_READY_MAX: u32 = 5;
-/// Errors that say nothing yet, and of so many requests one may fail.
+/// Fewer errors than this are not significant. Beyond it, one request in [`ERRORS_ONE_OF`] may fail.
 const ERRORS_MIN: u64 = 10;
 const ERRORS_ONE_OF: u64 = 50;
-/// Memory that a release may use beyond twice that of the one before it.
+/// Memory that a release may use beyond twice that of the previous one.
 const MEMORY_SPARE: u64 = 512 * 1024 * 1024;
-/// Shortens the probation of debug builds: seconds.
+/// Shortens the probation of debug builds to this many seconds.
 const SHORTENED: &str = "RINGFORT_TEST_PROBATION";
 
 /// Watches a release that has just been started.
@@ -39,7 +39,7 @@ pub async fn judge(client: &Client, trial: Option<&Trial>) -> Result<(), String>
         tokio::time::sleep(TICK / 4).await;
     }
     let worker = worker_of(client).await?;
-    // What it refused while it was not ready says nothing.
+    // Ignore what it refused before it was ready.
     let before = answers(&ask(client, "/metrics").await?);
     let until = time::mono() + lasts;
     let mut not_ready = 0;
@@ -61,7 +61,7 @@ fn times() -> (Duration, Duration) {
 }
 
 enum Finding {
-    /// It may be over in a moment.
+    /// May be transient.
     Passing(String),
     Bad(String),
 }
@@ -103,7 +103,7 @@ async fn document(client: &Client, path: &str) -> Result<Value, String> {
         .map_err(|error| format!("{path} answers with something else: {error}"))
 }
 
-/// One that an operator has drained is ready, too.
+/// A node that an operator has drained counts as ready.
 async fn is_ready(client: &Client) -> Result<(), String> {
     match ask(client, "/readyz").await {
         Err(reason) if !reason.contains("(draining,") => Err(reason),
@@ -117,7 +117,7 @@ async fn worker_of(client: &Client) -> Result<u32, String> {
     pid.ok_or_else(|| "its status names no worker".to_owned())
 }
 
-/// Reads the first key of the first bucket, where there is one.
+/// Reads the first key of the first bucket, if there is one.
 async fn read_something(client: &Client) -> Result<(), String> {
     let text = |document: &Value, at: &str| document.pointer(at).and_then(Value::as_str).map(str::to_owned);
     let Some(bucket) = text(&document(client, "/v1/buckets").await?, "/buckets/0/name") else { return Ok(()) };
@@ -131,7 +131,7 @@ async fn read_something(client: &Client) -> Result<(), String> {
     if status.is_server_error() { Err(format!("reading a key fails: {status}")) } else { Ok(()) }
 }
 
-/// Requests for values that were answered, and those of them with an error, from `/metrics`.
+/// The answered requests for values, and the errors among them, from `/metrics`.
 fn answers(metrics: &str) -> (u64, u64) {
     let mut counts = (0, 0);
     let of_values = |line: &&str| line.starts_with("ringfort_requests_total{") && !line.contains("\"other\"");
