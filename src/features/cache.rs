@@ -1,5 +1,5 @@
-//! The cache service gives results while their sources are unchanged, and one ticket at a time for a missing one.
-//! [`ringfort_proto::cache`] has the rules, [`leases`] lets the other callers wait, and [`drops`] ends tickets.
+//! The cache serves results while their sources are unchanged, and issues one ticket at a time for a missing result.
+//! [`ringfort_proto::cache`] has the rules, [`leases`] makes the other callers wait, and [`drops`] invalidates tickets.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -48,7 +48,7 @@ pub struct Cache {
     outdated: AtomicU64,
 }
 
-/// A result and its sources, all of which the caller reaches.
+/// A request for a result and its sources, all of which the caller may access.
 pub struct Question {
     bucket: String,
     id: Key,
@@ -71,7 +71,6 @@ pub struct Basis {
     last_drop: Option<LastDrop>,
 }
 
-/// A result as it is served.
 pub struct Found {
     pub content_type: String,
     pub coding: String,
@@ -106,8 +105,8 @@ impl Cache {
         }
     }
 
-    /// # Errors
-    /// A source is out of the caller's reach, there are too many, there is no such bucket, or an update is not finished.
+    /// Fails if the caller may not read a source, there are too many, the bucket is missing, or an update is
+    /// unfinished.
     pub async fn question(
         &self,
         caller: &Caller,
@@ -139,10 +138,7 @@ impl Cache {
         Ok(Question { may_compute, bucket, id, key: index_key, sources })
     }
 
-    /// The question that a ticket was given for, and its basis then.
-    ///
-    /// # Errors
-    /// As [`Self::question`]; it is no ticket for this result.
+    /// Decodes a ticket into its request and the basis at that time. Also fails if it was not issued for this result.
     pub async fn redeem(
         &self,
         caller: &Caller,
@@ -201,10 +197,7 @@ impl Cache {
         })
     }
 
-    /// Answers without waiting for a computation.
-    ///
-    /// # Errors
-    /// Of a read.
+    /// Returns without waiting for a computation.
     pub async fn look_up(&self, question: &Question) -> Result<Lookup, NodeError> {
         let job = match self.read(question).await? {
             ControlFlow::Break(hit) => return Ok(hit),
@@ -223,7 +216,7 @@ impl Cache {
             ControlFlow::Break(hit) => hit,
             ControlFlow::Continue(_) if !question.may_compute => Lookup::Miss(None),
             ControlFlow::Continue(basis) => {
-                // Only one more try, or sources that change all the time would keep this caller here.
+                // Try only once more, or constantly changing sources would keep this caller looping.
                 let job = question.job(basis);
                 if !is_unchanged && !self.ask(question, job, Ask::Take).await? {
                     return Ok(Lookup::Computing(job));
@@ -236,10 +229,7 @@ impl Cache {
         })
     }
 
-    /// Stores the result of a ticket. None if its sources have changed, or it was dropped.
-    ///
-    /// # Errors
-    /// Of a read or a write.
+    /// Stores the result of a ticket. Returns `None` if its sources have changed or it was dropped.
     pub async fn store(
         &self,
         (question, basis): (Question, Basis),

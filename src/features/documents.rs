@@ -1,5 +1,5 @@
-//! The document service answers from this node's copy of the control state, by the cluster's time. So each node changes over
-//! to a staged version by itself. [`ringfort_proto::documents`] has the rules.
+//! The document service answers from this node's copy of the control state and the cluster's time, so each node
+//! switches to a staged version by itself. [`ringfort_proto::documents`] has the rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,10 +35,9 @@ pub mod view;
 
 /// Each seal is a command of the control group, and any reader may cause one.
 const SEAL_EVERY: Duration = Duration::from_secs(1);
-/// How often a node with a staged version looks at the clock, which may jump.
+/// How often a node with a staged version checks the clock, which may jump.
 const CLOCK_POLL_MS: u64 = 250;
 
-/// Stores documents, and says which version is in force.
 pub struct DocumentService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -47,13 +46,13 @@ pub struct DocumentService {
     stopping: Stopping,
     data_dir: PathBuf,
     served: Mutex<Served>,
-    /// When this node last asked for a seal, and whether it got it. Held while it asks.
+    /// When this node last requested a seal, and whether it succeeded. Locked during the request.
     last_seal: tokio::sync::Mutex<Option<(std::time::Instant, bool)>>,
     /// The routing table that was used last, by the hash of its text.
     table: Mutex<Option<([u8; 32], Arc<Table>)>>,
 }
 
-/// What holds at one moment.
+/// The version in force at one moment.
 #[derive(Debug, Clone)]
 pub struct InForce {
     /// None before the first version, and after a removal.
@@ -64,7 +63,7 @@ pub struct InForce {
     pub is_final: bool,
 }
 
-/// When a new version holds, and what its author has seen.
+/// When a new version takes effect, and the version that it is based on.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Terms {
     pub from_ms: Option<u64>,
@@ -77,7 +76,6 @@ fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
     caller.check(if name == routes::NAME { Need::ReadRoutes } else { Need::ReadValues })
 }
 
-/// What it takes to change a document.
 #[must_use]
 pub fn need_to_change(name: &str) -> Need {
     if name == routes::NAME { Need::Routes } else { Need::Data }
@@ -110,7 +108,7 @@ impl DocumentService {
         self.all()
     }
 
-    /// The time that decides what is in force here. It never goes back over a version that this node has served.
+    /// The time that selects the version in force. It never goes back past a version that this node has served.
     fn now_ms(&self, documents: &Documents) -> u64 {
         let now_ms = self.cluster.time_ms();
         let due_ms = documents.unsealed().filter(|from_ms| *from_ms <= now_ms).max();
@@ -119,7 +117,8 @@ impl DocumentService {
         now_ms.max(documents.sealed_ms).max(served.from_ms)
     }
 
-    /// The same, but a node that has just started first hears the other clocks where they could matter.
+    /// Like `now_ms`, but if a version is unsealed, a node that has just started first waits for the other nodes'
+    /// clocks.
     async fn settled_now_ms(&self, documents: &Documents) -> u64 {
         while !self.cluster.knows_time() && documents.unsealed().next().is_some() {
             sleep(Duration::from_millis(20)).await;
@@ -127,10 +126,7 @@ impl DocumentService {
         self.now_ms(documents)
     }
 
-    /// What is in force now, or at another moment.
-    ///
-    /// # Errors
-    /// [`NodeError::Forbidden`].
+    /// The version in force now, or at `at_ms`.
     pub async fn in_force(&self, caller: &Caller, name: &str, at_ms: Option<u64>) -> Result<InForce, NodeError> {
         check_read(caller, name)?;
         let mut documents = self.all_with(name).await;
@@ -166,7 +162,7 @@ impl DocumentService {
         }
         if let Some((asked, was_sealed)) = *last {
             let rest = SEAL_EVERY.saturating_sub(asked.elapsed());
-            // Those who waited in line behind a failure do not each wait for their own.
+            // Callers that queued behind a failed attempt do not each make their own.
             if !was_sealed && !rest.is_zero() {
                 return;
             }
@@ -177,8 +173,8 @@ impl DocumentService {
         *last = Some((time::mono(), is_sealed));
     }
 
-    /// Returns when another version than `seen` is in force (None: any), the time is over, the caller loses access or the
-    /// node sends devices away.
+    /// Waits until a version other than `seen` is in force (`None`: any), the time is up, the caller loses access or
+    /// the node redirects devices.
     pub async fn changed(&self, caller: &Caller, name: &str, seen: Option<u64>, within: Duration) {
         let mut moved = self.control.moved();
         let change = async {
@@ -201,16 +197,11 @@ impl DocumentService {
         }
     }
 
-    /// One version by its number.
-    ///
-    /// # Errors
-    /// There is none.
     pub async fn version(&self, caller: &Caller, name: &str, number: u64) -> Result<Version, NodeError> {
         check_read(caller, name)?;
         Ok(self.all_with(name).await.named(name)?.version(number).ok_or_else(|| missing_version(name, number))?.clone())
     }
 
-    /// # Errors
     /// The body of an old version needs a read quorum.
     pub async fn body(&self, content: &Content) -> Result<Blob, NodeError> {
         if let Some(body) = &content.body {
@@ -230,7 +221,7 @@ impl DocumentService {
     ) -> Result<(u64, bool), NodeError> {
         caller.check(need_to_change(name))?;
         if self.control.state().recoveries() > 0 {
-            // Only from that level on do the numbers jump over those that were lost.
+            // Only at this level do version numbers skip those lost in a recovery.
             self.control.try_level(caller, Level::TWO).await;
         }
         let Terms { from_ms, based_on } = terms;
@@ -245,10 +236,7 @@ impl DocumentService {
         Ok((same.ok_or(NodeError::Busy)?.number, false))
     }
 
-    /// Cancels a staged version.
-    ///
-    /// # Errors
-    /// [`NodeError`]; its time has come.
+    /// Cancels a staged version. Fails if it has already taken effect.
     pub async fn cancel(&self, caller: &Caller, name: &str, number: u64) -> Result<(), NodeError> {
         caller.check(need_to_change(name))?;
         let command = DocumentCommand::Cancel { name: name.to_owned(), number, at_ms: self.order_time_ms().await };

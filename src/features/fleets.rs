@@ -1,5 +1,5 @@
-//! Fleets: devices that each have a token of their own, which a factory signed. This lets them in, and keeps each to its
-//! rate. `proto::access::fleet` decides what a device reaches.
+//! Authenticates and rate-limits fleet devices, each of which has its own token signed by a factory.
+//! `proto::access::fleet` decides what a device may access.
 
 pub mod jwt;
 pub mod keys;
@@ -27,9 +27,9 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// Tokens whose check is remembered, about 17 MiB. Any other token costs one signature check.
+/// Verified tokens in the cache, about 17 MiB. Any other token costs one signature check.
 const REMEMBERED: usize = 16_384;
-/// Before a fleet's name where a token's name would stand. No token's name has a colon.
+/// Prefixes a fleet's name where it is used as a caller's name. No token's name has a colon.
 pub const NAME_PREFIX: &str = "fleet:";
 
 pub struct Fleets {
@@ -37,7 +37,7 @@ pub struct Fleets {
     keys: Keys,
     presence: Arc<Presence>,
     permits: Arc<Permits>,
-    /// By the hash of the token. A device that asks often stays in it, so its share and its pace are not forgotten.
+    /// By the hash of the token. A busy device stays cached, so its share and rate limit persist.
     checked: OnceLock<Cache<[u8; 32], Arc<Checked>>>,
     signatures: AtomicU64,
 }
@@ -48,10 +48,9 @@ struct Checked {
     share: Arc<Share>,
 }
 
-/// Why a device is not let in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShutOut {
-    /// For the device's developer.
+    /// A message for the device's developer.
     Invalid(String),
     Blocked,
     TooFast {
@@ -66,10 +65,7 @@ pub fn is_device_token(bearer: &str) -> bool {
     bearer.contains('.')
 }
 
-/// Counts a request that was let in as so many operations instead of one.
-///
-/// # Errors
-/// Other requests have used up the device's rate since.
+/// Charges an admitted request as `operations` requests. Fails if other requests have since used up the device's rate.
 pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
     let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else { return Ok(()) };
     share.admit_operations(operations).map_err(|wait_s| ShutOut::TooFast { rate: device.definition.rate, wait_s })
@@ -125,7 +121,7 @@ impl Fleets {
         self.checked.get()?.get(hash)
     }
 
-    /// The name of a token with a valid signature, and why it opens nothing, if so.
+    /// The name of a cached token with a valid signature, and why it is refused, if it is.
     pub fn recognise(&self, hash: &[u8; 32]) -> Option<(Arc<str>, Option<Lapse>)> {
         let checked = self.remembered(hash)?;
         Some((

@@ -1,4 +1,4 @@
-//! Indexes on fields: their definitions, how far each machine has built them, and the answers of this one as an owner.
+//! Indexes on fields: their definitions, each machine's build progress, and this machine's responses as an owner.
 //! [`query`] finds keys, and `proto::kv::index` explains how.
 
 pub mod query;
@@ -37,7 +37,7 @@ use ringfort_runtime::{Runtime, worker};
 /// Values that a new index is tried on.
 const TRIAL_VALUES: usize = 200;
 
-/// The partitions that a machine has built of each index, and why it cannot go on.
+/// The partitions that a machine has built of each index, and why it cannot continue.
 type Progress = (Vec<Partitions>, Option<String>);
 
 pub struct Indexes {
@@ -57,10 +57,10 @@ pub struct IndexView {
     pub definition: Definition,
     /// `ready` when each machine that answers has built it, else `building`.
     pub state: &'static str,
-    /// Of the slowest machine that answers.
+    /// The progress of the slowest machine that answers.
     pub percent: usize,
     pub machines: Vec<MachineView>,
-    /// Only in the answer to its definition.
+    /// Only in the response to the request that defines the index.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -77,7 +77,7 @@ pub struct MachineView {
 #[derive(Debug, Clone)]
 pub struct Defined {
     pub is_new: bool,
-    /// What it leaves out of the bucket's first values.
+    /// Warnings about the bucket's first values that the index leaves out.
     pub warnings: Vec<String>,
 }
 
@@ -94,7 +94,7 @@ impl Indexes {
         }
     }
 
-    /// Tells the store which indexes there are.
+    /// Keeps the store's list of indexes up to date.
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         let mut told = None;
@@ -140,7 +140,7 @@ impl Indexes {
         self.control.order(caller, Command::Schema(command)).await.map(drop)
     }
 
-    /// An index that another machine has just created is waited for.
+    /// Catches up if the index is missing, because another machine may have just created it.
     async fn find(&self, bucket: &str, name: &str) -> Result<(Bucket, Definition), NodeError> {
         let bucket = self.control.view_with(bucket).await?.named(bucket)?.clone();
         let known = || self.control.state().schema(bucket.id).indexes.get(name).cloned();
@@ -152,8 +152,6 @@ impl Indexes {
         Ok((bucket, definition))
     }
 
-    /// # Errors
-    /// There is no such bucket or index.
     pub async fn view(&self, bucket: &str, name: &str) -> Result<IndexView, NodeError> {
         self.find(bucket, name).await?;
         let found = self.views(bucket).await?.into_iter().find(|view| view.name == name);
@@ -161,9 +159,6 @@ impl Indexes {
     }
 
     /// The indexes of a bucket, with the progress of each machine.
-    ///
-    /// # Errors
-    /// There is no such bucket.
     pub async fn views(&self, bucket: &str) -> Result<Vec<IndexView>, NodeError> {
         let id = self.control.bucket_view(bucket).await?.id;
         let state = self.control.state();
@@ -239,7 +234,7 @@ impl Indexes {
         } else {
             IndexResponse::Without(foreign)
         };
-        // The rows of a partition that has moved may have gone under the search.
+        // If a partition has moved, its rows may have been removed during the search.
         if has_moved(&self.control.view(), version, partitions) { Err(Why::Stale) } else { Ok(found) }
     }
 

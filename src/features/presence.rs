@@ -1,5 +1,5 @@
-//! The presence service takes arrivals, renewals and departures. [`ringfort_proto::presence`] explains the parts, the
-//! [`sweeper`] does the background work, and [`view`] answers questions.
+//! The presence service handles arrivals, renewals and departures. [`ringfort_proto::presence`] explains the parts, the
+//! [`sweeper`] does the background work, and [`view`] serves queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +39,6 @@ pub mod view;
 /// Locks that the ids of a bucket share.
 const STRIPES: usize = 2048;
 
-/// Knows which ids are online.
 pub struct Presence {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -100,7 +99,7 @@ impl Presence {
         }
     }
 
-    /// Starts a keeper for each bucket with presence, until the node stops.
+    /// Starts a sweeper for each bucket with presence, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         loop {
@@ -114,7 +113,7 @@ impl Presence {
         }
     }
 
-    /// None where nobody has ever been present.
+    /// `None` if the bucket has no presence.
     fn tracked(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<Tracked>> {
         let mut buckets = self.buckets.lock();
         let view = self.control.view();
@@ -138,7 +137,7 @@ impl Presence {
         Some(tracked)
     }
 
-    /// The same by name. The first arrival may have happened at another node a moment ago.
+    /// Like `tracked`, by name. The first arrival may have just happened at another node.
     async fn find(self: &Arc<Self>, bucket: &str) -> Result<Option<Arc<Tracked>>, NodeError> {
         let id = self.control.view_with(bucket).await?.named(bucket)?.id;
         if self.tracked(id).is_none() {
@@ -158,10 +157,8 @@ impl Presence {
         find()?.ok_or(NodeError::Busy)
     }
 
-    /// Keeps an id present for `ttl_ms` from now. Returns whether that took a write.
-    ///
-    /// # Errors
-    /// Of a write; the TTL is out of range, or a limit is reached.
+    /// Keeps an id present for `ttl_ms` from now. Returns whether that took a write. Fails if the TTL is out of range
+    /// or a limit is reached.
     pub async fn renew(
         self: &Arc<Self>,
         caller: &Caller,
@@ -198,14 +195,11 @@ impl Presence {
     }
 
     /// Ends the presence of an id at all nodes.
-    ///
-    /// # Errors
-    /// Of a write.
     pub async fn sign_off(self: &Arc<Self>, bucket: &str, id: &str) -> Result<(), NodeError> {
         let Some(tracked) = self.find(bucket).await? else { return Ok(()) };
         let rows = Box::pin(self.fulfil(&tracked, id, Wish::Remove)).await?.unwrap_or_default();
         self.signed_off(tracked.bucket, id);
-        // The watch tells them too, but a renewal that comes before it would write nothing.
+        // The watch also notifies them, but a renewal that arrives before it would write nothing.
         let others =
             rows.iter().map(|row| row.node).filter(|node| *node != self.cluster.who.node && self.cluster.is_up(*node));
         let notice = || Request::SignedOff { bucket: tracked.bucket, id: id.to_owned() };
@@ -213,7 +207,7 @@ impl Presence {
         Ok(())
     }
 
-    /// An id has departed, through this node or another.
+    /// Records a departure through this node or another.
     pub fn signed_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
         tracked.inspect(|tracked| tracked.table.lock().signed_off(id, now_ms()));
@@ -225,7 +219,7 @@ impl Presence {
         (!self.cluster.is_up(node)).then(|| now_ms().saturating_sub(heard_ms()))
     }
 
-    /// Reads the rows of an id, and writes if they need it. After a write it returns the rows from before.
+    /// Reads the rows of an id and writes them if needed. After a write it returns the previous rows.
     async fn fulfil(&self, tracked: &Tracked, id: &str, wish: Wish) -> Result<Option<Vec<Row>>, NodeError> {
         let key = tracked.index_key(id)?;
         let stored = self.keys.read_key(&key, None).await?.unwrap_or_default();

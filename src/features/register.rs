@@ -1,4 +1,5 @@
-//! The register service: programs take, save and let go of ids. [`ringfort_proto::register`] explains why only one can save.
+//! The register service: programs take, save and release ids. [`ringfort_proto::register`] explains why only one can
+//! save.
 
 mod health;
 mod programs;
@@ -46,15 +47,15 @@ pub struct Registers {
     counts: Mutex<Counts>,
 }
 
-/// Since this process began.
+/// Counts since this process began.
 #[derive(Debug, Clone, Default)]
 pub struct Counts {
     pub takes: u64,
-    /// Takes of ids whose holder had not let go.
+    /// Takes of ids that their holder had not released.
     pub takeovers: u64,
     pub saves: u64,
     pub refused: u64,
-    /// Refused states that gave way to newer ones of their id.
+    /// Refused states that were evicted by newer ones of their id.
     pub dropped: u64,
     /// The register of the last refused save, and its time by the steady clock.
     pub last_refused: Option<(String, u64)>,
@@ -71,12 +72,12 @@ pub enum Save {
     Saved {
         etag: String,
     },
-    /// With the present fence, and the name under which the state is kept.
+    /// Has the current fence, and the name under which the refused state is kept.
     Fenced {
         fence: u64,
         kept: String,
     },
-    /// The fence is the present one, but another save came in between. With the present ETag.
+    /// The fence is current, but another save came in between. Has the current ETag.
     Changed {
         etag: String,
     },
@@ -90,7 +91,7 @@ pub enum Release {
 
 /// An id as one read found it.
 struct Found {
-    /// From after the read, so that it knows the floor that goes with the row.
+    /// Taken after the read, so that it has the floor that goes with the row.
     view: Arc<View>,
     key: IndexKey,
     floor: u64,
@@ -123,7 +124,7 @@ fn put_json(value: &impl serde::Serialize) -> Action {
     Action::Put { content_type: "application/json".to_owned(), body, ttl_ms: None }
 }
 
-/// Ends the tries of a request whose row keeps changing.
+/// Ends the retries of a request whose row keeps changing.
 fn check_time(began_ms: u64) -> Result<(), NodeError> {
     if now_ms() < began_ms + time::millis(OPERATION_BUDGET) { Ok(()) } else { Err(NodeError::Busy) }
 }
@@ -170,10 +171,8 @@ impl Registers {
         }
     }
 
-    /// Gives an id to a life, unless another one that goes on holds it.
-    ///
-    /// # Errors
-    /// [`NodeError`]. The request may be repeated: a life that holds the id gets the same fence.
+    /// Gives an id to a `Life`, unless another that is still running holds it. Safe to retry: the holder gets the same
+    /// fence.
     pub async fn take(&self, caller: &Caller, name: &str, id: &Key, life: &Life) -> Result<Take, NodeError> {
         let began_ms = now_ms();
         let own = life.to_string();
@@ -206,10 +205,8 @@ impl Registers {
         }
     }
 
-    /// Saves under a fence. `if_match` keeps a delayed save of the same holder from replacing a newer one.
-    ///
-    /// # Errors
-    /// [`NodeError`], also if a refused state cannot be kept: the program then still has it.
+    /// Saves under a fence. `if_match` keeps a delayed save of the same holder from replacing a newer one. Fails if a
+    /// refused state cannot be kept, so that the program keeps it.
     pub async fn save(
         &self,
         caller: &Caller,
@@ -243,8 +240,7 @@ impl Registers {
         }
     }
 
-    /// # Errors
-    /// [`NodeError`]. The request may be repeated.
+    /// Safe to retry.
     pub async fn let_go(&self, name: &str, id: &Key, fence: u64, drops_state: bool) -> Result<Release, NodeError> {
         let began_ms = now_ms();
         loop {
@@ -282,7 +278,7 @@ impl Registers {
         }
     }
 
-    /// It comes before the change, and names the id by its hash: ids may tell of people.
+    /// Runs before the change. It names the id by its hash, because ids may identify people.
     async fn audit(&self, caller: &Caller, does: &str, name: &str, id: &Key) -> Result<(), NodeError> {
         let hash = ring::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
         let words = format!("{does} in register `{name}` (id {hash:016x})");

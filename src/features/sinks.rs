@@ -53,12 +53,11 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_store::partition::open::DiskStore;
 
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
-/// For an answer of another node.
+/// The timeout for a response from another node.
 const ASK_BUDGET: Duration = Duration::from_secs(5);
-/// Quorum reads or writes that one job has under way.
+/// Concurrent quorum reads or writes per job.
 const AT_ONCE: usize = 256;
 
-/// Defines sinks and delivers their changes.
 pub struct SinkService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -78,7 +77,7 @@ pub struct SinkService {
     leasing: tokio::sync::Mutex<()>,
     /// Why the last request of each push sink failed.
     errors: Mutex<BTreeMap<String, String>>,
-    /// As of the keeper's last look, for alarms and metrics.
+    /// The tracker's last count, for alarms and metrics.
     status: Mutex<Status>,
     delivered: AtomicU64,
     failed_requests: AtomicU64,
@@ -117,10 +116,7 @@ pub fn may_define(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }
 
-/// Hides the cluster's own sinks from requests.
-///
-/// # Errors
-/// As if there were no such sink.
+/// Hides the cluster's internal sinks by reporting them as not found.
 pub fn check_name(name: &str) -> Result<(), NodeError> {
     if name.starts_with('~') {
         Err(Reason::NotFound.because(format!("there is no sink `{name}`")).into())
@@ -182,8 +178,7 @@ impl SinkService {
         Ok(Defined { is_new, secret: made })
     }
 
-    /// # Errors
-    /// [`NodeError`]; a 409 for a removal that would lose changes.
+    /// A removal that would lose changes fails with 409, unless it accepts the loss.
     pub async fn act(&self, caller: &Caller, name: &str, action: SinkAction) -> Result<(), NodeError> {
         let (_, feeds) = self.find(name).await?;
         if action == (SinkAction::Remove { accept_loss: false }) {
@@ -266,7 +261,7 @@ impl SinkService {
         nodes.into_iter().zip(answers).collect()
     }
 
-    /// Answers a node, also this one.
+    /// Handles a request from another node or this one.
     pub async fn answer(&self, request: SinkRequest) -> SinkResponse {
         if !self.is_ready().await {
             return SinkResponse::NotNow;
@@ -303,7 +298,8 @@ impl SinkService {
         }
     }
 
-    /// Whether this node can speak for its logs. The first sink is loaded a moment after it is made.
+    /// Whether this node's backlog is loaded and it is serving. Waits briefly, because the first sink loads just after
+    /// it is created.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
             if self.is_loaded.load(Ordering::Acquire) {

@@ -71,7 +71,7 @@ impl SiteService {
         }
     }
 
-    /// What a purge must leave alone, of the buckets that this node owns. Blocks.
+    /// The keys that a purge must keep, in the buckets that this node owns. Blocks.
     pub fn unsent(&self, partition: PartitionId) -> Unsent {
         let view = self.control.view();
         let me = self.cluster.who.node;

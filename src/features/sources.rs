@@ -28,7 +28,6 @@ mod mirror;
 mod run;
 pub mod view;
 
-/// Defines and runs sources.
 pub struct Sources {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -88,10 +87,8 @@ impl Sources {
         self.control.order_in_words(caller, format!("{verb} source `{name}`"), command).await.map(drop)
     }
 
-    /// Lets a mirror follow the file with this SHA-256, and starts a run.
-    ///
-    /// # Errors
-    /// A 409 unless the mirror holds that very file back.
+    /// Lets a mirror apply the file with this SHA-256, and starts a run. Fails with 409 unless the mirror is holding
+    /// back exactly that file.
     pub async fn approve(&self, caller: &Caller, name: &str, sha256: &str) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
         self.state_with(name).await?;

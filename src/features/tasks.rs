@@ -44,7 +44,6 @@ pub mod view;
 /// Workers that wait at one node: a quarter of its requests, so that devices still get in.
 const TASK_WAITERS_MAX: usize = 256;
 
-/// Defines, schedules and runs tasks.
 pub struct TaskService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -59,11 +58,10 @@ pub struct TaskService {
     /// Schedules the tasks that run on each node.
     local: Dispatcher,
     waiters: Semaphore,
-    /// Read by each call to a program while it lasts.
+    /// Each call to a program holds a read lock.
     calls: RwLock<()>,
 }
 
-/// What an operator does to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskAction {
     Run,
@@ -73,10 +71,7 @@ pub enum TaskAction {
 }
 
 impl TaskAction {
-    /// By the last word of its route.
-    ///
-    /// # Errors
-    /// [`NodeError::NotFound`].
+    /// Parses the last segment of a route.
     pub fn named(word: &str) -> Result<Self, NodeError> {
         match word {
             "run" => Ok(Self::Run),
@@ -130,8 +125,8 @@ impl TaskService {
         Ok(self.order(caller, command).await? == Applied::Made)
     }
 
-    /// Makes a task of a backup, with fences above those that the lost cluster gave out after the backup.
-    /// A task that is there already, as that of an `alone` that started first, gets only the fences.
+    /// Restores a task, with fences above those that the lost cluster issued after the backup. An existing task, such
+    /// as that of an `alone` that started first, gets only the fences.
     pub async fn restore(&self, caller: &Caller, name: &str, saved: &SavedTask) -> Result<(), NodeError> {
         let known = self.control.state().tasks.all.get(name).map(|task| task.definition.clone());
         let is_paused = saved.paused && known.is_none();
@@ -143,10 +138,7 @@ impl TaskService {
         if is_paused { self.act(caller, name, TaskAction::Pause).await } else { Ok(()) }
     }
 
-    /// Makes the task of `ringfort alone` where it is missing.
-    ///
-    /// # Errors
-    /// [`NodeError`]; a task with a schedule stays as it is.
+    /// Creates the task of `ringfort alone` if it is missing. Fails if a task with a schedule has that name.
     pub async fn ensure_always(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         if !self.control.state().tasks.named(name).is_ok_and(|task| task.definition.is_always()) {
             self.put(caller, name, &Document::always()).await?;
@@ -177,7 +169,7 @@ impl TaskService {
         let _at_the_next_poll = local.follow(cluster.tasks(), self.cluster.time_ms()).await;
     }
 
-    /// Begins a try for a worker; none where there was none within `wait`.
+    /// Begins a try for a worker. Returns `None` if none is due within `wait`.
     pub async fn take(&self, name: &str, life: Life, wait: Duration) -> Result<Option<Lease>, NodeError> {
         let place = (!wait.is_zero()).then(|| self.waiters.try_acquire());
         let _place = place.transpose().map_err(|_full| NodeError::Busy)?;
@@ -218,29 +210,22 @@ impl TaskService {
         Ok(None)
     }
 
-    /// Renews a try.
-    ///
-    /// # Errors
-    /// [`TaskError::Fenced`] where it is over, and others.
+    /// Renews a try. Fails with [`TaskError::Fenced`] if it is over.
     pub async fn beat(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
         let request = TaskRequest::Beat { name: name.to_owned(), fence };
         let response = self.ask_scheduler(self.dispatcher_of(name), request).await?;
         if let TaskResponse::Lease(lease) = response { Ok(lease) } else { Err(no_scheduler()) }
     }
 
-    /// Records the end of a try; the same report again changes nothing.
-    ///
-    /// # Errors
-    /// [`TaskError::Fenced`] where it was taken away, and others.
+    /// Records the end of a try. Repeating the report changes nothing. Fails with [`TaskError::Fenced`] if the try was
+    /// taken away.
     pub async fn end_try(&self, name: &str, fence: u64, outcome: Outcome, note: &str) -> Result<(), NodeError> {
         let end = End::new(outcome, note, self.cluster.time_ms());
         self.dispatcher_of(name).commit(Change::Report { fence, end }.of(name)).await
     }
 
-    /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by task.
-    ///
-    /// # Errors
-    /// [`TaskError::NameTaken`], and others.
+    /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by task. May fail with
+    /// [`TaskError::NameTaken`].
     pub async fn beat_program(
         &self,
         life: Life,
@@ -321,7 +306,6 @@ impl TaskService {
         TaskResponse::NotReady
     }
 
-    /// Answers another node.
     pub async fn answer(&self, request: TaskRequest) -> TaskResponse {
         self.dispatch(&self.shared, request).await
     }

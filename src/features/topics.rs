@@ -12,14 +12,14 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 
-/// So far ahead is the time on disk. A busy node writes it once in this time, and a restart takes about as long.
+/// How far ahead the time on disk is. A busy node writes it once per this interval, and a restart takes about as long.
 const AHEAD_MS: u64 = 1000;
 
 pub struct Topics {
     cluster: Arc<Cluster>,
     dir: PathBuf,
     sequence: tokio::sync::Mutex<Sequence>,
-    /// What the file says. It is locked while the file is written, also if the request is dropped meanwhile.
+    /// The time in the file. It stays locked while the file is written, even if the request is dropped.
     until_ms: Arc<Mutex<u64>>,
 }
 
@@ -35,9 +35,6 @@ impl Topics {
     }
 
     /// A key with the cluster's time, so that one wrong clock among several has no effect.
-    ///
-    /// # Errors
-    /// The disk fails.
     pub async fn next_name(&self) -> Result<String, NodeError> {
         let mut sequence = self.sequence.lock().await;
         let (name, ms) = sequence.next(self.cluster.time_ms(), draw());

@@ -33,7 +33,7 @@ pub mod waiter;
 /// Buckets that the clients of one node watch. Each has a poll open at every owner.
 const WATCHED_BUCKETS_MAX: usize = 64;
 
-/// Tells this node's clients of changes anywhere in the cluster.
+/// Notifies this node's clients of changes anywhere in the cluster.
 pub struct Watches {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -44,9 +44,8 @@ pub struct Watches {
     resets: AtomicU64,
 }
 
-/// One watched bucket.
 struct Watched {
-    /// Random: numbers of events mean something only within it.
+    /// Random. Event numbers are valid only together with this id.
     id: u64,
     bucket: BucketId,
     clients: Mutex<Clients>,
@@ -57,7 +56,7 @@ struct Watched {
 #[derive(Default)]
 struct Clients {
     audience: Audience<Arc<event::Change>, watch::Sender<()>>,
-    /// For each key that requests wait for: what the driver read of it last.
+    /// The driver's last read of each key that requests wait for.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
     /// When the last of those requests ended.
     waited_ms: u64,
@@ -120,17 +119,14 @@ impl Watches {
             && now_ms >= clients.waited_ms + ringfort_proto::watch::audience::LINGER_MS;
         if is_gone || is_idle {
             buckets.remove(&watched.bucket);
-            // That closes every signal, which is how the clients hear of it.
+            // This closes every signal, which notifies the clients.
             *clients = Clients::default();
         }
         is_gone || is_idle
     }
 
-    /// Returns when this node no longer serves a caller that waits: with an error if it has lost its access, without one if it
-    /// should go to another node.
-    ///
-    /// # Errors
-    /// [`NodeError::Forbidden`], [`NodeError::NotAMember`].
+    /// Waits until this node stops serving a waiting caller. Returns `Ok` if the caller should go to another node, and
+    /// `Forbidden` or `NotAMember` if it has lost access.
     pub async fn dismissed(&self, caller: &Caller) -> Result<(), NodeError> {
         let mut moved = self.control.moved();
         loop {

@@ -1,5 +1,5 @@
-//! A drop ends the tickets that were given before it. It first writes a marker and then deletes the result. A store reads the
-//! marker before and after its write. So whichever way they meet, one of them removes the outdated result.
+//! A drop invalidates earlier tickets. It first writes a marker and then deletes the result. A store reads the marker
+//! before and after its write. So in any interleaving, one of them removes the outdated result.
 
 use super::{Basis, Cache, Question};
 use ringfort_base::codec::Blob;
@@ -25,8 +25,8 @@ impl Cache {
         }
     }
 
-    /// The bucket of markers for the results of this bucket. They need a majority, which a bucket with `r + w ≤ n` has chosen
-    /// to do without.
+    /// The bucket of markers for this bucket's results. `None` if `r + w ≤ n`, because markers need a majority and such
+    /// a bucket has opted out of that.
     fn markers(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
@@ -61,17 +61,14 @@ impl Cache {
         was_dropped
     }
 
-    /// Another node may have added their bucket a moment ago.
+    /// Another node may have just added the bucket of markers.
     async fn learn_of_markers(&self) {
         if !self.control.state().buckets.contains_key(DROPS_BUCKET) {
             self.control.catch_up_if_possible().await;
         }
     }
 
-    /// Deletes a result, and ends the tickets that were given for it.
-    ///
-    /// # Errors
-    /// Of a write. Repeat the drop then.
+    /// Deletes a result and invalidates its tickets. Retry after an error.
     pub async fn drop_result(&self, caller: &Caller, (bucket, id): (String, Key)) -> Result<(), NodeError> {
         let marker = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
         self.learn_of_markers().await;
@@ -84,7 +81,7 @@ impl Cache {
             Some(markers) => Box::pin(self.keys.put_internal(&view, &markers, &marker, mark)).await,
             None => Ok(()),
         };
-        // Also without the marker: a full disk refuses that, but takes a delete.
+        // Delete even if the marker failed: a full disk refuses the marker but accepts a delete.
         self.keys.put(&bucket, id, Action::Delete, WriteOptions::default()).await?;
         marked.map_err(|_tickets_stay_valid| NodeError::OutcomeUnknown { acked_by: Vec::new() })
     }

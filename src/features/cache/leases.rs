@@ -1,5 +1,5 @@
-//! The first live owner of a result keeps the lease of its computation. The callers of one node wait in a line, of which
-//! only the first asks that owner.
+//! The first live owner of a result holds the lease for its computation. The callers on one node queue up, and only the
+//! first one asks that owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
-/// How long an owner holds [`Ask::Await`]. The caller then looks for changed sources and for a lease that is over.
+/// How long an owner holds [`Ask::Await`]. The caller then checks for changed sources and an expired lease.
 const AWAIT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct Line {
     over: Notify,
 }
 
-/// A place in a line. The last one takes the line away.
+/// A caller in a queue. The last one to leave removes the queue.
 struct InLine<'c> {
     cache: &'c Cache,
     job: Job,
@@ -43,7 +43,7 @@ impl Drop for InLine<'_> {
 }
 
 impl Cache {
-    /// As the owner of a lease. Returns whether it was free.
+    /// Handles a lease request as the owner. Returns whether the lease was free.
     pub async fn answer(&self, job: Job, ask: Ask) -> bool {
         let signal = self.released.get(usize::from(job.0.to_le_bytes()[0]) % self.released.len());
         let released = signal.map(Notify::notified);
@@ -74,10 +74,7 @@ impl Cache {
         let _else_it_ends_by_the_clock = self.ask(question, job, Ask::Release).await;
     }
 
-    /// Waits for the result of a job, or for the turn to compute it. After `wait` it is still [`Lookup::Computing`].
-    ///
-    /// # Errors
-    /// Of a read.
+    /// Waits for the result of a job, or for the turn to compute it. Returns [`Lookup::Computing`] on timeout.
     pub async fn wait(&self, question: &Question, mut job: Job, wait: Duration) -> Result<Lookup, NodeError> {
         let until = Instant::now() + wait;
         loop {
@@ -113,7 +110,7 @@ impl Cache {
             let lookup = self.look_up(question).await?;
             match lookup {
                 Lookup::Computing(job) if job == place.job => continue,
-                // The others wait on, now for this caller.
+                // This caller got the ticket, so the others keep waiting.
                 Lookup::Miss(Some(_)) => {}
                 Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(None) => place.line.over.notify_waiters(),
             }

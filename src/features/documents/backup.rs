@@ -45,8 +45,8 @@ impl DocumentService {
         })
     }
 
-    /// Appends a version behind the one numbered `previous`, unless an earlier attempt has. False: this cluster has another
-    /// document of that name, which stays.
+    /// Appends a version after the one numbered `previous`, unless an earlier attempt did. Returns false, and changes
+    /// nothing, if this cluster has another document of that name.
     pub async fn restore(&self, caller: &Caller, saved: SavedVersion, previous: u64) -> Result<bool, NodeError> {
         let SavedVersion { document: name, number, from_ms, made_ms, sealed_ms, author, staged, cancelled, content } =
             saved;

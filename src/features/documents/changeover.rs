@@ -1,5 +1,5 @@
-//! The background work for documents: it notes and seals each changeover, and moves old bodies out of the control state.
-//! Without a staged version or an old body it sets no timer.
+//! The background work for documents: it records and seals each version switch, and moves old bodies out of the control
+//! state. Without a staged version or an old body it sets no timer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,6 @@ use ringfort_store::documents::Served;
 const RETRY: Duration = Duration::from_secs(2);
 
 impl DocumentService {
-    /// Works until the node stops.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
             _ = Box::pin(async { tokio::join!(self.keep_served(), self.keep_history()) }) => {}
@@ -57,7 +56,7 @@ impl DocumentService {
         worker::block(DOING, write).await
     }
 
-    /// Only the leader of the control group does this, to save the others the same commands.
+    /// Only the leader of the control group does this, to avoid duplicate commands.
     async fn keep_history(&self) {
         let mut moved = self.control.moved();
         loop {

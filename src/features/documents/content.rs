@@ -24,10 +24,8 @@ fn invalid(text: impl Into<String>) -> NodeError {
     Reason::Invalid.because(text).into()
 }
 
-/// Makes the content of a version. `may_be_empty` confirms an empty body, or a table without rules.
-///
-/// # Errors
-/// It says JSON and is none, is too large or empty, or is a routing table with a bad rule.
+/// Builds the content of a version. `may_be_empty` allows an empty body, or a table without rules. Fails on invalid
+/// JSON, an oversized body or a bad routing rule.
 pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Result<Content, NodeError> {
     check_content_type(sent_type)?;
     let essence = sent_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
@@ -39,7 +37,7 @@ pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Re
         (sent_type, json(sent)?)
     } else if !["", "application/x-www-form-urlencoded"].contains(&essence.as_str()) {
         (sent_type, sent.to_vec())
-    // Whoever sends a file with curl names one of those two without knowing it.
+    // curl users send one of those two types without meaning to, so detect the real one.
     } else if let Ok(text) = json(sent) {
         (JSON, text)
     } else {

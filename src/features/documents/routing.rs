@@ -9,9 +9,6 @@ use ringfort_runtime::error::NodeError;
 
 impl DocumentService {
     /// The table in force with its version. It needs no other node.
-    ///
-    /// # Errors
-    /// As [`Self::table_of`].
     pub async fn current_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
         let documents = self.all();
         let now_ms = self.settled_now_ms(&documents).await;
@@ -32,8 +29,6 @@ impl DocumentService {
         Ok(Some((number, table)))
     }
 
-    /// # Errors
-    /// As [`Self::body`].
     pub async fn table_of(&self, content: &Content) -> Result<Table, NodeError> {
         Table::parse(&self.body(content).await?.0).map_err(|detail| NodeError::Corrupt { detail })
     }

@@ -85,7 +85,7 @@ impl DocumentView {
 }
 
 impl DocumentService {
-    /// All documents by name, also removed ones.
+    /// All documents by name, including removed ones.
     #[must_use]
     pub fn views(&self) -> Vec<DocumentView> {
         let documents = self.all();
@@ -93,21 +93,17 @@ impl DocumentService {
         documents.all.iter().map(|(name, document)| DocumentView::new(name, document, now_ms)).collect()
     }
 
-    /// Looking must not make a node that has not heard the other clocks yet change over.
+    /// Viewing must not switch versions on a node that does not know the cluster's time yet.
     fn shown_now_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.knows_time() { self.now_ms(documents) } else { documents.sealed_ms }
     }
 
-    /// # Errors
-    /// There is no such document.
     pub async fn view(&self, caller: &Caller, name: &str) -> Result<DocumentView, NodeError> {
         check_read(caller, name)?;
         let documents = self.all_with(name).await;
         Ok(DocumentView::new(name, documents.named(name)?, self.settled_now_ms(&documents).await))
     }
 
-    /// # Errors
-    /// There is no such document.
     pub async fn versions(
         &self,
         caller: &Caller,
@@ -126,10 +122,8 @@ impl DocumentService {
         Ok(VersionsView { next: versions.last().map(|last| last.version).filter(|last| Some(*last) > first), versions })
     }
 
-    /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the one that it replaces.
-    ///
-    /// # Errors
-    /// There is no such version, or its body cannot be read now.
+    /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the one that it
+    /// replaces.
     pub async fn diff(
         &self,
         caller: &Caller,

@@ -20,7 +20,7 @@ use ringfort_proto::control::State;
 const AUDIENCE: &str = "ringfort";
 /// A factory's clock may be ahead by this much.
 const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
-/// One answer for both, so that a stranger learns no names of fleets.
+/// One message for an unknown fleet and a bad signature, so that it reveals no fleet names.
 const FOREIGN: &str = "no key of the fleet in `iss` has signed this token";
 
 #[derive(Serialize, Deserialize)]
@@ -169,8 +169,7 @@ pub struct Factory {
 }
 
 impl Factory {
-    /// # Errors
-    /// For people. It never quotes the key.
+    /// The error message never quotes the key.
     pub fn new(private_pem: &[u8]) -> Result<Self, String> {
         install_provider();
         let der = keys::read_private(private_pem)?;
@@ -185,8 +184,7 @@ impl Factory {
         Ok(Self { header: Header::new(pair.algorithm()), key, public })
     }
 
-    /// # Errors
-    /// The id breaks its rule.
+    /// Fails if the id is invalid.
     pub fn token(&self, fleet: &str, id: &str, expires_ms: Option<u64>) -> Result<String, String> {
         fleet::check_id(id)?;
         let claims = Claims {

@@ -28,10 +28,7 @@ fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
-/// All keys in a text.
-///
-/// # Errors
-/// For people. It never quotes the text.
+/// Parses all keys in a text. The error message never quotes the text.
 pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, String> {
     let text = ascii(text);
     if text.contains("PRIVATE KEY") {
@@ -70,9 +67,6 @@ pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, S
 }
 
 /// A new private Ed25519 key.
-///
-/// # Errors
-/// The kernel has no entropy.
 pub fn generate() -> io::Result<Redacted<String>> {
     Ok(Redacted::new(pem("PRIVATE KEY", &[ED25519_PRIVATE, &rng::array::<32>()?].concat())))
 }

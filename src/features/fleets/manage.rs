@@ -1,4 +1,4 @@
-//! Defines fleets, blocks their devices, and tells what the cluster has of one device.
+//! Defines fleets, blocks their devices, and shows what the cluster stores for one device.
 
 use std::ops::Bound;
 
@@ -18,7 +18,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// Of each part of a device. The list of the bucket has all.
+/// Keys shown for each part of a device. Listing the bucket shows all.
 const KEYS_SHOWN: usize = 20;
 
 /// A definition in JSON.
@@ -46,7 +46,7 @@ pub struct FleetView {
     #[serde(default)]
     pub volume: u64,
     pub blocked: usize,
-    /// Of patterns that open nothing now.
+    /// Warnings about patterns that currently grant no access.
     #[serde(default)]
     pub warnings: Vec<String>,
 }
@@ -59,7 +59,7 @@ pub struct DeviceView {
     pub parts: Vec<PartView>,
 }
 
-/// Where one pattern leads for a device.
+/// What one pattern covers for a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartView {
     pub bucket: String,
@@ -70,7 +70,7 @@ pub struct PartView {
     pub keys: Vec<KeyView>,
     pub more: bool,
     pub present: Vec<Present>,
-    /// Why its keys are not known.
+    /// Why its keys could not be listed.
     pub error: Option<String>,
 }
 
@@ -81,7 +81,7 @@ pub struct KeyView {
     pub written: String,
 }
 
-/// A line of a backup. A fleet's blocked ids fill as many as they need, and its definition stands in each.
+/// A line of a backup. A fleet's blocked ids may take several lines, and each repeats its definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedFleet {
     name: String,
@@ -152,23 +152,18 @@ impl Fleets {
         state.sections.fleets.iter().map(|(name, fleet)| FleetView::of(&state, name, fleet)).collect()
     }
 
-    /// It may have changed at another machine a moment ago.
+    /// Catches up first, because another machine may have just changed the fleet.
     async fn current(&self, name: &str) -> Result<Fleet, NodeError> {
         self.control.catch_up_if_possible().await;
         Ok(self.control.state().fleet(name)?.clone())
     }
 
-    /// # Errors
-    /// There is no such fleet.
     pub async fn view(&self, name: &str) -> Result<FleetView, NodeError> {
         let fleet = self.current(name).await?;
         Ok(FleetView::of(&self.control.state(), name, &fleet))
     }
 
     /// Creates a fleet or replaces its definition. Returns whether it is new.
-    ///
-    /// # Errors
-    /// A key or a pattern is wrong.
     pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
         if document.keys.is_empty() {
             return Err(Reason::Invalid
@@ -190,15 +185,12 @@ impl Fleets {
         Ok(applied == Applied::Made)
     }
 
-    /// # Errors
-    /// There is no such fleet.
     pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         self.current(name).await?;
         self.control.order(caller, Command::Fleet(FleetCommand::Remove { name: name.to_owned() })).await.map(drop)
     }
 
-    /// # Errors
-    /// There is no such fleet, an id breaks its rule, or the list is full; then no id is changed.
+    /// Changes all of the ids or none. Fails if one is invalid or the list is full.
     pub async fn set_blocked(
         &self,
         caller: &Caller,
@@ -213,9 +205,6 @@ impl Fleets {
     }
 
     /// A page of the blocked ids, and whether more follow.
-    ///
-    /// # Errors
-    /// There is no such fleet.
     pub async fn blocked(&self, name: &str, after: &str, limit: usize) -> Result<(Vec<String>, bool), NodeError> {
         let fleet = self.current(name).await?;
         let mut ids = fleet.blocked.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
@@ -223,9 +212,6 @@ impl Fleets {
     }
 
     /// Any valid id is a device, because the cluster keeps no list of them.
-    ///
-    /// # Errors
-    /// There is no such fleet, or the id breaks its rule.
     pub async fn device(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
         let Fleet { definition, blocked } = self.current(name).await?;
         fleet::check_id(id).map_err(|why| Reason::Invalid.because(why))?;
@@ -296,8 +282,8 @@ pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
     })
 }
 
-/// The commands that bring fleets back, and the fleets that are here already with keys. Their definition stays, and they get
-/// the blocks too.
+/// The commands that restore fleets, and the fleets that already exist with keys. Those keep their definition but get
+/// the saved blocks too.
 fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
     let mut commands = Vec::new();
     let mut kept = Vec::new();
@@ -307,7 +293,7 @@ fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand
         let definition = definition.parse()?;
         let known = state.fleet(name).ok().filter(|known| !known.definition.keys.is_empty());
         let put = |definition| FleetCommand::Put { name: name.clone(), definition };
-        // The keys come last, so that a blocked device is at no time let in.
+        // The keys come last, so that a blocked device is never admitted.
         if known.is_none() {
             commands.push(put(Definition { keys: Vec::new(), ..definition.clone() }));
             let needs_volume = bytes_per_hour > 0 || state.level().max(definition.level()) >= Level::TWO;
@@ -331,7 +317,7 @@ pub(crate) fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), N
     Ok(())
 }
 
-/// Brings fleets back. Returns those whose definition stays as it is here.
+/// Restores fleets. Returns those that keep their current definition.
 pub async fn restore(control: &Control, caller: &Caller, saved: &[SavedFleet]) -> Result<Vec<String>, NodeError> {
     let (commands, kept) = plan_restore(&control.state(), saved)?;
     for command in commands {

@@ -34,7 +34,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A page that is not full by then ends early.
 const PAGE_MS: u64 = 3000;
 
-/// A query as users give it.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     pub index: String,
@@ -42,9 +41,9 @@ pub struct Query {
     pub starts: Option<String>,
     pub from: Option<String>,
     pub before: Option<String>,
-    /// Of the keys.
+    /// The prefix of the keys.
     pub prefix: Vec<u8>,
-    /// [`Found::next`] of the page before.
+    /// [`Found::next`] of the previous page.
     pub after: Option<Vec<u8>>,
     pub reverse: bool,
     pub limit: usize,
@@ -77,21 +76,18 @@ struct Run<'r> {
     indexes: &'r Indexes,
     query: &'r Query,
     selection: Selection,
-    /// Of what is left, without its partitions.
+    /// The remaining search. Each request sets its own partitions.
     search: Search,
     began_ms: u64,
-    /// What owners could not tell.
+    /// The partitions that each owner could not serve.
     without: BTreeMap<NodeId, Partitions>,
     is_building: bool,
 }
 
 impl Indexes {
-    /// A page of the keys whose field fits, in the order of their values.
-    ///
-    /// # Errors
-    /// [`NodeError`]; a page is never incomplete.
+    /// A page of the keys whose field matches, in the order of their values. It fails instead of leaving keys out.
     pub async fn query(&self, bucket: &str, query: &Query) -> Result<Found, NodeError> {
-        // The index of `device.model` is called `device_model`, unless its maker named it.
+        // The index of `device.model` is called `device_model` by default.
         let of_field = ringfort_proto::control::schemas::name_for(&query.index);
         let (bucket, definition) = match self.find(bucket, &query.index).await {
             Err(missing @ NodeError::NotFound { .. }) if of_field != query.index => {
@@ -102,7 +98,7 @@ impl Indexes {
         let selection = query.selection(definition.of_type)?;
         let mut span = selection.span(if query.reverse { Way::Back } else { Way::Forward });
         query.after.iter().for_each(|after| span.pass(after));
-        // One more than are shown says whether there are more.
+        // One extra row shows whether there is another page.
         let prefix = Blob(query.prefix.clone().into());
         let limit = u32::try_from(query.limit + 1).unwrap_or(u32::MAX);
         let search =
@@ -130,7 +126,7 @@ impl Run<'_> {
     }
 
     async fn page(mut self) -> Result<Found, NodeError> {
-        // The cursor is always a candidate. Any other position could tell a limited token of keys outside its prefix.
+        // The cursor is always a candidate. Any other position could reveal keys outside a limited token's prefix.
         let mut found = Found::new(self.query.limit, self.query.with_values);
         let mut passed = None;
         loop {
@@ -177,7 +173,7 @@ impl Run<'_> {
         Ok((position, Some((Listed { key: key.as_bytes().to_vec(), size, at_ms }, object))))
     }
 
-    /// Asks other owners where one fails, and begins again where the layout has moved on.
+    /// Asks other owners if one fails, and starts over if the layout has changed.
     async fn candidates(&mut self) -> Result<Candidates, NodeError> {
         while self.left_ms() > 0 {
             let view = self.indexes.control.view();

@@ -13,7 +13,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
-/// A device takes the place of no younger presence. Each change is in the audit, so a loop over many buckets must be slow.
+/// A device cannot displace a bucket's presence that is younger than this. Each change is audited, so a loop over many
+/// buckets must be slow.
 const YOUNG_MS: u64 = 60_000;
 
 impl Tracked {

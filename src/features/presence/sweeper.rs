@@ -1,5 +1,5 @@
-//! The background work for one bucket with presence. It follows the rows into the roster and to the bucket's watchers, and
-//! removes the rows of ids that have fallen silent.
+//! The background work for one bucket with presence. It applies row changes to the roster, notifies the bucket's
+//! watchers, and removes the rows of ids that have stopped renewing.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
 /// Departures that are written at once. They share syncs, and leave room for the requests of devices.
 const DEPARTURES_AT_ONCE: usize = 128;
-/// A node that was cut off needs this long to hear all others again. Until then it would take them for lost.
+/// A node that was cut off needs this long to hear from all others again. Until then it would treat them as lost.
 const SETTLE_MS: u64 = 3000;
 
 impl Presence {
@@ -50,14 +50,14 @@ impl Presence {
     }
 
     fn failed(&self, error: &NodeError) {
-        // Ever more seldom: the alarms about quorums and disks name the cause.
+        // Log with exponential backoff, because the alarms about quorums and disks name the cause.
         if (self.failures.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
             tracing::warn!(%error, "presence is out of date; it tries again");
         }
     }
 
     async fn follow(&self, tracked: &Tracked) {
-        // The watchers of a bucket whose presence has only just begun have missed nothing but what is there now.
+        // If presence has only just begun, watchers have missed only the current rows.
         let mut is_new = tracked.rows >= self.first_new && tracked.roster.lock().is_none();
         loop {
             let error = match self.watches.follow(tracked.rows) {

@@ -17,7 +17,7 @@ use ringfort_proto::presence::{self, Row};
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
-/// A page that has skipped departed ids for so long ends early, before common clients give up.
+/// A page ends early after skipping departed ids for this long, before common clients time out.
 const PAGE_MS_MAX: u64 = 3000;
 
 /// One id that has not departed.
@@ -67,7 +67,7 @@ fn range(prefix: &str, after: &str) -> Range {
 }
 
 impl Presence {
-    /// The buckets in which somebody is or was present.
+    /// The buckets that have presence.
     #[must_use]
     pub fn bucket_names(&self) -> Vec<String> {
         let state = self.control.state();
@@ -76,8 +76,6 @@ impl Presence {
         used.map(|(name, _)| name.clone()).collect()
     }
 
-    /// # Errors
-    /// Of a read.
     pub async fn get(self: &Arc<Self>, bucket: &str, id: &str) -> Result<Option<Present>, NodeError> {
         let Some(tracked) = self.find(bucket).await? else { return Ok(None) };
         let stored = self.keys.read_key(&tracked.index_key(id)?, None).await?;
@@ -85,9 +83,6 @@ impl Presence {
     }
 
     /// With a `limit` of 0 it only counts.
-    ///
-    /// # Errors
-    /// Of a list.
     pub async fn list(
         self: &Arc<Self>,
         bucket: &str,

@@ -1,5 +1,5 @@
-//! What a node knows of the programs that hold ids. Only the control leader hears them, so the node keeps a recent copy of its
-//! list: look-ups and refused takes then cost the leader nothing.
+//! What a node knows of the programs that hold ids. Only the control leader receives their heartbeats, so the node
+//! caches its list. Lookups and refused takes then cost the leader nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use ringfort_runtime::error::NodeError;
 
 /// How long a copy of the list is used.
 const FRESH_MS: u64 = 250;
-/// Look-ups wait this long for a leader, and then go on with the old copy for [`AFTER_FAILURE_MS`].
+/// Lookups wait this long for a leader, and then use the old copy for [`AFTER_FAILURE_MS`].
 const ASK_WITHIN: Duration = Duration::from_millis(300);
 const AFTER_FAILURE_MS: u64 = 3000;
 
@@ -37,7 +37,7 @@ pub(super) struct Programs {
 #[derive(Default)]
 pub(super) struct Heard {
     at_ms: u64,
-    /// Each with the text of its life, and its silence at that time.
+    /// Each program with its `Life` as text, and how long it had been silent at `at_ms`.
     all: Vec<(String, Program, u64)>,
 }
 
@@ -56,7 +56,8 @@ impl Heard {
         Some(ProgramRef { name: enrolment.life.name.clone(), life: Some(life.to_owned()), url, silent_ms })
     }
 
-    /// The first program in the id's rendezvous order, beside its holder. The order goes by names, so a restart keeps it.
+    /// The first program in the id's rendezvous order other than its holder. The order uses names, so a restart keeps
+    /// it.
     pub(super) fn next(&self, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Option<ProgramRef> {
         let age_ms = now_ms() - self.at_ms;
         let seed = xxh3_64_with_seed(key.user_key(), 0);
@@ -76,7 +77,7 @@ impl Heard {
     }
 }
 
-/// Whether this copy of the control state can tell if a row's holder goes on. It may lack the enrolment.
+/// Whether this copy of the control state can tell if a row's holder is still running. It may lack the enrolment.
 pub(super) fn is_known(lives: &Lives, life: &str) -> bool {
     lives.get(life).is_some() || Life::parse("holder", life).is_ok_and(|life| lives.is_retired(&life))
 }
@@ -101,8 +102,8 @@ impl Programs {
         Arc::clone(&heard.0)
     }
 
-    /// Refuses a life that no heartbeat has given. An enrolment counts as a heartbeat, so a caller that may send none could
-    /// otherwise fill the list of programs.
+    /// Refuses a `Life` that no heartbeat has issued. An enrolment counts as a heartbeat, so a caller that may send
+    /// none could otherwise fill the list of programs.
     pub(super) async fn check_is_known(&self, life: &Life, text: &str) -> Result<(), NodeError> {
         if is_known(&self.control.state().tasks.lives, text) {
             return Ok(());
@@ -116,7 +117,7 @@ impl Programs {
         Err(NodeError::Forbidden(why.to_owned()))
     }
 
-    /// Returns when the control state has this life, which must be before any row names it.
+    /// Waits until the control state has this `Life`, which must happen before any row names it.
     pub(super) async fn enrol(&self, life: &Life, text: &str, register: BucketId) -> Result<(), NodeError> {
         let lives = self.control.state().tasks.lives.clone();
         if lives.is_enrolled(text, register) {
@@ -132,7 +133,7 @@ impl Programs {
         Ok(())
     }
 
-    /// For how long the holder of a row has been silent; none if its life is over, or ends with this.
+    /// How long the holder of a row has been silent. `None` if its `Life` is over, or this challenge ends it.
     pub(super) async fn challenge(&self, holder: &str) -> Result<Option<u64>, NodeError> {
         if !is_known(&self.control.state().tasks.lives, holder) {
             self.control.group.catch_up().await?;

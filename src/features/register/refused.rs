@@ -23,11 +23,11 @@ const PAGE_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedView {
-    /// Names it among those of its id.
+    /// Unique among the refused states of its id.
     pub name: String,
     pub id: Option<String>,
     pub id_b64: Option<String>,
-    /// The one that the save named.
+    /// The fence that the save used.
     pub fence: u64,
     /// The token or user.
     pub by: String,
@@ -85,7 +85,7 @@ impl Registers {
         Box::pin(self.keys.put_internal(&view, bucket, &Key::new(key_of(key.user_key(), name).into())?, action)).await
     }
 
-    /// Returns its name when it is on disk.
+    /// Stores a refused state durably and returns its name.
     pub(super) async fn keep(
         &self,
         key: &IndexKey,
@@ -132,8 +132,6 @@ impl Registers {
         Ok((found.into_iter().map(|(_, view)| view).collect::<Result<_, _>>()?, next))
     }
 
-    /// # Errors
-    /// [`NodeError::NotFound`] and others.
     pub async fn refused_state(&self, name: &str, id: &Key, kept: &str) -> Result<(RefusedView, Stored), NodeError> {
         let bucket = refused_bucket(self.index_key(name, id).await?.bucket());
         let missing = || NodeError::NotFound { what: "refused state", name: kept.escape_debug().to_string() };
@@ -145,11 +143,8 @@ impl Registers {
         Ok((RefusedView::of(kept, refused), state))
     }
 
-    /// Makes a refused state the present one, and keeps the one that it replaces. It frees the id, because the holder's
-    /// next save would undo it.
-    ///
-    /// # Errors
-    /// [`Refusal::ConditionFailed`] if the row is not that of `if_match`, and others.
+    /// Makes a refused state the current one, and keeps the one that it replaces. It frees the id, because the holder's
+    /// next save would undo it. Fails with [`Refusal::ConditionFailed`] if the row does not match `if_match`.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -178,8 +173,6 @@ impl Registers {
         }
     }
 
-    /// # Errors
-    /// [`NodeError::NotFound`] and others.
     pub async fn discard(&self, caller: &Caller, name: &str, id: &Key, kept: &str) -> Result<(), NodeError> {
         self.refused_state(name, id, kept).await?;
         self.audit(caller, "discards a refused state", name, id).await?;

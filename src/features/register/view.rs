@@ -15,13 +15,13 @@ use ringfort_proto::kv::strong::operation;
 use ringfort_proto::register::Row;
 use ringfort_proto::tasks::lives::Lives;
 
-/// Rows that one page of a filtered list looks at.
+/// The most rows that one page of a filtered list scans.
 const LOOK_AT_MAX: usize = 20_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdView {
     pub id: Option<String>,
-    /// Of an id that is not UTF-8.
+    /// Set for an id that is not UTF-8.
     pub id_b64: Option<String>,
     /// The latest one; 0 if the id was never taken.
     pub fence: u64,
@@ -29,7 +29,7 @@ pub struct IdView {
     pub holder: Option<ProgramRef>,
     pub since: Option<String>,
     pub next: Option<ProgramRef>,
-    /// Of the state.
+    /// The size of the state in bytes.
     pub size: Option<u64>,
     pub content_type: Option<String>,
 }
@@ -37,10 +37,10 @@ pub struct IdView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramRef {
     pub name: String,
-    /// Only of a holder. Whoever knows a life can send its heartbeats, and the next in line may be any program.
+    /// Set only for a holder. Anyone who knows a life can send its heartbeats, and the next in line may be any program.
     pub life: Option<String>,
     pub url: Option<String>,
-    /// None if the leader has not heard it lately.
+    /// None if the leader has had no recent heartbeat from it.
     pub silent_ms: Option<u64>,
 }
 

@@ -23,7 +23,7 @@ const HOURS_MAX: u64 = 92 * 24;
 const IDS_MAX: usize = 100_000;
 
 impl SinkService {
-    /// The hours between two times, in steps. A range that is too long is first cut to the life of the cluster.
+    /// The hours between two times, in steps. A range that is too long is first cut to the cluster's lifetime.
     pub(super) fn days(&self, from_ms: u64, to_ms: u64) -> Result<Vec<RangeInclusive<u64>>, NodeError> {
         if from_ms > to_ms {
             return Err(invalid("from", "it is after `to`"));
@@ -85,18 +85,15 @@ impl SinkService {
         Ok(all)
     }
 
-    /// The hours in which the sink had changes.
-    ///
-    /// # Errors
-    /// [`NodeError`]: a balance is complete or an error.
+    /// The hours in which the sink had changes. It fails instead of returning a partial balance.
     pub async fn balance(&self, name: &str, from_ms: u64, to_ms: u64) -> Result<Vec<HourView>, NodeError> {
         let (_, feeds) = self.find(name).await?;
-        // What a receiver has taken until now counts as delivered.
+        // Save first, so that everything a receiver has accepted counts as delivered.
         self.ask_all(SinkRequest::Save).await;
         let mut hours = BTreeMap::<u64, (HourView, u64)>::new();
         for day in self.days(from_ms, to_ms)? {
             for Fed { id: feed, log, .. } in feeds.iter().cloned() {
-                // In this order: an entry goes only after its progress is saved.
+                // Read the entries first, because an entry is removed only after its progress is saved.
                 let held = self.held_by_quorum(log, &day).await?;
                 let mut progress = self.progress_of(log, &day).await?;
                 for segment in held.keys() {
@@ -142,7 +139,7 @@ impl SinkService {
             return Err(invalid("limit", format!("1 to {IDS_MAX}")));
         }
         if after.is_none() {
-            // As in the balance, what a receiver has taken until now counts as delivered.
+            // Save first, as in the balance.
             self.ask_all(SinkRequest::Save).await;
         }
         feeds.sort_by_key(|fed| fed.log);

@@ -1,5 +1,5 @@
-//! Logs the values that a bucket holds, for a new sink or one that has lost them. The first live member walks the bucket by
-//! quorum, and notes each page in the control state, so another member can go on.
+//! Logs the values that a bucket holds, for a new sink or one that has lost them. The first live member walks the
+//! bucket by quorum, and records each page in the control state so that another member can continue.
 
 use std::time::Duration;
 
@@ -89,7 +89,7 @@ impl SinkService {
         self.keys.visit_objects(id, Range { prefix: Vec::new(), after, way: Way::Forward }, PAGE_KEYS, collect).await?;
         let write = |change| self.keys.log_for((log, Addressees::Only(feed.id)), id, change);
         let written = stream::iter(changes).map(write).buffer_unordered(AT_ONCE).try_collect::<()>().await;
-        // Each further try of this page would log its values once more.
+        // Pause longer, because each retry of this page logs its values again.
         if written.is_err() {
             sleep(PAUSE * 10).await;
             return written;

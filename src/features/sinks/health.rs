@@ -1,4 +1,4 @@
-//! The backlog of sinks: for people, and as alarms, metrics and a part of the bundle.
+//! Reports the backlog of sinks as views, alarms, metrics and a part of the bundle.
 
 use std::sync::atomic::Ordering;
 
@@ -38,7 +38,7 @@ fn time_left(hours: u64) -> String {
 }
 
 impl SinkService {
-    /// Of the partitions that this node leads.
+    /// Counts the backlog of the partitions that this node leads.
     pub(super) fn count_backlog(&self) -> Status {
         let state = self.control.state();
         let bytes_max = self.bytes_max();
@@ -78,8 +78,6 @@ impl SinkService {
         sinks.into_iter().map(|(name, sink)| self.view_of(name, sink, &answers, may_define)).collect()
     }
 
-    /// # Errors
-    /// There is no such sink.
     pub async fn view(&self, name: &str, may_define: bool) -> Result<SinkView, NodeError> {
         // The sink first: when its copy has ended, the backlog has all of that copy.
         let (sink, _) = self.find(name).await?;
@@ -149,7 +147,8 @@ impl Subsystem for SinkService {
         ]
     }
 
-    /// Each node speaks for the partitions that it leads. A paused sink raises them too, because its log still fills.
+    /// Each node raises alarms for the partitions that it leads. A paused sink raises them too, because its log still
+    /// fills.
     fn findings(&self) -> Vec<Finding> {
         let state = self.control.state();
         let status = self.status.lock().clone();

@@ -1,5 +1,5 @@
-//! Parked and waiting entries, and what a person orders for entries. An order is written into the progress of their segments, so it
-//! survives any sender.
+//! Lists parked and waiting entries, and applies an operator's orders to entries. An order is written into the progress
+//! of their segments, so it survives a change of sender.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use ringfort_runtime::error::NodeError;
 
 const IDS_MAX: usize = 10_000;
 const PARKED_PAGE_MAX: usize = 100;
-/// The parked entries that one node names at a time.
+/// Parked entries that one node returns per request.
 const PARKED_STEP: usize = 2000;
 const SHOWN_BYTES_MAX: usize = 16 * 1024;
 
@@ -32,7 +32,7 @@ pub enum Order {
     Resend,
     /// Sends parked events once more.
     Retry,
-    /// Gives parked events up.
+    /// Discards parked events.
     Drop,
     /// Sets waiting events aside, as if the receiver had rejected them.
     Park,
@@ -155,8 +155,7 @@ impl SinkService {
         Ok(views)
     }
 
-    /// # Errors
-    /// [`NodeError`]. A part of the order may be in force; it can be repeated.
+    /// After an error the order may be partly applied. It is safe to repeat.
     pub async fn order(
         &self,
         caller: &Caller,

@@ -1,5 +1,5 @@
-//! Consumers that fetch. Any node collects a batch from the nodes that lead the partitions, and each of those holds its part
-//! back under a lease in memory. A batch's name lists these leases.
+//! Serves pull consumers. Any node collects a batch from the nodes that lead the partitions, and each of those leases
+//! its part in memory. A batch's name lists these leases.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -124,10 +124,7 @@ impl SinkService {
         Ok(Taken { batch: (!leases.is_empty()).then(|| leases.join("_")), changes })
     }
 
-    /// Confirms a batch, and parks the refused events in it. Returns when that is durable.
-    ///
-    /// # Errors
-    /// [`NodeError`]: some of the events may come again.
+    /// Confirms a batch durably, and parks the refused events in it. After an error some events may be delivered again.
     pub async fn done(&self, name: &str, batch: &str, refused: Vec<Refusal>) -> Result<(), NodeError> {
         self.find(name).await?;
         let parsed = |Refusal { id, why }| {
@@ -185,10 +182,8 @@ impl SinkService {
         Ok(())
     }
 
-    /// Takes the changes of these keys, each with its bucket, out of a batch. They come again a few seconds later.
-    ///
-    /// # Errors
-    /// A machine has not done it, so the batch must not be confirmed.
+    /// Takes the changes of these keys, each with its bucket, out of a batch. They are delivered again a few seconds
+    /// later. After an error the batch must not be confirmed.
     pub(crate) async fn withhold(&self, name: &str, batch: &str, keys: &[(&str, &Blob)]) -> Result<(), NodeError> {
         let state = self.control.state();
         let of_log = |(bucket, key): &(&str, &Blob)| Some((state.log_id(bucket)?, (*key).clone()));
@@ -232,7 +227,7 @@ impl SinkService {
         let mut bytes = 0;
         for (feed, id) in items {
             let Some(change) = self.entry_here(id) else {
-                // Repair brings a damaged entry again.
+                // Repair restores a damaged entry.
                 self.backlog().removed(id);
                 continue;
             };
@@ -244,7 +239,7 @@ impl SinkService {
             tokio::task::coop::consume_budget().await;
         }
         if name == SITE {
-            // It reads the objects itself.
+            // The site link reads the objects itself.
             return found.into_iter().map(|(item, _, change)| (item, change)).collect();
         }
         let (filled, unreadable) = self.with_records(found, bytes_max).await;
@@ -286,8 +281,8 @@ impl SinkService {
         }
     }
 
-    /// The keys that have an entry on this node which the second site has not got. None if they are too many or not known
-    /// yet. Blocks.
+    /// The keys with an entry on this node that the second site has not received. `None` if they are too many or not
+    /// known yet. Blocks.
     pub(crate) fn waiting_keys(&self, bucket: &str, partition: PartitionId) -> Option<BTreeSet<Vec<u8>>> {
         let state = self.control.state();
         let mut feeds = state.sink(SITE).into_iter().flat_map(|sink| feeds_of(&state, sink));

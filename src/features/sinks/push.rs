@@ -31,23 +31,23 @@ use ringfort_proto::log::sink::{self, Sink};
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::worker;
 
-/// After a batch that was not full, so that a busy bucket does not get a request for each write.
+/// The pause after a batch that was not full, so that a busy bucket does not cause a request for each write.
 const LINGER: Duration = Duration::from_millis(25);
-/// Orders and takeovers do not wake a sender.
+/// A sender also polls, because orders and takeovers do not wake it.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// A sender saves after so many entries, however fast it is. That bounds the repeats after a crash.
 const UNSAVED_MAX: usize = 1000;
-/// Of the receiver's answer: room for a long reason for each event, or an echo of the batch.
+/// Limits the receiver's response. It leaves room for a long reason for each event, or an echo of the batch.
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 struct Event {
     item: Item,
     json: Box<RawValue>,
-    /// Of its key and value.
+    /// The size of its key and value.
     bytes: usize,
 }
 
-/// A sender's task, which ends with this.
+/// A sender's task, which is aborted on drop.
 struct Running(Target, JoinHandle<()>);
 
 impl Drop for Running {
@@ -71,12 +71,11 @@ impl Target {
     }
 }
 
-/// What became of a request.
 struct Reply {
     answer: Answer,
-    /// Everybody who may look at the cluster sees this, so it never quotes the receiver.
+    /// Everyone who may view the cluster sees this, so it never quotes the receiver.
     says: String,
-    /// The same in the receiver's words, for a rejected batch.
+    /// `says` plus the receiver's text, for a rejected batch.
     why: String,
     /// The events that a 2xx answer refuses, with their reasons.
     refused: BTreeMap<EntryId, String>,

@@ -21,7 +21,7 @@ use super::SinkService;
 
 /// Records that are read at a time.
 const AT_ONCE: usize = 32;
-/// A consumer's node waits for the batch meanwhile.
+/// Short, because a consumer's node is waiting for the batch.
 const READS_WITHIN: Duration = Duration::from_secs(1);
 /// A write that no live owner has after this time is lost, or was deleted and purged.
 const WRITE_ARRIVES_MS: u64 = 30_000;
@@ -35,8 +35,8 @@ impl SinkService {
         view.state.buckets.values().find(|bucket| bucket.id == *id).cloned()
     }
 
-    /// The first read puts these writes on a quorum. Of two sinks' reads for concurrent writes, the later second one then
-    /// meets both.
+    /// Reads twice. The first read puts these writes on a quorum. If two sinks read for concurrent writes, the later of
+    /// their second reads then sees both.
     async fn read_record(&self, bucket: Bucket, key: IndexKey, writes: Vec<Dot>) -> (IndexKey, Option<Object>) {
         let read = async {
             let first = self.keys.read_acknowledged(&bucket, &key, &writes).await.ok()?.unwrap_or_default();
@@ -47,8 +47,8 @@ impl SinkService {
         (key, record)
     }
 
-    /// Leaves out the entries whose records cannot be read now, and all behind `bytes_max`. They keep waiting. The second
-    /// list has those whose read has failed.
+    /// Leaves out the entries whose records cannot be read now, and all beyond `bytes_max`. They keep waiting. The
+    /// second list has those whose read failed.
     pub(super) async fn with_records<T>(
         &self,
         entries: Vec<(T, EntryId, Change)>,

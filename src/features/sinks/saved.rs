@@ -37,7 +37,7 @@ pub struct Undelivered {
     fed: Fed,
     /// None at the end.
     after: Option<Vec<u8>>,
-    /// Of the hour at which the walk stands.
+    /// The walk's current hour and its progress.
     progress: (Option<u64>, BTreeMap<Segment, Progress>),
 }
 
@@ -96,7 +96,7 @@ impl SinkService {
         Ok(Some(saved))
     }
 
-    /// It comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    /// A sink comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
     pub async fn restore(&self, caller: &Caller, name: String, saved: Document) -> Result<(), NodeError> {
         let command =
             SinkCommand::Put { name, definition: saved.parse()?, buckets: saved.buckets, secret: None, paused: true };

@@ -23,13 +23,13 @@ use ringfort_runtime::worker;
 const TICK: Duration = Duration::from_millis(100);
 /// What a sender delivered in this time is sent again if it dies.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// Ticks between two looks at the whole backlog.
+/// Ticks between two scans of the whole backlog.
 const LOOK_EVERY: u64 = 10;
 /// Segments that one round reads or saves.
 const ROUND_SEGMENTS: usize = 2048;
 /// Entries that are removed between two syncs.
 const REMOVALS_AT_ONCE: usize = 2048;
-/// Of the disk, unless `log_bytes_max` is set.
+/// The logs' share of the disk, unless `log_bytes_max` is set.
 const DISK_PERCENT: u64 = 30;
 /// From this share of the limit on, delivered entries are not kept.
 const SHORT_PERCENT: u64 = 80;
@@ -94,7 +94,7 @@ impl SinkService {
                 }
                 if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            // Repair brings what is damaged here, and the backlog hears of it then.
+            // Repair restores damaged entries, and the backlog then gets them as events.
             if let Err(error) = scanned {
                 tracing::warn!(%partition, %error, "a part of a change log cannot be read");
             }
@@ -112,7 +112,7 @@ impl SinkService {
         let mut leads = BTreeMap::new();
         for log in view.logs.values().filter(|_| self.cluster.is_serving()) {
             let Some(known) = view.bucket(log.id) else { continue };
-            // Nobody has sent a new log before. But a node that has just started does not know yet who is up.
+            // A new log has had no other sender. But a node that has just started does not know yet which nodes are up.
             let from_ms = if backlog.knows(log.id) { now_ms } else { started_ms } + TAKEOVER_MS;
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.reads(known.numbers).owners;
@@ -247,7 +247,7 @@ impl SinkService {
         let mut queued = 0;
         while began.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
             let Some((segment, done)) = self.backlog().take_done() else { break };
-            // A removal may fail later. The next look then finds what is left.
+            // A removal may still fail. The next scan then finds what is left.
             self.backlog.lock().look_again(segment);
             for number in done.iter() {
                 let pending = self.store.remove_entry(&EntryId { segment, number }.index_key())?;

@@ -12,8 +12,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 type Fields<'b> = BTreeMap<String, &'b RawValue>;
 
-/// # Errors
-/// What is wrong with the answer. It never quotes the answer.
+/// The error never quotes the response.
 pub(super) fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body).trim_ascii();
     // A framework may encode an answer that its handler has encoded already.
@@ -36,7 +35,7 @@ pub(super) fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     }
 }
 
-/// An id may also stand alone.
+/// A list member may be a bare id.
 fn listed(list: &RawValue) -> Option<Vec<Refusal>> {
     if ["null", "false", "0", "{}", "\"\""].contains(&list.get()) {
         return Some(Vec::new());

@@ -25,13 +25,12 @@ pub struct SinkView {
     /// What the logs of all sinks take on the machine that has the least room left, and its limit.
     pub log_bytes: u64,
     pub log_bytes_max: u64,
-    /// Until that log is full, if nothing is delivered. None while no change has waited for ten seconds.
+    /// Hours until that log is full, if nothing is delivered. None while no change has waited for ten seconds.
     pub hours_left: Option<u64>,
-    /// Machines that did not answer, or disagree about who is up. Then a part of the backlog may be missing.
+    /// Machines that did not answer, or disagree about which are up. A part of the backlog may then be missing.
     pub silent: Vec<String>,
 }
 
-/// What `put` did.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Defined {
     pub is_new: bool,
@@ -75,7 +74,8 @@ pub struct HourView {
     pub waiting: u64,
     pub parked: u64,
     pub dropped: u64,
-    /// Over the delivered ids: see [`ringfort_proto::log::entry::weight`]. It is text because it may exceed 2^53.
+    /// A checksum of the delivered ids: see [`ringfort_proto::log::entry::weight`]. It is text because it may exceed
+    /// 2^53.
     pub sum: String,
 }
 
@@ -103,6 +103,6 @@ pub struct ParkedView {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Affected {
     pub events: u64,
-    /// Of a resend: events that the log no longer keeps. Only a copy brings their values back.
+    /// For a resend: events that the log no longer keeps. Only a copy brings their values back.
     pub gone: u64,
 }

@@ -1,4 +1,4 @@
-//! Answers the calls of the other site. Any node can, and keeps nothing between two calls.
+//! Handles the calls of the other site. Any node can, because it keeps no state between calls.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use ringfort_runtime::error::NodeError;
 
 const LEASE_MS_MAX: u64 = 3_600_000;
 
-/// What a secret opens.
+/// What a secret grants access to.
 enum Admitted {
     Invited(Invite),
     Linked(Link),
@@ -69,7 +69,7 @@ impl SiteService {
                 self.accept(link, theirs, Some(invite.hash), is_new, from).await?
             }
             (Admitted::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
-            // The caller repeats a `link` that did not reach its end.
+            // The caller is repeating a `link` that did not finish.
             (
                 Admitted::Linked(link),
                 Call::Accept { theirs, is_new, .. } | Call::AcceptSurveyed { theirs, is_new, .. },

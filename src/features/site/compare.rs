@@ -1,4 +1,4 @@
-//! Compares the linked buckets of both sites page by page. Only a page whose sums differ crosses the line.
+//! Compares the linked buckets of both sites page by page. A page is transferred only if its checksums differ.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ impl SiteService {
         Ok(Comparison { equal: all.iter().all(|one| one.differing == 0), buckets: all.into_iter().map(view).collect() })
     }
 
-    /// This site cannot call, so it leaves a wish for the other's next call.
+    /// This site cannot call, so it leaves a request (a `Wish`) for the other site's next call.
     async fn wish_comparison(&self) -> Result<Vec<Compared>, NodeError> {
         let wish = draw();
         let began = time::mono();
@@ -95,7 +95,7 @@ impl SiteService {
         Ok(all)
     }
 
-    /// The keys behind `after`. The page ends at `until`, or earlier if it is full.
+    /// The keys after `after`. The page ends at `until`, or earlier if it is full.
     pub(super) async fn page(
         &self,
         bucket: &str,

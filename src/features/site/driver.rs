@@ -17,13 +17,12 @@ use ringfort_proto::site::{Dial, Link};
 use ringfort_runtime::cluster::view::draw;
 
 pub(super) const BEAT: Duration = Duration::from_secs(1);
-/// How often a node looks whether it is the driver.
+/// How often a node checks whether it is the driver.
 const TICK: Duration = Duration::from_millis(500);
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
 impl SiteService {
-    /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         while !self.stopping.has_begun() {
@@ -114,7 +113,7 @@ impl SiteService {
         }
     }
 
-    /// Compares the sites whenever the other one wishes it.
+    /// Compares the sites whenever the other one requests it.
     async fn keep_granting(&self, link: &Link, mut line: Line<'_>, mut wishes: watch::Receiver<Option<u64>>) {
         let mut last = None;
         while wishes.changed().await.is_ok() {
@@ -123,7 +122,7 @@ impl SiteService {
                 Some((number, result)) if number == wish => (number, result),
                 _ => (wish, self.compare_over(&mut line, link).await.map_err(|error| error.to_string())),
             };
-            // If this call fails, the wish comes again.
+            // If this call fails, the other site repeats its request.
             let _repeated = line.call(Call::Grant(granted.clone())).await;
             last = Some(granted);
         }

@@ -1,5 +1,6 @@
-//! One direction of the link, as the calling site drives it: one batch after the other, each in one or more parcels. Batches
-//! shrink on a slow line. Keys that cannot cross are withheld from their batch, so that the rest of it can be confirmed.
+//! One direction of the link, driven by the calling site: one batch at a time, each in one or more parcels. Batches
+//! shrink on a slow connection. Keys that cannot be transferred are withheld from their batch, so that the rest can be
+//! confirmed.
 
 use std::time::{Duration, Instant};
 
@@ -66,7 +67,7 @@ impl<'s> Flow<'s> {
 
     /// Sends one batch.
     pub(super) async fn send(&mut self) -> Result<(), NodeError> {
-        // Without floors the line may be down, and then no batch is taken.
+        // Without floors the connection may be down, so lease no batch until they arrive.
         if self.floors.is_none() {
             let Reply::Delivered { floors, .. } = self.line.call(Call::Deliver(None)).await? else {
                 return Err(unexpected());
@@ -110,7 +111,7 @@ impl<'s> Flow<'s> {
         stuck
     }
 
-    /// Returns the keys that the other site wants again. After a failure of the line this flow has no floors.
+    /// Returns the keys that the other site wants again. A connection failure clears the floors.
     async fn deliver(&mut self, floors: Floors, parcel: Parcel, entries: usize) -> Result<Vec<Wanted>, NodeError> {
         let load = Load { entries, bytes: parcel.bytes_about() };
         let deadline = Duration::from_millis(self.pace.deadline_ms(load));
@@ -176,7 +177,7 @@ impl<'s> Flow<'s> {
     }
 
     async fn fetch(&mut self) -> Result<Reply, NodeError> {
-        // It is kept until an answer shows that it has arrived. A confirmation may be repeated.
+        // Keep the confirmation until a response shows that it arrived. Repeating it is harmless.
         let done = self.done.clone();
         let lease_ms = time::millis(self.lease);
         let entries_max = self.pace.entries_max();
@@ -188,7 +189,8 @@ impl<'s> Flow<'s> {
         let began = time::mono();
         let reply = self.line.call(call).await;
         match &reply {
-            // The lost answer had the batch, which is now leased. That the next try found nothing says nothing of the size.
+            // The lost response had the batch, which is still leased. So an empty retry does not show that this size
+            // works.
             Ok(Reply::Parcel { .. }) if self.line.lost_an_answer => {
                 self.done = None;
                 self.pace.failed(Load { entries: entries_max, bytes: 0 }, 0);
@@ -212,7 +214,7 @@ impl<'s> Flow<'s> {
         self.lease = (began.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
     }
 
-    /// A batch of `keys` has failed if none of them has crossed. Otherwise the next one follows without a pause.
+    /// A batch of `keys` fails only if none of them was transferred. Otherwise the next one follows without a pause.
     fn end_batch(&mut self, stuck: Stuck, keys: usize) -> Result<(), NodeError> {
         let Some(error) = stuck.error else { return Ok(()) };
         self.stuck = Some((time::mono(), error.to_string()));

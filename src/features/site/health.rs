@@ -1,4 +1,4 @@
-//! How the link is doing: what the nodes tell each other of it, its view, its alarms, its metrics and its part of a bundle.
+//! The health of the link: the status that nodes share, and its view, alarms, metrics and part of a bundle.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ use ringfort_runtime::telemetry::Gauge;
 
 /// The other site reports every second.
 const SILENT_MS: u64 = 8_000;
-/// A request that still waits repeats its wish sooner.
+/// How long a comparison request is remembered. A waiting caller renews it sooner.
 const WISH_MS: u64 = 3_000;
 
 /// What this node knows of the link. Times are by the steady clock.
@@ -81,7 +81,7 @@ impl SiteService {
         contact
     }
 
-    /// Tells all nodes of this cluster.
+    /// Sends the news to all nodes of this cluster.
     pub(super) fn spread(&self, mut news: News) {
         if let News::Contact { theirs, error } = &mut news {
             *error = error.take().map(|text| text.chars().take(TEXT_CHARS_MAX).collect());

@@ -22,9 +22,9 @@ use ringfort_runtime::worker;
 const PATIENCE: Duration = Duration::from_secs(20);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
-/// Of a text from the other site.
+/// Limits a text from the other site.
 pub(super) const TEXT_CHARS_MAX: usize = 600;
-/// Every certificate that a cluster issues to its machines has this name. A check against it needs no name for a NAT.
+/// Every certificate that a cluster issues to its machines has this name, so verification also works through a NAT.
 const OWN_NAME: &str = "localhost";
 
 pub(super) struct Line<'s> {
@@ -117,7 +117,7 @@ impl<'s> Line<'s> {
         self.refused = None;
         self.retry_after = Duration::ZERO;
         self.lost_an_answer = false;
-        // One try more, because a connection that has rested may be closed without this side knowing.
+        // One extra try, because an idle connection may have been closed unnoticed.
         for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
             match self.post(body.clone(), patience).await {
                 Ok(None) => {}

@@ -48,7 +48,8 @@ fn definitions(stock: &BTreeMap<String, Stock>) -> BTreeMap<String, Definition> 
 }
 
 impl SiteService {
-    /// Makes the line for the other cluster. On a linked site it adds buckets, or replaces the addresses and the secret.
+    /// Creates the command line for the other cluster. On a linked site it adds buckets, or replaces the addresses and
+    /// the secret.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -137,7 +138,7 @@ impl SiteService {
         self.control.require_level(caller, Level::TWO).await
     }
 
-    /// Refuses the first bucket that the link would spoil.
+    /// Refuses the first bucket that the link would damage.
     async fn check_contents(
         &self,
         line: &mut Line<'_>,
@@ -182,7 +183,7 @@ impl SiteService {
         Ok(contents)
     }
 
-    /// The line that the other site admits, its terms as this site sees them, and its buckets.
+    /// The connection that the other site accepts, its terms as this site sees them, and its buckets.
     async fn fetch_offer<'s>(
         &self,
         invited: Line<'s>,
@@ -217,10 +218,8 @@ impl SiteService {
         Ok(all)
     }
 
-    /// Removes the link and an open invite from this site. The buckets stay.
-    ///
-    /// # Errors
-    /// A 409 while changes wait, unless `accept_loss`.
+    /// Removes the link and an open invite from this site. The buckets stay. Fails with 409 while changes wait, unless
+    /// `accept_loss` is set.
     pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         // The command itself refuses where there is nothing to remove.
@@ -238,10 +237,7 @@ impl SiteService {
         self.control.order(caller, Command::Site(SiteCommand::Remove)).await.map(drop)
     }
 
-    /// Sends all keys of the linked buckets again.
-    ///
-    /// # Errors
-    /// A 409 on a site that only receives.
+    /// Sends all keys of the linked buckets again. Fails with 409 on a site that only receives.
     pub async fn copy(&self, caller: &Caller) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         if !self.current_link()?.terms.direction.sends() {

@@ -24,7 +24,7 @@ use ringfort_runtime::error::NodeError;
 
 /// Keys that are read or logged at a time.
 const AT_ONCE: usize = 32;
-/// How often an empty log is asked.
+/// How often an empty log is polled.
 const POLL: Duration = Duration::from_millis(200);
 /// How long [`SiteService::next_batch`] waits for a change.
 const WAIT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ pub(super) struct Batch {
     pub(super) keys: Vec<Wanted>,
 }
 
-/// Keys that cannot cross now, with the first cause.
+/// Keys that cannot be transferred now, with the first cause.
 #[derive(Default)]
 pub(super) struct Stuck {
     pub(super) keys: Vec<Wanted>,
@@ -73,7 +73,7 @@ pub(super) struct Unpacked {
 }
 
 impl Unpacked {
-    /// The keys that the sender must send again. It hears the cause when only stuck keys are left.
+    /// The keys that the sender must send again. It gets the error when only stuck keys are left.
     pub(super) fn for_the_sender(self) -> Result<Vec<Wanted>, NodeError> {
         match self.stuck.error {
             Some(error) if self.merged == 0 && self.again.is_empty() => Err(error),
@@ -82,7 +82,7 @@ impl Unpacked {
     }
 }
 
-/// The bucket of a key that the link covers, and the key's place.
+/// The bucket and index key of a key that the link covers.
 fn locate<'v>(view: &'v View, terms: &Terms, wanted: &Wanted) -> Result<(&'v Bucket, IndexKey), NodeError> {
     if !terms.buckets.contains(&wanted.bucket) {
         return Err(NodeError::Forbidden("a bucket is linked on one site only; link again".to_owned()));
@@ -182,7 +182,7 @@ impl SiteService {
                 Err(error) => unpacked.stuck.add([wanted], error),
             }
         }
-        // The log comes first. After a crash behind the merge, the next try would find nothing new to log.
+        // Log first. Otherwise, after a crash that follows the merge, the retry would find nothing new to log.
         let logged = self.log_all(view, admitted, |object| map::top(object).is_none(), &mut unpacked.stuck).await;
         let (keys, all): (Vec<_>, Vec<_>) = logged.into_iter().unzip();
         let outcomes = self.keys.absorb(view, &all).await;
@@ -194,7 +194,7 @@ impl SiteService {
                 Err(error) => unpacked.stuck.add([wanted], error),
             }
         }
-        // But a sink reads a record when it delivers, so that must be merged first. Each try logs it.
+        // Records of a map are logged after the merge, because a sink reads them when it delivers. Each try logs them.
         unpacked.merged =
             self.log_all(view, held, |object| map::top(object).is_some(), &mut unpacked.stuck).await.len();
         self.received.fetch_add(unpacked.merged as u64, Ordering::Relaxed);

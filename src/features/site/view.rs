@@ -70,9 +70,9 @@ pub struct LinkView {
     pub state: String,
     /// None if this site only receives.
     pub outgoing: Option<Backlog>,
-    /// As the other site last told it. None if this site only sends, or has not heard it.
+    /// As the other site last reported it. None if this site only sends, or has had no report.
     pub incoming: Option<Backlog>,
-    /// Of the link's sink. It stays 0, because the other site rejects no single change.
+    /// Parked changes of the link's sink. It stays 0, because the other site rejects no single change.
     pub parked: u64,
     pub last_contact: Option<String>,
     /// It stays when the link works again.

@@ -1,4 +1,4 @@
-//! Copies a source's file whole, from a server or from `import_dir`, into a file without a name.
+//! Copies a source's whole file, from a server or from `import_dir`, into an anonymous file.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -34,12 +34,12 @@ const HEAD_BYTES: usize = 64 * 1024;
 const PIECE_BYTES: u64 = 256 * 1024;
 const REDIRECTS_MAX: usize = 5;
 const PIECES_AHEAD: usize = 4;
-/// A longer ETag is not kept; the hash then tells an unchanged file.
+/// A longer ETag is not kept. The hash then detects an unchanged file.
 const ETAG_BYTES_MAX: usize = 256;
 
 type PieceSender = mpsc::Sender<io::Result<Bytes>>;
 
-/// What a file showed while it passed.
+/// What was learned about a file while it was copied.
 #[derive(Default)]
 pub(super) struct Facts {
     pub(super) head: Vec<u8>,
@@ -99,7 +99,7 @@ fn outside(dir: &Path) -> String {
     format!("the file is not below `import_dir`, which is {}", dir.display())
 }
 
-/// None where the server says that the file still has this ETag.
+/// Returns `None` if the server reports that the file still has this ETag.
 pub(super) async fn fetch(
     source: &Source,
     etag: Option<&str>,

@@ -1,4 +1,4 @@
-//! What sources tell the diagnostics: their alarm, their metrics and their part of a bundle. None of it quotes a file.
+//! The alarm, metrics and bundle part of sources. None of them quotes a file.
 
 use std::sync::atomic::Ordering;
 
@@ -22,7 +22,7 @@ pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<Tro
     source.failure(task, state.members.keys().filter(|node| state.member(**node).is_some()).count())
 }
 
-/// A pause tells that the operator knows.
+/// Skips paused sources, because the operator already knows about them.
 fn failing(state: &State) -> impl Iterator<Item = (&String, Trouble)> {
     let active = state.sources().filter(|(.., task)| !task.paused);
     active.filter_map(|(name, source, task)| Some((name, failure(state, source, task)?)))
@@ -63,7 +63,7 @@ impl Subsystem for Sources {
         self.finding().into_iter().collect()
     }
 
-    /// Without the places that the files come from.
+    /// Without the URLs and paths of the files.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sources", async {
             let run = |it: SourceRunView| json!({ "at": it.tick, "by": it.by, "verdict": it.outcome, "what": it.counts.to_string(), "failure": it.failure });

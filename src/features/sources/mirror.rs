@@ -58,7 +58,7 @@ impl<'f> Vanished<'f> {
     }
 }
 
-/// Returns how many keys it removed, when that is on disk.
+/// Removes keys durably and returns how many.
 pub(super) async fn remove(
     imports: &Imports,
     bucket: &Bucket,

@@ -74,7 +74,8 @@ impl Sources {
         let began = time::mono();
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
-        // Rows with a TTL may have expired, and a run by hand is meant to mend the bucket.
+        // Do not skip an unchanged file if rows may have expired, or on a manual run, which is meant to repair the
+        // bucket.
         let may_skip =
             |bucket: &&Bucket| bucket.definition.ttl_ms.is_none() && task.run.as_ref().is_some_and(|run| !run.by_hand);
         let bucket = state.buckets.get(&source.definition.bucket).filter(may_skip);
@@ -129,7 +130,7 @@ impl Attempt<'_> {
         let definition = &self.source.definition;
         let hash = facts.hash();
         let mut shape = shape(definition, &facts.head)?;
-        // Many servers name Latin-1 for every file, so their word counts only for a file that is not UTF-8.
+        // Many servers declare Latin-1 for every file, so use their charset only for a file that is not UTF-8.
         if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
             shape.encoding = facts.charset;
         }
@@ -138,7 +139,7 @@ impl Attempt<'_> {
         let keys = surveyed.take_keys();
         let is_mirror = definition.mode == Mode::Mirror;
         let comparison = if is_mirror { self.compare(&keys, &facts).await? } else { Comparison::default() };
-        // An approval ends with the next other file, so that a file which comes back by accident is judged again.
+        // Any other file ends an approval, so that a file which comes back by accident is checked again.
         self.memory.approved.take_if(|approved| *approved != hash);
         let is_approved = self.memory.approved.is_some();
         let objection = comparison.objection(definition.max_removed).filter(|_| is_mirror && !is_approved);
@@ -160,7 +161,7 @@ impl Attempt<'_> {
             self.remove_vanished(&bucket, &keys).await.map_err(Failure::interrupted)?;
         }
         self.memory.keys_before_hold = None;
-        // After a takeover the first runner may still have had writes on their way.
+        // After a takeover the first runner may still have had writes in flight.
         let is_clean = self.lease.try_number == 1 && (self.run.counts.rejected == 0 || is_approved);
         // If the bucket loses its TTL, the next run must take the expiry off these rows.
         let stays = bucket.definition.ttl_ms.is_none();

@@ -19,7 +19,7 @@ pub struct SourceView {
     pub name: String,
     pub definition: Document,
     pub has_secret: bool,
-    /// For people.
+    /// The schedule as readable text.
     pub schedule: String,
     /// `running`, `retrying`, `due`, `paused` or `idle`.
     pub state: String,
@@ -66,7 +66,7 @@ impl SourceRunView {
         }
     }
 
-    /// What there is to say beside the counts.
+    /// Remarks to show beside the counts.
     #[must_use]
     pub fn remarks(&self) -> String {
         let parts =
@@ -88,8 +88,6 @@ impl Sources {
         state.sources().map(|source| self.view_of(&state, source, runs, may_define)).collect()
     }
 
-    /// # Errors
-    /// There is no such source.
     pub async fn view(&self, name: &str, may_define: bool) -> Result<SourceView, NodeError> {
         let state = self.state_with(name).await?;
         let (source, task) = state.source(name)?;

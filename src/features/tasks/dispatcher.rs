@@ -101,7 +101,7 @@ impl Dispatcher {
     pub(super) fn lead(&self) -> Option<(Leader, u64)> {
         let Backend::Group(group) = &self.backend else { return Some((Leader::default(), 0)) };
         let (ballot, age) = group.lead()?;
-        // The group's clock stands while the machine sleeps.
+        // The group's clock stops while the machine sleeps.
         Some((Leader { term: ballot.term, node: ballot.node }, time::millis(age + pulse::stood_still_within(age))))
     }
 
@@ -162,7 +162,7 @@ impl File {
         .await;
         if let Err(error @ NodeError::Io { .. }) = &changed {
             tracing::warn!(%error, "tasks that run on each machine wait for this machine's disk");
-            // Every caller tries again at once.
+            // Pause here, because every caller retries at once.
             tokio::time::sleep(DISK_RETRY).await;
         }
         changed

@@ -1,4 +1,4 @@
-//! What tasks tell the diagnostics: their alarm, their metrics and their ledgers in a bundle. None of it quotes a program.
+//! The alarm and metrics of tasks, and their ledgers in a bundle. None of them quotes a program.
 
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ const NAMED_MAX: usize = 5;
 const BUNDLE_ROWS: usize = 30;
 
 impl TaskService {
-    /// By name, with the reason. Sources have an alarm of their own.
+    /// The failing tasks with their reasons. Sources have their own alarm.
     fn failing(&self, on: On) -> Vec<(String, String)> {
         let state = self.control.state();
         let now_ms = self.cluster.time_ms();

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use ringfort_base::time;
 use ringfort_runtime::error::NodeError;
 
-/// The runner's end. Dropping it ends the try.
+/// The runner's side of the lease. Dropping it ends the try.
 pub(crate) struct LeaseRenewer(watch::Sender<u64>);
 
 /// The moment at which the lease lapses, by a clock that also runs while the machine sleeps.

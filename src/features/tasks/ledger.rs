@@ -47,7 +47,7 @@ struct Stretch {
 }
 
 impl TaskService {
-    /// Where a row stands in its ledger, and whose it is where each node has its own.
+    /// A row's position in its ledger, and the node's name if the task runs on each node.
     fn position(&self, task: &Task, row: &Row) -> (String, Option<String>) {
         let me = &self.cluster.who;
         match task.definition.on {
@@ -105,12 +105,10 @@ impl TaskService {
         Ok(())
     }
 
-    /// A page of a task's ledger.
-    ///
-    /// # Errors
-    /// There is no such task, or a later page cannot be read.
+    /// A page of a task's ledger. If the bucket cannot be read, the first page is marked incomplete and a later one
+    /// fails.
     pub async fn runs(&self, name: &str, before: Option<&str>, limit: usize) -> Result<RunsView, NodeError> {
-        // The state first: a row leaves it only after it is in the bucket.
+        // Read the state first, because a row leaves it only after it is in the bucket.
         let task = self.known(name).await?;
         // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future come last, or they would hide
         // the latest runs until that date.

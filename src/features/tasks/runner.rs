@@ -27,11 +27,11 @@ const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a node that stops waits for its calls, while it still serves.
 const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
 
-/// Between two heartbeats of a node: three may get lost.
+/// The heartbeat interval of a node. Three may be lost.
 const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);
 
 impl TaskService {
-    /// Does the work for tasks until the node stops.
+    /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let cluster = &self.shared;
         let local = &self.local;
@@ -90,7 +90,7 @@ impl TaskService {
         let mut pause = Duration::ZERO;
         let mut holder = self.holder(None);
         while !self.is_stopping() && self.called_definition(&name).is_some() {
-            // A drained node only looks now and then, so the others come first.
+            // A drained node polls only occasionally, so the others come first.
             let (wait_ms, rest) = if self.cluster.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };
             let Ok(Some(lease)) = self.take_try(&name, &holder, Duration::from_millis(wait_ms)).await else {
                 sleep(rest).await;
@@ -104,7 +104,7 @@ impl TaskService {
                 outcome = Box::pin(self.run_try(&name, lease, watch)) => outcome,
                 () = self.keep_lease(&name, lease.fence, renewer) => None,
             };
-            // After a failure this node stands back, so that the next try goes to another machine's program.
+            // After a failure this node backs off, so that the next try goes to another machine's program.
             pause = match outcome {
                 None | Some(Outcome::Ok) => Duration::ZERO,
                 Some(Outcome::Missed) => (pause * 2).clamp(BEAT, TASK_REFUSED_PAUSE_MAX),
@@ -173,7 +173,7 @@ impl TaskService {
             let authorities =
                 if endpoint.is_tls { load().await.map_err(|error| error.to_string())?? } else { Vec::new() };
             let stream = endpoint.connect(authorities).await?;
-            // This node may have stood still since it got the try.
+            // This node may have been suspended since it got the try.
             self.beat(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
             Ok::<_, String>((endpoint, stream))
         };

@@ -17,7 +17,7 @@ use ringfort_runtime::error::NodeError;
 pub struct TaskView {
     pub name: String,
     pub definition: Document,
-    /// For people.
+    /// The schedule as readable text.
     pub schedule: String,
     /// `running`, `retrying`, `due`, `paused` or `idle`.
     pub state: String,
@@ -104,14 +104,14 @@ impl RunView {
         }
     }
 
-    /// The outcome for people: `missed, 23 ticks`.
+    /// The outcome as text, such as `missed, 23 ticks`.
     #[must_use]
     pub fn result(&self) -> String {
         let outcome = self.outcome.as_deref().unwrap_or("running");
         if self.ticks > 1 { format!("{outcome}, {} ticks", self.ticks) } else { outcome.to_owned() }
     }
 
-    /// How long the last try took, for people.
+    /// How long the last try took, as text.
     #[must_use]
     pub fn took(&self) -> Option<String> {
         self.took_ms.map(|ms| match ms {
@@ -158,7 +158,7 @@ impl TaskView {
         }
     }
 
-    /// Who runs it, or did last.
+    /// The node or program that runs it, or last did.
     #[must_use]
     pub fn by(&self) -> Option<&str> {
         self.run.as_ref().or(self.last.as_ref())?.by.as_deref()
@@ -179,8 +179,6 @@ impl TaskService {
             .collect()
     }
 
-    /// # Errors
-    /// There is no such task.
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
         Ok(TaskView::new(name, &self.known(name).await?, self.cluster.time_ms(), may_operate))
     }
@@ -193,10 +191,7 @@ impl TaskService {
         Ok(self.dispatcher_of(name).tasks().named(name)?.clone())
     }
 
-    /// The programs that sent a heartbeat lately.
-    ///
-    /// # Errors
-    /// The control group has no leader.
+    /// The programs that sent a heartbeat recently. Fails if the control group has no leader.
     pub async fn programs(&self) -> Result<Vec<ProgramView>, NodeError> {
         let tasks = self.shared.tasks();
         if !tasks.is_used() {

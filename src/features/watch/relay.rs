@@ -9,7 +9,7 @@ use ringfort_base::id::BucketId;
 use ringfort_runtime::cluster::view::now_ms;
 
 impl Watches {
-    /// Tells this node's watchers of a key, if it has any.
+    /// Notifies this node's watchers of a key, if it has any.
     pub fn announce(&self, bucket: BucketId, key: &[u8], change: impl FnOnce() -> Change) {
         let Some(watched) = self.buckets.lock().get(&bucket).cloned() else { return };
         let audience = &mut watched.clients.lock().audience;
@@ -21,7 +21,7 @@ impl Watches {
         }
     }
 
-    /// Tells this node's watchers that they may have missed an event.
+    /// Notifies this node's watchers that they may have missed an event.
     pub(crate) fn announce_reset(&self, bucket: BucketId) {
         let Some(watched) = self.buckets.lock().get(&bucket).cloned() else { return };
         watched.clients.lock().audience.reset(|signal| signal.send_replace(()));

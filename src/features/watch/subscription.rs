@@ -15,7 +15,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
-/// Where a client is in its stream. It means something only at the node that gave it.
+/// A client's position in its stream. It is valid only at the node that issued it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EventId {
     watch: u64,
@@ -67,10 +67,8 @@ impl Watches {
         subscription.join(bucket).map(|()| subscription)
     }
 
-    /// The first event is a reset, unless the stream can go on behind `after`.
-    ///
-    /// # Errors
-    /// There is no such bucket, too many are watched, or an update is not finished.
+    /// The first event is a reset, unless the stream can resume after `after`. Fails if the bucket is missing, too many
+    /// are watched, or an update is unfinished.
     pub async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,
@@ -101,7 +99,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Of the last event.
+    /// The id of the last event.
     #[must_use]
     pub fn id(&self) -> EventId {
         EventId { watch: self.joined.as_ref().map_or(0, |(watched, _)| watched.id), number: self.seen.unwrap_or(0) }
@@ -135,7 +133,7 @@ impl Subscription {
             let mut moved = self.watches.control.moved();
             let bucket = self.watches.control.view().named(&self.bucket).map(|bucket| bucket.id);
             if self.watches.stopping.has_begun() || bucket.and_then(|bucket| self.join(bucket)).is_err() {
-                // Too many watched buckets is no matter of the control state, so it also looks by the clock.
+                // The control state does not signal when the limit on watched buckets clears, so also poll.
                 let _time_to_look = tokio::time::timeout(std::time::Duration::from_secs(1), moved.changed()).await;
             }
         }

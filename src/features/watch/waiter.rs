@@ -23,10 +23,8 @@ pub struct Waiter {
 }
 
 impl Watches {
-    /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed.
-    ///
-    /// # Errors
-    /// As [`Self::subscribe`].
+    /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed. Fails like
+    /// [`Self::subscribe`].
     pub async fn waiter(self: &Arc<Self>, caller: &Caller, bucket: &str, key: &Key) -> Result<Waiter, NodeError> {
         let id = self.resolve(caller, bucket).await?;
         let (watched, read) = self.join(id, caller.share.as_ref(), |clients| {
@@ -37,10 +35,7 @@ impl Watches {
 }
 
 impl Waiter {
-    /// Waits until the key's values are no longer those of `known`, which a quorum read gave, and returns the new ones.
-    ///
-    /// # Errors
-    /// Of a read; the bucket is gone.
+    /// Waits until the key's values differ from `known`, which came from a quorum read, and returns the new ones.
     pub async fn changed(&mut self, known: Option<&Value>) -> Result<Option<Value>, NodeError> {
         let state = Keys::state_of(known);
         let key = IndexKey::new(self.watched.bucket, &self.key);
