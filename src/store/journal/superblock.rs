@@ -3,7 +3,7 @@
 //! written, even by recovery, so either slot alone is enough.
 //!
 //! ```text
-//! slot = "RFSUPR01" 8 · sealed postcard, length-prefixed · zeros · crc32c of the 4092 bytes before 4
+//! slot = "RFSUPR01" 8 · postcard · zeros · crc32c of the 4092 bytes before 4
 //! ```
 
 use serde::{Deserialize, Serialize};
