@@ -65,28 +65,27 @@ pub mod voters;
 #[cfg(test)]
 mod tests;
 
-/// What is known of one bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bucket {
     pub id: BucketId,
     pub definition: Definition,
-    /// Its `n`, `r` and `w` for the ring: while they change, those before them are in force as well.
+    /// Its `n`, `r` and `w` for the ring. During a change the previous ones apply too.
     pub numbers: BucketNumbers,
-    /// The header of the last CSV import: the order of columns of a CSV export.
+    /// The header of the last CSV import, which orders the columns of a CSV export.
     pub columns: Vec<String>,
 }
 
-/// A token as kept: its secret only as a hash.
+/// A stored token. Only the hash of its secret is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// For people; unique.
+    /// Unique.
     pub name: String,
     /// SHA-256 of the secret.
     pub hash: [u8; 32],
     pub rights: Rights,
-    /// Wall milliseconds of its making.
+    /// Wall time.
     pub made_ms: u64,
-    /// Wall milliseconds after which it is refused.
+    /// The wall time after which it is refused.
     pub expires_ms: Option<u64>,
 }
 
@@ -95,71 +94,66 @@ pub struct Token {
 pub struct User {
     /// argon2id in PHC text form, or [`NO_PASSWORD`].
     pub password_hash: String,
-    /// What the user may do.
     pub scopes: Vec<Scope>,
-    /// Wall milliseconds of its making.
+    /// Wall time.
     pub made_ms: u64,
 }
 
-/// In place of a hash: no password opens, the user signs in with one-time links.
+/// Replaces the hash for a user who signs in only with one-time links.
 pub const NO_PASSWORD: &str = "!";
 
-/// A browser that is signed in. Its secret is kept only as a hash, which is its key.
+/// A signed-in browser. Only the hash of its secret is kept, as its key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Whose. What they may do is that of the user at each request.
+    /// Each request gets this user's current scopes.
     pub user: String,
-    /// Wall milliseconds of the sign-in.
+    /// Wall time.
     pub made_ms: u64,
-    /// Wall milliseconds after which it is refused.
+    /// The wall time after which it is refused.
     pub expires_ms: u64,
 }
 
 /// SHA-256 of a session's secret.
 pub type SessionKey = [u8; 32];
 
-/// The whole control state. Every node holds a copy and reads it locally. Cheap to clone: what a command leaves alone is
-/// shared by the states before and after it.
+/// The whole control state. Every node holds a copy and reads it locally. A clone is cheap, because it shares the parts
+/// that a command leaves unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct State {
     /// Set by the first command, never changed.
     pub birth: Option<Birth>,
     pub buckets: Shared<BTreeMap<String, Bucket>>,
-    /// The number the next bucket gets: never used twice, so old data cannot show up in a new bucket.
+    /// Never reused, so old data cannot appear in a new bucket.
     pub next_bucket: u32,
     pub tokens: Shared<BTreeMap<u64, Token>>,
-    /// Their numbers by hash: every request looks one up.
+    /// Token numbers by hash, for the lookup in every request.
     pub tokens_by_hash: Shared<BTreeMap<[u8; 32], u64>>,
-    /// The number the next token gets.
     pub next_token: u64,
     pub users: Shared<BTreeMap<String, User>>,
-    /// Their sessions by the hash of the secret.
     pub sessions: Shared<BTreeMap<SessionKey, Session>>,
     pub audit: Log,
-    /// Of that, what concerns who gets in, once more: a chain and a budget of its own, which nobody but those who give
-    /// access can use up.
+    /// A second copy of the entries about access. It has its own chain and size limit, so only those who grant access
+    /// can push entries out.
     pub access_audit: Log,
-    /// Every node that was ever admitted and is not forgotten, removed ones too.
+    /// Every node that was ever admitted and is not forgotten, including removed ones.
     pub members: Shared<BTreeMap<NodeId, Member>>,
-    /// The id that the next node gets: never used twice.
+    /// Never reused.
     pub next_node: u64,
-    /// Rises when the control group is begun anew from a survivor; nodes of an older one are refused.
+    /// Rises when the control group is rebuilt from a survivor. Nodes of an older generation are refused.
     pub generation: u64,
     pub layout: Shared<Layout>,
     /// A plan that waits for an operator.
     pub staged: Shared<Option<Staged>>,
-    /// The number that the next staged plan gets.
     pub next_plan: u64,
     pub layout_commit: LayoutCommit,
-    /// Removed nodes in some list of which it was accepted that what only they had is lost.
+    /// Removed nodes that are still in a list, and whose data loss was accepted.
     pub gone: BTreeSet<NodeId>,
     pub invites: Shared<BTreeMap<u64, Invite>>,
-    /// The number that the next invite gets.
     pub next_invite: u64,
-    /// How many nodes were told to go.
+    /// How many nodes were told to leave.
     pub partings: u64,
-    /// Partitions on their way wait, on every node.
+    /// Pauses handoff on every node.
     pub pause: Option<Pause>,
     /// [`stored`] writes this and the fields below it. A new part of the state goes into `sections`.
     #[serde(skip)]
@@ -170,13 +164,13 @@ pub struct State {
     pub sections: Sections,
 }
 
-/// How a cluster begins.
+/// The founding of a cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Birth {
     pub cluster: ClusterId,
     /// Its first node.
     pub node: NodeId,
-    /// Wall milliseconds.
+    /// Wall time.
     pub at_ms: u64,
     /// Authenticates the contexts that clients carry.
     pub context_secret: [u8; 32],
@@ -196,12 +190,11 @@ impl Birth {
     }
 }
 
-/// A change. Stored in the control journal: variants are appended, never reordered.
+/// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first one.
     Begin(Birth),
-    /// Makes a bucket; the same definition again is no change.
+    /// Creates or changes a bucket. The same definition again changes nothing.
     PutBucket {
         name: String,
         definition: Definition,
@@ -213,7 +206,6 @@ pub enum Command {
     /// Remembers the header of a CSV import.
     SetColumns {
         bucket: String,
-        /// The header, in order.
         columns: Vec<String>,
     },
     AddToken(Token),
@@ -229,18 +221,17 @@ pub enum Command {
     RemoveUser {
         name: String,
     },
-    /// Adds the first user of all; refused where there is one, so that of two who try only one succeeds.
+    /// Adds the first user. It is refused if any user exists, so only one of two racing attempts succeeds.
     AddFirstUser {
         name: String,
         user: User,
     },
-    /// Changes what a user may do; its sessions go on.
+    /// Replaces a user's scopes. Its sessions continue.
     SetScopes {
         name: String,
-        /// All it may do from now on.
         scopes: Vec<Scope>,
     },
-    /// Signs a user in. Takes away what has expired, and the user's oldest session where there are too many.
+    /// Signs a user in. Removes expired sessions, and the user's oldest if there are too many.
     AddSession {
         key: SessionKey,
         session: Session,
@@ -248,45 +239,45 @@ pub enum Command {
     RemoveSession {
         key: SessionKey,
     },
-    /// Changes nothing: something happened that the audit should tell.
+    /// Changes nothing, but leaves an audit entry.
     Note,
-    /// A command with who gives it; a change leaves an entry in the audit. Unless it comes through the control socket,
-    /// it may not leave the cluster without an admin.
+    /// A command with its author. A change leaves an audit entry. Unless it comes through the control socket, it may
+    /// not remove the last admin.
     Ordered {
         by: By,
-        /// In words; given, so that every release chains the same.
+        /// The audit text. It is part of the command, so that every release computes the same hash chain.
         what: String,
         command: Box<Self>,
     },
-    /// Gives a user another password; what it may do stays, its sessions end.
+    /// Replaces a user's password and ends its sessions. Its scopes stay.
     SetPassword {
         name: String,
         /// argon2id in PHC text form.
         password_hash: String,
     },
-    /// As [`Command::AddSession`] for whoever proved a password; refused where the user has another one by now.
+    /// [`Command::AddSession`] after a password check. It is refused if the password has changed since.
     SignIn {
         key: SessionKey,
         session: Session,
-        /// Of the password that was proved.
+        /// The hash that the password was checked against.
         password_hash: String,
     },
-    /// Gives a user who proved its password another one: all its sessions end and this one begins. Refused where the
-    /// user has another password by now.
+    /// Replaces the password of a user who gave the old one, ends all its sessions and starts this one. It is refused
+    /// if the password has changed since.
     ChangePassword {
         /// Hash of the new session's secret.
         key: SessionKey,
         session: Session,
-        /// Of the password that was proved.
+        /// The hash that the old password was checked against.
         proved_hash: String,
         /// argon2id in PHC text form.
         password_hash: String,
     },
-    /// As [`Command::Note`], for what concerns who gets in.
+    /// [`Command::Note`] for the audit log of access.
     NoteAccess,
     /// Changes nodes or layout.
     Cluster(Change),
-    /// The control group goes on without voters that are gone for ever.
+    /// The control group continues without voters that are gone for good.
     Recovered {
         generation: u64,
     },
@@ -323,23 +314,20 @@ pub enum Command {
     },
 }
 
-/// What a command brought about. Sent between nodes: variants are appended, never reordered.
+/// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
     Made,
-    /// Something that was there is different now.
     Changed,
     Unchanged,
     Removed,
-    /// A token with this number was added.
     TokenAdded(u64),
-    /// An invite with this number was made.
     InviteAdded(u64),
-    /// A node was let in and has this id.
+    /// A node was admitted with this id.
     Admitted(NodeId),
-    /// It was let in before and has this id; nothing changed.
+    /// The node was already admitted with this id.
     AdmittedBefore(NodeId),
-    /// It happened; no state is different but the audit.
+    /// Only the audit log changed.
     Noted,
     /// A document has a new version with this number.
     VersionAdded(u64),
@@ -359,7 +347,7 @@ impl Applied {
     }
 }
 
-/// Why a command is refused; the state is as before. Sent between nodes: variants are appended, never reordered.
+/// A refused command leaves the state unchanged. Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
     #[error("there is no {what} `{name}`")]
@@ -374,13 +362,10 @@ pub enum Refused {
         what: Word,
         name: String,
     },
-    /// A field is out of its range.
     #[error(transparent)]
     OutOfRange(#[from] OutOfRange),
-    /// A name breaks its rule.
     #[error("{0}")]
     BadName(String),
-    /// The kind of a bucket cannot change: its data would mean something else.
     #[error("bucket `{0}` keeps its kind: what is stored in it would change its meaning; make a new bucket")]
     KindFixed(String),
     #[error("there are {max} {what} already, which is the most; remove one first")]
@@ -389,70 +374,59 @@ pub enum Refused {
         what: Word,
         max: usize,
     },
-    /// The cluster has begun already.
     #[error("this cluster has begun already")]
     Begun,
-    /// There is a first user.
     #[error("this cluster has a user already; sign in, or have an admin add you")]
     Claimed,
-    /// Nobody could change users and tokens any more.
     #[error(
         "user `{0}` is the last admin; make another one first, or use `ringfort user` as the node's owner on its own \
          machine"
     )]
     LastAdmin(String),
-    /// There is no cluster yet.
     #[error("this cluster has not begun; nothing was changed; start its first node")]
     NotBegun,
-    /// Whoever wants in is not told more.
+    /// One error for all cases, so that a stranger learns nothing more.
     #[error(
         "this invite does not open this cluster: it is not known, or used, or has expired; nothing was changed; make \
          another with `ringfort invite`"
     )]
     NotInvited,
-    /// Owners or numbers cannot change now.
     #[error(transparent)]
     Layout(#[from] transition::Refused),
     #[error("node {0} is the last that owns data; nothing was changed; let another node join first")]
     LastNode(NodeId),
-    /// Acked writes may be nowhere else.
+    /// Acked writes may exist only on this node.
     #[error(
         "in {partitions} of 256 partitions too few others have what was acked; without node {node} it would be lost; \
          nothing was changed; bring the node back, or remove it with `--accept-loss`"
     )]
     WouldLose { node: NodeId, partitions: usize },
-    /// The one owns nothing or the other something.
     #[error(
         "node {new} cannot take the place of node {old}: the old one has to own data, the new one must not own any yet \
          and needs a weight; nothing was changed; see `ringfort members`"
     )]
     Unfit {
         old: NodeId,
-        /// Who was to take it.
         new: NodeId,
     },
-    /// Another plan is staged, or none.
     #[error(
         "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and commit that",
         staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
     )]
     NoPlan { given: u64, staged: Option<u64> },
-    /// Another node was told to go meanwhile: whoever gave the order judges again.
+    /// Another node was told to leave meanwhile, so the operator must check again.
     #[error(
         "another node was told to go at the same moment; nothing was changed; look at `ringfort members` and try again"
     )]
     Outrun,
-    /// Losses are accepted for removed nodes only.
     #[error("node {0} is still a member; nothing was changed; remove it first if it is gone for ever")]
     StillMember(NodeId),
     #[error("the cluster is in generation {known} already, {given} is not above it; nothing was changed")]
     OldGeneration { given: u64, known: u64 },
-    /// For people.
     #[error("{0}; nothing was changed")]
     Update(String),
     #[error(transparent)]
     Task(#[from] TaskError),
-    /// The cluster may not use a newer format yet. For people.
     #[error("{0}; nothing was changed")]
     Level(String),
     #[error("{text}; nothing was changed")]
@@ -460,10 +434,7 @@ pub enum Refused {
 }
 
 impl State {
-    /// Applies a command.
-    ///
-    /// # Errors
-    /// [`Refused`], with the state unchanged.
+    /// An error leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refused> {
         self.check_level(command.level())?;
         match command {
@@ -547,14 +518,13 @@ impl State {
             return Err(Refused::Begun);
         }
         self.birth = Some(birth);
-        // Where the state before was lost, they are above all that it may have given out.
+        // After a lost state these are already above every number that it may have issued.
         self.next_bucket = self.next_bucket.max(1);
         self.next_token = self.next_token.max(1);
         self.settle_first();
         Ok(Applied::Made)
     }
 
-    /// One of the chains of the audit.
     #[must_use]
     pub fn audit_chain(&self, chain: Chain) -> &Log {
         match chain {

@@ -64,13 +64,12 @@ impl State {
         (admins.next() == Some(name) && admins.next().is_none()).then_some(name)
     }
 
-    /// The token with this hash, and its number.
     #[must_use]
     pub fn token_with_hash(&self, hash: &[u8; 32]) -> Option<(&u64, &Token)> {
         self.tokens_by_hash.get(hash).and_then(|id| self.tokens.get_key_value(id))
     }
 
-    /// The name that a token had, if it is among those removed last.
+    /// The name of a recently removed token.
     #[must_use]
     pub fn removed_token(&self, hash: &[u8; 32]) -> Option<&str> {
         self.sections.removed_tokens.iter().find(|(known, _)| known == hash).map(|(_, name)| name.as_str())
@@ -104,13 +103,13 @@ impl State {
         let other_password = known.password_hash != user.password_hash;
         *known = User { made_ms: known.made_ms, ..user };
         if other_password {
-            // Whoever knew the old one must not stay.
+            // Anyone who knew the old password is signed out.
             self.sessions.retain(|_, session| session.user != name);
         }
         Ok(Applied::Changed)
     }
 
-    /// Refused as if the user were not there: whoever proved a password that was replaced meanwhile proved nothing.
+    /// If the password was replaced since it was checked, the command is refused as if the user did not exist.
     pub(super) fn check_proved(&self, name: &str, password_hash: &str) -> Result<(), Refused> {
         let holds = self.users.get(name).is_some_and(|user| user.password_hash == password_hash);
         if holds { Ok(()) } else { Err(Refused::NotFound { what: "user", name: name.to_owned() }) }
@@ -121,7 +120,7 @@ impl State {
             return Err(Refused::NotFound { what: "user", name });
         };
         user.password_hash = password_hash;
-        // Whoever knew the old one must not stay.
+        // Anyone who knew the old password is signed out.
         self.sessions.retain(|_, session| session.user != name);
         Ok(Applied::Changed)
     }
@@ -181,8 +180,7 @@ impl State {
     }
 }
 
-/// Names of tokens and users go into logs and pages: no control characters, no markup.
-/// Of a node: not a number alone, which would be taken for that of another one.
+/// A node's name may not be a number, which would be mistaken for a node id.
 pub(super) fn check_node_name(name: &str) -> Result<(), Refused> {
     if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(Refused::BadName("the name of a node is not a number: numbers name nodes already".to_owned()));
@@ -190,6 +188,7 @@ pub(super) fn check_node_name(name: &str) -> Result<(), Refused> {
     check_name(name)
 }
 
+/// Names go into logs and pages, so they may contain no control characters or markup.
 pub(super) fn check_name(name: &str) -> Result<(), Refused> {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ' ');
     let edge = name.starts_with(' ') || name.ends_with(' ');

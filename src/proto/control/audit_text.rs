@@ -8,7 +8,7 @@ use crate::control::{Command, NO_PASSWORD, Token};
 use ringfort_base::time;
 
 impl Command {
-    /// What it does, as the rest of a sentence that begins with who gives it.
+    /// The audit text: the rest of a sentence that begins with the author.
     #[must_use]
     pub fn in_words(&self) -> String {
         match self {
@@ -79,13 +79,13 @@ impl Command {
         }
     }
 
-    /// Whether the audit tells of it: what nodes report of their part of the layout is no change by anybody.
+    /// Whether it enters the audit log. The nodes' layout reports do not.
     pub(super) fn tells(&self) -> bool {
         !matches!(self, Self::Cluster(Change::Report { .. }))
     }
 
-    /// Whether it changes who gets in and what they may do. What everyone does with their own account is not among it,
-    /// or signing in and out would push out what matters.
+    /// Whether it changes who has access, or their rights. Users' actions on their own account are excluded, or
+    /// sign-ins would push out the important entries.
     #[must_use]
     pub fn concerns_access(&self) -> bool {
         match self {
@@ -184,7 +184,7 @@ impl Change {
         }
     }
 
-    /// Which machines are in is a matter of access; what they own is not.
+    /// Membership concerns access; ownership of data does not.
     fn concerns_access(&self) -> bool {
         match self {
             Self::Invite { .. }

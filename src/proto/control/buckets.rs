@@ -13,7 +13,8 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
-    /// This bucket with another definition. New numbers begin a transition in `layout`, during which the old ones hold too.
+    /// This bucket with another definition. New numbers start a transition in `layout`, during which the old ones apply
+    /// too.
     pub(super) fn redefined(&self, definition: Definition, layout: &mut Layout) -> Result<Self, Refused> {
         let to = Numbers::from(&definition);
         let numbers = if self.numbers.now == to { self.numbers } else { layout.change_numbers(self.numbers, to)? };

@@ -6,25 +6,21 @@ use crate::control::Command;
 use ringfort_base::codec::DecodeError;
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
-/// The number of [`Command::Ordered`].
+/// The variant number of [`Command::Ordered`].
 const ORDERED: u32 = 13;
-/// Orders around a command: whoever forwards one adds none of its own.
+/// The limit on nested [`Command::Ordered`]. A node that forwards a command adds none.
 const ORDERS_MAX: usize = 2;
 
 impl Command {
-    /// Its bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         postcard::to_stdvec(self).unwrap_or_else(|error| {
-            // Only a type that postcard cannot represent fails here: a bug of ours, found by that type's first test.
+            // Only a type that postcard cannot represent fails here, and any test would find that bug.
             unreachable!("a command must be representable: {error}")
         })
     }
 
-    /// Reverses [`Command::to_bytes`], for bytes of anybody.
-    ///
-    /// # Errors
-    /// [`DecodeError::Content`] for anything else.
+    /// Decodes untrusted bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         if bytes.len() > CONTROL_COMMAND_BYTES_MAX || orders(bytes) > ORDERS_MAX {
             return Err(DecodeError::Content);
@@ -36,7 +32,7 @@ impl Command {
     }
 }
 
-/// How many orders are around the command in these bytes, counted no further than what is too many.
+/// The nesting depth of the encoded command, counted only up to one above the limit.
 fn orders(mut bytes: &[u8]) -> usize {
     for orders in 0..=ORDERS_MAX {
         let Ok((ORDERED, rest)) = postcard::take_from_bytes::<u32>(bytes) else { return orders };

@@ -22,7 +22,7 @@ pub fn private(text: &str) -> String {
 }
 
 impl Command {
-    /// As [`Self::in_words`], but with the old values where the command changes something that `state` has.
+    /// Like [`Self::in_words`], but with the old values if the command changes something in `state`.
     #[must_use]
     pub fn in_words_at(&self, state: &State) -> String {
         let Some((subject, old, new)) = self.compared(state) else { return self.in_words() };

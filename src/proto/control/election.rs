@@ -12,19 +12,18 @@ use std::collections::BTreeSet;
 use crate::control::voters;
 use ringfort_base::id::NodeId;
 
-/// What to do now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Ask all other voters whether they hear a leader.
     Ask {
-        /// To be repeated in the answer.
+        /// The answer repeats it.
         attempt: u64,
     },
     /// Stand for election.
     Elect,
 }
 
-/// A question that waits for answers.
+/// A pre-vote that waits for answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PreVote {
     attempt: u64,
@@ -35,9 +34,9 @@ struct PreVote {
 pub struct ElectionTimer {
     me: NodeId,
     lease_ms: u64,
-    /// When a leader was heard.
+    /// When a leader was last heard.
     heard_ms: Option<u64>,
-    /// What the patience counts from, and how long it lasts.
+    /// The start and the length of the current wait.
     since_ms: u64,
     patience_ms: u64,
     attempts: u64,
@@ -45,8 +44,8 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Of a node that starts now. For a lease it behaves as if it had just heard a leader: it may have promised one so
-    /// before it stopped.
+    /// For one lease a starting node acts as if it had just heard a leader, because it may have promised that before it
+    /// stopped.
     #[must_use]
     pub fn new(me: NodeId, lease_ms: u64, now_ms: u64, draw: u64) -> Self {
         let patience_ms = lease_ms + draw % lease_ms.max(1);
@@ -60,26 +59,26 @@ impl ElectionTimer {
         self.wait(now_ms, self.lease_ms, draw);
     }
 
-    /// This node gave its vote: who got it needs time to lead.
+    /// This node has voted, and the candidate needs time to take over.
     pub fn voted(&mut self, now_ms: u64, draw: u64) {
         self.wait(now_ms, self.lease_ms, draw);
     }
 
-    /// Something says that the leader is gone. Only the drawn part of the wait gets shorter: whoever says so may be wrong.
+    /// Takes a hint that the leader is gone. The hint may be wrong, so only the random part of the wait shrinks.
     pub fn leader_seems_gone(&mut self) {
         self.patience_ms = self.patience_ms.min(self.lease_ms + self.lease_ms / 8);
     }
 
-    /// Whether this node hears a leader: its answer to those who ask.
+    /// This node's answer to a pre-vote.
     #[must_use]
     pub fn hears_leader(&self, now_ms: u64) -> bool {
         self.heard_ms.is_some_and(|heard| now_ms < heard + self.lease_ms)
     }
 
-    /// To be called often. `voters` are the sets of which a majority each is needed.
+    /// Call this often. A majority of each set in `voters` is needed.
     pub fn tick(&mut self, now_ms: u64, voters: &[BTreeSet<NodeId>], draw: u64) -> Option<Step> {
         if !voters.iter().any(|set| set.contains(&self.me)) {
-            // Who has no vote never stands; its time begins when it gets one.
+            // A learner never stands. Its wait starts when it becomes a voter.
             self.since_ms = now_ms;
             self.asked = None;
             return None;
@@ -95,7 +94,7 @@ impl ElectionTimer {
         }
         self.attempts += 1;
         self.asked = Some(PreVote { attempt: self.attempts, hear_none: BTreeSet::from([self.me]) });
-        // Should too few answer: sooner than the first time, as nobody was heard for long already.
+        // If too few answer, retry sooner than the first time, because no leader has been heard for long.
         self.wait_with(now_ms, self.lease_ms / 4, draw);
         Some(Step::Ask { attempt: self.attempts })
     }
@@ -171,7 +170,7 @@ mod tests {
         assert_eq!(campaign.hears_none(NodeId(7), attempt, LEASE, &three(), 0), None, "no voter");
         assert_eq!(campaign.hears_none(NodeId(2), attempt, LEASE, &three(), 0), Some(Step::Elect));
         assert_eq!(campaign.hears_none(NodeId(3), attempt, LEASE, &three(), 0), None, "it stands already");
-        // In the middle of a change either set needs its majority.
+        // During a change of voters both sets need a majority.
         let mut campaign = of(1);
         let changing = vec![(1..=3).map(NodeId).collect(), [1, 4, 5].map(NodeId).into()];
         assert_eq!(campaign.tick(LEASE, &changing, 0), Some(Step::Ask { attempt: 1 }));

@@ -1,4 +1,4 @@
-//! The fleets in the control state: their public keys and patterns, and the ids that are blocked. Nothing else is kept of a device.
+//! The fleets in the control state: their public keys, patterns and blocked ids. Nothing else is stored about a device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ pub enum FleetCommand {
     },
 }
 
-/// Why a token with a valid signature opens nothing.
+/// Why a token with a valid signature is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lapse {
     Blocked,
@@ -93,7 +93,7 @@ impl FleetCommand {
     }
 }
 
-/// A definition for the audit.
+/// A definition's fields for the audit log.
 pub(super) fn fields(it: &Definition) -> Vec<(&'static str, String)> {
     let list = |patterns: &[Pattern]| private(&patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
     let keys: Vec<String> = it.keys.iter().map(fleet::PublicKey::fingerprint).collect();
@@ -106,8 +106,6 @@ pub(super) fn fields(it: &Definition) -> Vec<(&'static str, String)> {
 }
 
 impl State {
-    /// # Errors
-    /// There is no such fleet.
     pub fn fleet(&self, name: &str) -> Result<&Fleet, Refused> {
         self.sections
             .fleets
@@ -115,8 +113,6 @@ impl State {
             .ok_or_else(|| Reason::NotFound.because(format!("there is no fleet `{}`", name.escape_debug())))
     }
 
-    /// # Errors
-    /// Why the device is shut out now.
     pub fn check_device(&self, device: &Device, now_ms: u64) -> Result<(), Lapse> {
         let fleet = self.sections.fleets.get(&device.fleet).filter(|fleet| device.is_kept_by(fleet.definition.arc()));
         match fleet {
@@ -135,7 +131,7 @@ impl State {
         self.sections.fleet_volumes.get(name).copied().unwrap_or(default)
     }
 
-    /// The fleets of an earlier release go on without a limit, until an admin sets one.
+    /// Fleets from an earlier release have no limit until an admin sets one.
     pub(super) fn keep_fleets_unlimited(&mut self) {
         self.sections.fleet_volumes.extend(self.sections.fleets.keys().map(|name| (name.clone(), 0)));
     }

@@ -1,15 +1,15 @@
-//! Keeps fences and the version numbers of documents from repeating when a cluster has lost a part of its past.
+//! Keeps fences and document version numbers from repeating after a cluster has lost part of its history.
 //!
-//! Clients remember numbers that a backup or a recovered control state does not know, also of tasks, registers and documents
-//! that were created later. So all new numbers begin above a floor. A restore sets it by the clock, which runs faster than any
-//! number is used. A recovery raises it by a jump.
+//! Clients remember numbers that a backup or a recovered control state does not know, even of tasks, registers and
+//! documents that were created later. So all new numbers begin above a floor. A restore sets it by the clock, which
+//! advances faster than numbers are used. A recovery raises it by a jump.
 
 use super::format::Level;
 use super::{Applied, State};
 use crate::register::floor_after_restore;
 use crate::tasks::state::FENCE_JUMP;
 
-/// More than all documents together may have versions.
+/// More than the versions that all documents together can have.
 const VERSION_JUMP: u64 = 1_000_000;
 
 impl State {

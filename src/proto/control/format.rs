@@ -16,7 +16,6 @@ use ringfort_base::release;
 #[cfg(test)]
 mod tests;
 
-/// A set of formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Level(pub u8);
 
@@ -33,7 +32,7 @@ impl Level {
     /// The highest that this program reads.
     pub const NEWEST: Self = Self::TWO;
 
-    /// The highest that a release reads, as far as this program knows.
+    /// The highest level that a release reads, as far as this program knows.
     #[must_use]
     pub fn of(name: &str) -> Self {
         let reached = (1..=u8::MAX).zip(FIRST_RELEASES).filter(|(_, first)| !release::is_newer(first, name));
@@ -114,8 +113,7 @@ impl State {
         self.sections.format.as_ref().map_or(Level::BASE, |format| format.level)
     }
 
-    /// # Errors
-    /// [`Refused::Level`] while a machine runs an older release, or a rollback could bring one back.
+    /// Fails while a machine runs an older release, or a rollback could bring one back.
     pub fn check_raise(&self, format: &Format) -> Result<(), Refused> {
         let is_older = |name: &str| release::is_newer(&format.release, name);
         let refuse = |why: String| Err(Refused::Level(format!("this needs release {}, but {why}", format.release)));

@@ -20,15 +20,14 @@ use ringfort_base::limits::PARTITIONS;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// So many owners before a cluster of one grows by itself: two survive nothing for writes.
+/// A cluster of one grows by itself only to this many owners, because writes on two survive no failure.
 const GROWN: usize = 3;
 
 /// A plan that waits for an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
-    /// Its number, never used twice.
+    /// Never reused.
     pub version: u64,
-    /// What it brings about.
     pub plan: Plan,
 }
 
@@ -38,7 +37,7 @@ impl State {
         if self.birth.is_none() {
             return Err(Refused::NotBegun);
         }
-        // All of it or nothing: a refusal may come late.
+        // On a copy, because a late step may still refuse.
         let mut next = self.clone();
         let applied = next.change_parts(change)?;
         if !matches!(applied, Applied::Unchanged | Applied::AdmittedBefore(_)) {
@@ -93,19 +92,18 @@ impl State {
         }
     }
 
-    /// The numbers that verdicts for operators go by: the ledger of tasks must not lower what their buckets survive.
+    /// The numbers on which verdicts for operators are based. Internal buckets, such as the task ledger, must not lower
+    /// them.
     #[must_use]
     pub fn user_numbers(&self) -> Vec<BucketNumbers> {
         self.user_buckets().map(|(_, bucket)| bucket.numbers).collect()
     }
 
-    /// Every bucket's numbers.
     #[must_use]
     pub fn numbers(&self) -> Vec<BucketNumbers> {
         self.buckets.values().map(|bucket| bucket.numbers).collect()
     }
 
-    /// What the staged plan would bring, for people.
     #[must_use]
     pub fn preview(&self, live: &BTreeSet<NodeId>) -> Option<Preview> {
         let staged = self.staged.as_ref()?;
@@ -152,7 +150,7 @@ impl State {
         self.gone.extend(listed.copied().collect::<Vec<_>>());
         let numbers = self.numbers();
         self.force();
-        // It was fresh as it was staged, and what was forced since takes nothing from it.
+        // The plan was current when it was staged, and the forced steps since do not invalidate it.
         let plan = Plan { base: self.layout.planned, ..plan };
         self.layout.commit(plan, &numbers)?;
         self.staged = None.into();
@@ -167,7 +165,7 @@ impl State {
                 OutOfRange { field: "the number of lists in a report", given: synced.len() as u64, range }.into()
             );
         }
-        // A leaving node's word counts until it is out of every list; a removed one has none.
+        // A leaving node's reports count until it is out of every list. A removed node's do not.
         self.known(node)?;
         let before = self.layout.clone();
         let numbers = self.numbers();
@@ -175,7 +173,7 @@ impl State {
         Ok(if self.layout == before { Applied::Unchanged } else { Applied::Changed })
     }
 
-    /// All that follows from what a command changed; nothing where it did so before.
+    /// Applies all consequences of a command. It is idempotent.
     pub(super) fn settle(&mut self) {
         self.drop_old_numbers();
         self.force();
@@ -186,7 +184,7 @@ impl State {
         }
         self.renew_staged();
         self.move_members();
-        // What was forced may have ended a change of numbers.
+        // A forced step may have ended a change of numbers.
         self.drop_old_numbers();
     }
 
@@ -201,7 +199,7 @@ impl State {
         }
     }
 
-    /// Goes on without those whose loss was accepted, as long as a list has them.
+    /// Continues without the nodes whose loss was accepted, while any list still has them.
     fn force(&mut self) {
         if self.gone.is_empty() {
             return;
@@ -213,7 +211,8 @@ impl State {
         self.void_fences(|_, _| has_lost);
     }
 
-    /// Begins the plan that the members ask for, once no partition is about to finish an earlier change: it would refuse.
+    /// Commits the plan that the members call for. It waits while a partition is finishing a transition, which would
+    /// refuse it.
     fn commit_wanted(&mut self) {
         let wanted = self.wanted();
         if wanted == self.layout.nodes || !self.layout.assignments().all(|(_, assignment)| can_be_aimed(assignment)) {
@@ -225,7 +224,7 @@ impl State {
         let _later: Result<(), _> = self.layout.commit(plan, &numbers);
     }
 
-    /// A plan that the layout has outrun is made anew for the same nodes, as far as they are still there.
+    /// Recomputes a stale staged plan for those of its nodes that remain.
     fn renew_staged(&mut self) {
         let Some(staged) = self.staged.as_ref().filter(|staged| staged.plan.base != self.layout.planned) else {
             return;
@@ -264,8 +263,7 @@ impl State {
         }
     }
 
-    /// The candidates that the members make: all who stay; but of fewer than three only those who own already, as long as
-    /// it is one.
+    /// The candidates that the members call for: all that stay. But a single owner remains alone until there are three.
     pub(super) fn wanted(&self) -> BTreeMap<NodeId, Candidate> {
         let owners = self.candidates(|_| true);
         let owners: Vec<NodeId> =
@@ -279,7 +277,7 @@ impl State {
         self.candidates(|node| Some(node) == only)
     }
 
-    /// The one that owns everything as long as there is no third node, where this is the second.
+    /// The node that owns everything while there is no third node, if `node` is the second.
     #[must_use]
     pub fn only_owner_beside(&self, node: NodeId) -> Option<&Member> {
         let only = self.layout.nodes.keys().next().filter(|only| self.layout.nodes.len() == 1 && **only != node)?;
@@ -290,7 +288,7 @@ impl State {
     }
 
     fn candidates(&self, among: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
-        // Whoever comes in another's place gets no other.
+        // A replacement gets only the positions of the node that it replaces.
         let comes = |member: &Member| member.stays() && member.replaces.is_none();
         let staying = self.members.iter().filter(|(node, member)| comes(member) && among(**node));
         staying.map(|(node, member)| (*node, member.candidate())).collect()

@@ -22,107 +22,96 @@ use ringfort_base::time;
 #[cfg(test)]
 pub(super) mod tests;
 
-/// Removed nodes that are remembered by name; their ids are not given again in any case.
+/// Removed nodes that are remembered by name. Their ids are never reused in any case.
 const REMOVED_NODES_MAX: usize = 256;
-/// Bytes of one: the longest DNS name, a colon and a port, and room for brackets and a zone.
+/// The longest DNS name with a port, plus room for brackets and an IPv6 zone.
 const NODE_ADDRESS_BYTES_MAX: usize = 270;
 /// Bytes of the URL at which devices reach a node.
 const NODE_URL_BYTES_MAX: usize = 512;
-/// Invites that wait to be used, or were used and have not expired.
+/// Unexpired invites, used or not.
 const INVITES_MAX: usize = 64;
-/// The longest that one may hold: a token that lies in a mailbox must not open the cluster for ever.
+/// A token left in a mailbox must not admit nodes forever.
 const INVITE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The zone of a node of which nobody said where it stands.
 pub const ZONE_DEFAULT: &str = "default";
 
-/// How far a node's part in the cluster goes. Stored: variants are appended, never reordered.
+/// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// Admitted; it owns nothing yet, or not all that it is to own.
+    /// Admitted, but it does not own its full share yet.
     Joining,
     Member,
-    /// It gives away what it owns.
+    /// It hands its data to the others.
     Leaving,
-    /// Gone for ever; its id is not given again.
+    /// Gone for good. Its id is never reused.
     Removed,
 }
 
-/// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// For people; unique among those that are not removed.
+    /// Unique among the members that are not removed.
     pub name: String,
     pub zone: String,
     /// Its share of the data relative to the others; 0 owns nothing.
     pub weight: u32,
-    /// Where other nodes reach it: `host:port`, in its order of preference.
+    /// `host:port` for other nodes, in order of preference.
     pub addresses: Vec<String>,
     pub url: Option<String>,
-    /// How far its part goes.
     pub state: MemberState,
-    /// Of the software that it runs.
     pub release: String,
-    /// Wall milliseconds.
+    /// Wall time.
     pub admitted_ms: u64,
     /// SHA-256 of the public key that it was admitted with; none for a cluster's first node.
     pub key: Option<[u8; 32]>,
-    /// Why it is in this state, for people.
+    /// Why it is in this state.
     pub reason: String,
-    /// Whose places it takes, as soon as the layout can take it.
+    /// The node whose positions it takes as soon as the layout allows.
     pub replaces: Option<NodeId>,
-    /// Devices are asked to go elsewhere.
+    /// Set while devices are sent to other nodes.
     pub drain: Option<Drain>,
 }
 
-/// Who holds its secret may bring in one node. The secret is kept only as a hash.
+/// Admits one node that knows the secret. Only the secret's hash is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     /// SHA-256 of the secret.
     pub hash: [u8; 32],
-    /// Wall milliseconds of its making.
     pub made_ms: u64,
-    /// Wall milliseconds after which it brings in nobody new.
+    /// The wall time from which it admits no new node.
     pub expires_ms: u64,
-    /// Whose places the node takes that comes in with it.
+    /// The node that the admitted one replaces.
     pub replaces: Option<NodeId>,
-    /// Who came in with it.
     pub used_by: Option<Used>,
 }
 
-/// Who came in with an invite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
-    /// The id that it was given.
     pub node: NodeId,
     /// SHA-256 of its public key.
     pub key: [u8; 32],
 }
 
-/// What a node that wants in says.
+/// A node's request to join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
     /// SHA-256 of the invite's secret.
     pub secret_hash: [u8; 32],
-    /// SHA-256 of its public key: who asks again is told by it.
+    /// SHA-256 of its public key, by which a retry is recognized.
     pub key: [u8; 32],
-    /// Its name for people.
     pub name: String,
     pub zone: String,
     pub weight: u32,
-    /// Where other nodes reach it.
     pub addresses: Vec<String>,
     pub url: Option<String>,
     pub release: String,
-    /// Wall milliseconds of the node that took the request.
+    /// The wall time of the node that took the request.
     pub at_ms: u64,
 }
 
-/// What a node says of itself once it is in.
+/// A member's report on itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
-    /// Where other nodes reach it.
     pub addresses: Vec<String>,
     pub url: Option<String>,
     pub release: String,
@@ -133,7 +122,7 @@ pub struct Announcement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LayoutCommit {
-    /// It is committed as soon as the layout can take it.
+    /// It is committed as soon as the layout allows.
     #[default]
     Auto,
     /// It is staged, and an operator commits it.
@@ -146,24 +135,22 @@ pub enum Change {
     Invite {
         /// SHA-256 of its secret.
         hash: [u8; 32],
-        /// Wall milliseconds.
         made_ms: u64,
-        /// Wall milliseconds.
         expires_ms: u64,
-        /// Whose places the node takes that comes in with it.
+        /// The node that the admitted one replaces.
         replaces: Option<NodeId>,
     },
     RemoveInvite {
         id: u64,
     },
-    /// Lets a node in. Asked again with the same key it is given the same id: the first answer may be lost.
+    /// Admits a node. A retry with the same key gets the same id, because the first response may be lost.
     Admit(Box<Admission>),
-    /// A node's word of itself. The layers above see to it that only it or an admin gives it.
+    /// The caller ensures that only the node itself or an admin sends this.
     Announce {
         node: NodeId,
         announcement: Announcement,
     },
-    /// Another zone or share of a node.
+    /// Changes a node's zone or weight.
     Alter {
         node: NodeId,
         zone: Option<String>,
@@ -171,46 +158,45 @@ pub enum Change {
     },
     Parting {
         part: Part,
-        /// How many had gone when the order was judged; none: whatever happened meanwhile.
+        /// [`State::partings`] when the command was checked. `None` skips the comparison.
         seen: Option<u64>,
     },
-    /// Stages a plan for all members, also for a second one.
+    /// Stages a plan for all members, even if there are only two.
     StagePlan,
-    /// Drops what is staged; nodes that were to leave by it stay.
+    /// Drops the staged plan. Nodes that were to leave by it stay.
     ClearPlan,
     CommitPlan {
-        /// Its number: what was shown is what happens.
+        /// The plan's number, so that exactly what was previewed happens.
         version: u64,
-        /// Removed nodes whose acked writes are given up where they were the last to have them.
+        /// Removed nodes whose acked writes are given up if no other node has them.
         accept_loss: BTreeSet<NodeId>,
     },
     SetLayoutCommit(LayoutCommit),
-    /// What a node says of its part of the layout. The layers above see to it that only it gives it.
+    /// A node's report on its part of the layout. The caller ensures that only the node itself sends this.
     Report {
         node: NodeId,
         /// The version that it has journaled and synced.
         adopted: u64,
-        /// The lists, by partition and version in which they came, in which it is synced.
+        /// The lists in which it is synced, by partition and `since`.
         synced: Vec<(PartitionId, u64)>,
     },
-    /// A node lost what it had acked, or cannot tell.
+    /// A node has or may have lost acked data.
     Lost {
         node: NodeId,
     },
-    /// The control group was begun anew from what a survivor knew.
+    /// The control group was rebuilt from a survivor's state.
     Recovered {
-        /// The cluster's generation from now on.
         generation: u64,
     },
-    /// A node asks devices to go elsewhere, or no more.
+    /// Starts or stops sending a node's devices to other nodes.
     Drain {
         node: NodeId,
-        /// Why and how long; none: it ends.
+        /// `None` ends the drain.
         drain: Option<Drain>,
     },
-    /// Partitions on their way wait on every node, or go on.
+    /// Pauses or resumes handoff on every node.
     PauseHandoff {
-        /// Why and how long; none: they go on.
+        /// `None` resumes.
         pause: Option<Pause>,
     },
 }
@@ -233,7 +219,6 @@ impl Member {
         }
     }
 
-    /// What it is to the layout.
     #[must_use]
     pub fn candidate(&self) -> Candidate {
         Candidate { zone: self.zone.clone(), weight: self.weight }
@@ -256,7 +241,7 @@ impl Member {
 }
 
 impl State {
-    /// The first node and what it owns: everything.
+    /// Adds the first node, which owns everything.
     pub(super) fn settle_first(&mut self) {
         let Some(birth) = &self.birth else { return };
         let member = Member::first(birth);
@@ -270,13 +255,13 @@ impl State {
         (self.next_invite, self.next_plan) = (self.next_invite.max(1), self.next_plan.max(1));
     }
 
-    /// A node that is not removed.
+    /// `None` for a removed node.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&node).filter(|member| member.state != MemberState::Removed)
     }
 
-    /// Whether it was removed. One that is not heard of yet is not: this state may be old.
+    /// Whether the node was removed. An id that this state has not issued yet is not, because the state may be stale.
     #[must_use]
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.members.get(&node).map_or(node.0 < self.next_node, |member| member.state == MemberState::Removed)
@@ -333,7 +318,8 @@ impl State {
         if at_ms >= invite.expires_ms {
             return Err(Refused::NotInvited);
         }
-        // It has a place already, by another invite; one that has come is not this machine but the one that it is a copy of.
+        // This key was already admitted by another invite. If that node has finished joining, the caller is a copy of
+        // it.
         let mut living = self.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         if let Some((node, known)) = living.clone().find(|(_, member)| member.key == Some(key)) {
             let comes = known.state == MemberState::Joining;
@@ -380,7 +366,7 @@ impl State {
         Ok(Applied::Admitted(node))
     }
 
-    /// Its first answer was lost, or nobody reached it where it said that it was.
+    /// The first response was lost, or the node was unreachable at the addresses that it gave.
     fn admit_again(&mut self, node: NodeId, addresses: Vec<String>) -> Result<Applied, Refused> {
         let again = Ok(Applied::AdmittedBefore(node));
         check_places(&addresses, None, "")?;
@@ -393,7 +379,7 @@ impl State {
         }
     }
 
-    /// The oldest tombstones go when there are too many: an id that is not known is refused as well.
+    /// Drops the oldest tombstones beyond the limit. An unknown id is refused just the same.
     fn bury(&mut self) {
         let tombstones = self.members.iter().filter(|(_, member)| member.state == MemberState::Removed);
         let tombstones: Vec<NodeId> = tombstones.map(|(node, _)| *node).collect();
@@ -446,7 +432,7 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Refused where nobody would own data any more.
+    /// Fails if no member would own data.
     pub(super) fn check_owners(&self, without: NodeId) -> Result<(), Refused> {
         let any = self.members.values().any(|member| member.stays() && member.weight > 0);
         if any { Ok(()) } else { Err(Refused::LastNode(without)) }
@@ -465,7 +451,7 @@ fn check_weight(weight: u32) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Whether it is `host:port` in characters that names and addresses have. Whether somebody is there is another matter.
+/// Checks only the syntax of `host:port`.
 #[must_use]
 pub fn is_address(text: &str) -> bool {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');
@@ -473,7 +459,7 @@ pub fn is_address(text: &str) -> bool {
     text.len() <= NODE_ADDRESS_BYTES_MAX && text.chars().all(good) && port.is_some_and(|port| port > 0)
 }
 
-/// They go into configurations, logs and pages: no control characters, no markup.
+/// These texts go into configurations, logs and pages, so they may contain no control characters or markup.
 fn check_places(addresses: &[String], url: Option<&str>, release: &str) -> Result<(), Refused> {
     let bad = |rule: String| Err(Refused::BadName(rule));
     if addresses.len() > NODE_ADDRESSES_MAX {

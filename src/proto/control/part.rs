@@ -15,38 +15,37 @@ use crate::control::{Applied, Refused, State};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
 
-/// A node that goes. Stored: variants are appended, never reordered.
+/// How a node departs. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Part {
-    /// A node that is alive gives away what it owns and goes.
+    /// A live node hands over its data and leaves.
     Leave { node: NodeId },
-    /// A node that is gone for ever is struck off; nobody waits for it.
+    /// A node that is gone for good is removed without waiting for it.
     Remove {
         node: NodeId,
-        /// Goes on where acked writes may be lost with it.
+        /// Proceeds even if acked writes may be lost.
         accept_loss: bool,
     },
-    /// A node that owns nothing yet takes the places of one that goes.
+    /// A node that owns nothing yet takes the positions of one that leaves.
     Replace { old: NodeId, new: NodeId },
 }
 
-/// A node that keeps and replicates what it owns, but asks devices to go elsewhere.
+/// A drained node keeps and replicates its data, but sends devices to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
-    /// For people.
     pub reason: String,
-    /// Wall milliseconds at which it ends by itself.
+    /// The wall time at which it ends by itself.
     pub until_ms: Option<u64>,
 }
 
-/// Handoff rests: no node begins to merge a partition or asks for more of one. What devices do and what was missed goes on.
+/// While handoff is paused, no node starts or continues to copy a partition. Requests and the repair of missed writes
+/// continue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// For people.
     pub reason: String,
-    /// Wall milliseconds since when.
+    /// Wall time.
     pub since_ms: u64,
-    /// Wall milliseconds at which it ends by itself: one that is forgotten keeps the cluster weak.
+    /// The wall time at which it ends by itself. A forgotten pause would leave the cluster weakened.
     pub until_ms: u64,
 }
 
@@ -99,7 +98,7 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// In how many partitions acked writes may be lost with those who are removed.
+    /// The number of partitions that may lose acked writes with the removed nodes.
     fn lost_without_removed(&self) -> usize {
         let removed = |node: &&NodeId| {
             self.members.get(node).is_none_or(|member| member.state == MemberState::Removed)
@@ -117,7 +116,7 @@ impl State {
         lost.len()
     }
 
-    /// Puts the one in the other's places, so that nothing else moves.
+    /// Puts `new` in the positions of `old`, so that nothing else moves.
     fn replace(&mut self, old: NodeId, new: NodeId) -> Result<Applied, Refused> {
         self.known(old)?;
         let comes = self.known(new)?;
@@ -147,7 +146,7 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Those who came to take another's places take them, once the layout can take it.
+    /// Carries out the pending replacements that the layout allows.
     pub(super) fn take_places(&mut self) {
         let comes = |(new, member): (&NodeId, &super::members::Member)| {
             member.replaces.filter(|_| member.stays()).map(|old| (*new, old))
@@ -158,7 +157,7 @@ impl State {
                 // An earlier change is about to finish; the next command tries again.
                 Err(Refused::Layout(_)) => continue,
                 Ok(_) => {}
-                // Nothing to take: the old one goes as it would, the new one joins like any other.
+                // There is nothing to take over: the old node leaves and the new one joins normally.
                 Err(_) => self.let_go(old, new),
             }
             if let Ok(new) = self.known(new) {
@@ -167,7 +166,7 @@ impl State {
         }
     }
 
-    /// As far as others are left to own what there is.
+    /// Lets `old` leave, if other owners remain.
     fn let_go(&mut self, old: NodeId, new: NodeId) {
         let others = self.members.iter().any(|(node, member)| *node != old && member.stays() && member.weight > 0);
         if let Ok(known) = self.known(old)
@@ -198,7 +197,7 @@ impl State {
     }
 }
 
-/// It is shown in one line.
+/// A reason is shown on one line.
 fn check_reason(reason: &str) -> Result<(), Refused> {
     if reason.len() > DRAIN_REASON_BYTES_MAX || reason.chars().any(char::is_control) {
         let rule = format!("a reason has at most {DRAIN_REASON_BYTES_MAX} bytes and no control characters");

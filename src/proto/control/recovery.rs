@@ -9,30 +9,27 @@ use crate::control::members::MemberState;
 use crate::control::{Birth, Command, Refused, State};
 use ringfort_base::id::NodeId;
 
-/// Layout versions, and with them epochs, by which a new beginning is ahead: more than any cluster has changes of layout.
+/// How far a recovery advances the layout version and the epochs: more than any cluster has changes of layout.
 const EPOCHS_AHEAD: u64 = 1 << 32;
-/// Numbers of nodes, tokens, invites and plans that are left out: the lost may have given some of them. People read them.
+/// Numbers of nodes, tokens, invites and plans that are skipped, because the lost voters may have issued some. It is
+/// small because people read them.
 const NUMBERS_LEFT_OUT: u64 = 1000;
-/// Numbers of buckets that are left out: data of a bucket made last is still on the disks under its number.
+/// Skipped bucket numbers. The data of a bucket that was created last is still on disk under its number.
 const BUCKETS_LEFT_OUT: u32 = 1 << 16;
-/// Entries on the disks may name sinks that only the lost knew.
+/// Log entries on disk may name sinks that only the lost voters knew.
 const SINK_IDS_LEFT_OUT: u32 = 1000;
 
-/// How it begins anew.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
     pub generation: u64,
-    /// Voters that could have gone on without the survivor: they are removed, and nobody listens to them again.
+    /// Voters that could have continued without the survivor. They are removed and ignored from then on.
     pub lost: BTreeSet<NodeId>,
-    /// For the audit.
     pub by: By,
 }
 
 impl State {
-    /// Begins anew. What the lost own they are still listed for: data is given up on another order.
-    ///
-    /// # Errors
-    /// [`Refused::OldGeneration`], with the state unchanged.
+    /// Starts the new generation. The lost nodes stay in the layout's lists, because giving up data takes a separate
+    /// command. Fails without a change if the generation is not higher.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
         let Recovery { generation, lost, by } = recovery;
         if generation <= self.generation {
@@ -53,7 +50,8 @@ impl State {
         Ok(())
     }
 
-    /// Of a lone node of whose state nothing is left: nothing that it may have given out is given out again.
+    /// The state for a single node that has lost all of its own. It reuses no number that the lost state may have
+    /// issued.
     #[must_use]
     pub fn begun_again(birth: Birth) -> Self {
         let mut state = Self::default();
@@ -110,7 +108,7 @@ mod tests {
         assert!(state.next_token > before.next_token && state.next_invite > before.next_invite);
         let removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
         assert_eq!([1, 2, 3].map(removed), [true, true, false]);
-        // Data is not given up by it.
+        // Recovery gives up no data.
         let owners = |state: &State| {
             state.layout.assignments().map(|(_, assignment)| assignment.now.owners.clone()).collect::<Vec<_>>()
         };

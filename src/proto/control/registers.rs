@@ -40,8 +40,6 @@ fn refused_like(register: &Definition) -> Definition {
 }
 
 impl State {
-    /// # Errors
-    /// The bucket is a register.
     pub fn check_no_register(&self, name: &str) -> Result<(), Refused> {
         if self.buckets.get(name).is_some_and(|bucket| bucket.definition.kind == Kind::Register) {
             let why =

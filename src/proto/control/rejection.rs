@@ -9,7 +9,7 @@ use super::Refused;
 pub enum Reason {
     Invalid,
     NotFound,
-    /// The request does not fit what is there now.
+    /// The request conflicts with the current state.
     Conflict,
     Full,
     /// `If-Match` names another version.

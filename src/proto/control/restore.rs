@@ -28,7 +28,7 @@ pub struct Attempt {
 pub struct Unfinished {
     /// The name of the bucket that records it.
     pub marker: String,
-    /// The latest one; none between the two commands that create the record.
+    /// The latest attempt; `None` between the two commands that create the record.
     pub attempt: Option<Attempt>,
     /// These refuse reads and writes, whether they exist yet or not.
     pub closed: BTreeSet<String>,
@@ -127,10 +127,7 @@ impl State {
         self.unfinished_restore(&marker_of(None)).is_some_and(|restore| !restore.closed.is_empty())
     }
 
-    /// Decides how a restore with this marker may fill the buckets `targets`.
-    ///
-    /// # Errors
-    /// It would replace or mix with what is here.
+    /// Decides how a restore with this marker may fill `targets`. Fails if it would replace or mix with existing data.
     pub fn plan_restore(&self, marker: &str, targets: &BTreeSet<String>) -> Result<Start, Obstacle> {
         for other in self.unfinished_restores().filter(|other| other.marker != marker) {
             if let Some(name) = other.closed.intersection(targets).next() {

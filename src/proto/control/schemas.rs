@@ -14,7 +14,7 @@ use crate::kv::map::patch::{DEPTH_MAX, NAME_BYTES_MAX};
 use crate::kv::{key, pointer};
 use crate::site;
 
-/// Of one bucket. A read names them in a header.
+/// Per bucket. A read names them in a header.
 pub const STRONG_FIELDS_MAX: usize = 16;
 /// Of a strong field or an index.
 const NAME_CHARS_MAX: usize = 64;
@@ -33,7 +33,7 @@ pub type Schemas = BTreeMap<BucketId, Schema>;
 /// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SchemaCommand {
-    /// As `PutBucket`, with the strong fields that the bucket has for ever.
+    /// Like `PutBucket`, with strong fields that can never change.
     PutMap {
         name: String,
         definition: Definition,

@@ -14,8 +14,6 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 
 impl State {
-    /// # Errors
-    /// There is none of this name.
     pub fn sink(&self, name: &str) -> Result<&Sink, Refused> {
         self.sections
             .sinks
@@ -136,7 +134,7 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Adds and removes logs, and makes every write under way begin again with the present sinks.
+    /// Adds and removes logs, and restarts every write in flight so that it sees the current sinks.
     fn fit_logs(&mut self) {
         for (name, bucket) in self.user_buckets().map(|(name, it)| (name.clone(), it.clone())).collect::<Vec<_>>() {
             let log = log_bucket(bucket.id);
@@ -190,7 +188,7 @@ fn log_like(id: BucketId, bucket: &Bucket) -> Bucket {
 }
 
 impl SinkCommand {
-    /// For the audit. Of a URL it names only the server: the rest may hold a secret.
+    /// The audit text. It names only a URL's server, because the rest may hold a secret.
     pub(super) fn in_words(&self) -> String {
         match self {
             Self::Put { name, buckets, definition, .. } => {

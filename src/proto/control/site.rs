@@ -48,8 +48,7 @@ impl State {
         }
     }
 
-    /// # Errors
-    /// This cluster is that one, or is linked to a third.
+    /// Fails if `other` is this cluster, or this cluster is linked to a third.
     pub fn check_other_site(&self, other: ClusterId) -> Result<(), Refused> {
         if self.birth.as_ref().is_some_and(|birth| birth.cluster == other) {
             return Err(Reason::Invalid.because("this cluster made the invite; run the line on the other cluster"));
@@ -83,7 +82,7 @@ impl State {
             return Err(Reason::Conflict
                 .because(format!("only source `{name}` writes bucket `{bucket}`, so its site can only send it")));
         }
-        // Both would drop changes that wait.
+        // Either change would drop changes that are still to be sent.
         let shrinks = |old: &Terms| old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets);
         if self.site_link().is_some_and(|link| shrinks(&link.terms)) {
             return Err(Reason::Conflict.because(
@@ -154,8 +153,7 @@ impl State {
         Ok(())
     }
 
-    /// # Errors
-    /// This definition would give a linked map its first TTL.
+    /// Fails if this definition would give a linked map its first TTL.
     pub fn check_no_new_ttl_on_linked_map(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
         let had_none = self.buckets.get(name).is_some_and(|bucket| bucket.definition.ttl_ms.is_none());
         let is_linked = self.site_link().is_some_and(|link| link.terms.buckets.contains(name));

@@ -10,16 +10,11 @@ use crate::tasks::state::{Change, Task, TaskCommand};
 const SOURCES_MAX: usize = 100;
 
 impl State {
-    /// A source with its task.
-    ///
-    /// # Errors
-    /// There is none of this name.
     pub fn source(&self, name: &str) -> Result<(&Source, &Task), Refused> {
         let missing = || Reason::NotFound.because(format!("there is no source `{name}`"));
         Ok((self.sections.sources.get(name).ok_or_else(missing)?, self.tasks.named(name)?))
     }
 
-    /// All sources by name, with their tasks.
     pub fn sources(&self) -> impl Iterator<Item = (&String, &Source, &Task)> {
         self.sections.sources.iter().filter_map(|(name, source)| Some((name, &**source, self.tasks.named(name).ok()?)))
     }
@@ -130,7 +125,7 @@ impl State {
         }
     }
 
-    /// The next run would only make the bucket again.
+    /// The source's next run would only create the bucket again.
     pub(super) fn check_no_source_fills(&self, bucket: &str) -> Result<(), Refused> {
         let Some((source, _)) = self.sources_of(bucket).next() else { return Ok(()) };
         // The next attempt of an interrupted restore empties its buckets by removing them.

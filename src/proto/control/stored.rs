@@ -60,7 +60,7 @@ pub struct Sections {
     pub fences: Shared<Fences>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
-    /// Their hashes and names, the latest first. They open nothing: they name the devices that still use them.
+    /// Hashes and names, the latest first. They grant nothing, and only identify devices that still use them.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
     /// When a whole backup was last restored here, or 0. New fences and version numbers begin above it.
@@ -72,7 +72,7 @@ pub struct Sections {
 }
 
 impl Sections {
-    /// Those in use, by rising tag.
+    /// The sections in use, by rising tag.
     fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
         let Self {
             format,
@@ -204,7 +204,7 @@ fn with_tail(state: State, mut tail: &[u8]) -> Option<State> {
     tail.is_empty().then_some(State { update, tasks: tasks.into(), sections, ..state })
 }
 
-/// The next part; an unused one where the bytes have ended.
+/// The next part, or its default at the end of the input.
 fn next<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Option<T> {
     if bytes.is_empty() {
         return Some(T::default());

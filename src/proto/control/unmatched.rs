@@ -1,4 +1,5 @@
-//! Warns of a token's area or a fleet's pattern that opens nothing. It may be meant for later, but more often it is mistyped.
+//! Warns of a token's area or a fleet's pattern that matches nothing. It may be meant for later, but is more often
+//! mistyped.
 
 use super::State;
 use crate::access::fleet::{self, Definition};
@@ -7,7 +8,7 @@ use crate::access::scope::{Need, Scope};
 use crate::documents::routes;
 
 impl State {
-    /// One sentence for each area that opens nothing now.
+    /// One sentence for each area that currently grants nothing.
     #[must_use]
     pub fn warnings_of_token(&self, rights: &Rights) -> Vec<String> {
         let warning = |area: &Area| {
@@ -19,7 +20,7 @@ impl State {
         rights.only.iter().filter_map(warning).collect()
     }
 
-    /// One sentence for each pattern that opens nothing now.
+    /// One sentence for each pattern that currently grants nothing.
     #[must_use]
     pub fn warnings_of_fleet(&self, definition: &Definition) -> Vec<String> {
         let areas = definition.patterns().map(|pattern| pattern.area(fleet::ID));

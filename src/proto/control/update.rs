@@ -2,12 +2,12 @@
 //! next step ([`Rollout::next_action`]). So the rollout continues whichever machine dies.
 //!
 //! Invariants:
-//! - Only one machine is away at a time. The way back does not wait for one that is down.
+//! - Only one machine is away at a time. A rollback does not wait for one that is down.
 //! - No machine restarts before all have the release.
 //! - The first failure stops the rollout.
 //!
-//! Two releases apply these commands side by side, and replay each other's log. So a rule of [`State::update`] may change
-//! only together with the format level. A rule of [`Rollout::next_action`] may change in any release.
+//! Two releases apply these commands side by side, and replay each other's log. So a rule of [`State::update`] may
+//! change only together with the format level. A rule of [`Rollout::next_action`] may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,13 +24,13 @@ pub mod preview;
 #[cfg(test)]
 mod tests;
 
-/// The first release that can be updated this way: those before it know none of these commands.
+/// The first release that supports rollouts. Earlier ones know none of these commands.
 const FIRST: &str = "0.2.0";
 
-/// Is part of the reason of a machine that went back by itself. Later releases look for it, so it must not change.
+/// Part of the failure reason of a machine that rolled itself back. Later releases search for it, so it must not
+/// change.
 pub const CRASH_LOOP: &str = "crashed at every start";
 
-/// What is known of updates.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Update {
     /// The newest release that a machine was ever updated to.
@@ -38,25 +38,25 @@ pub struct Update {
     pub rollout: Option<Rollout>,
 }
 
-/// A release on its way to all machines.
+/// The update of all machines to one release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     pub release: String,
-    /// What the machines ran before: the way back.
+    /// The previous release, which a rollback returns to.
     pub before: String,
-    /// The signed file; none of a release that was installed by hand.
+    /// The signed file; `None` for a release that was installed by hand.
     pub file: Option<ReleaseFile>,
-    /// That of the release before.
+    /// The signed file of the previous release.
     pub file_before: Option<ReleaseFile>,
-    /// It is the way back itself, from which there is none.
+    /// This rollout is itself a rollback, which cannot be rolled back.
     pub is_back: bool,
-    /// Wall milliseconds.
+    /// Wall time.
     pub begun_ms: u64,
     pub stage: Stage,
     pub machines: BTreeMap<NodeId, Progress>,
 }
 
-/// A signed file, as every machine must have it.
+/// Identifies the signed file that every machine must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseFile {
     pub bytes: u64,
@@ -69,79 +69,75 @@ pub enum Stage {
     /// No further machine restarts.
     Paused,
     Going,
-    /// There is no way back any more; what only this release reads may be written.
+    /// Rollback is no longer possible, so formats that only this release reads may be written.
     Finished,
 }
 
-/// How far a machine is. Stored: variants are appended, never reordered.
+/// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Progress {
-    /// It has the release, which runs there.
+    /// It has the release and can run it.
     Ready,
     /// It restarts, or is on probation.
     Away,
     Updated {
-        /// Milliseconds without an answer from it.
+        /// How long it did not answer.
         away_ms: u64,
-        /// Requests that it answered with an error since.
+        /// Requests that it has answered with an error since.
         failed: u64,
     },
     /// It runs the previous release.
     Failed { reason: String },
 }
 
-/// A change of it. Stored: variants are appended, never reordered.
+/// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateCommand {
     Offer {
         release: String,
         file: ReleaseFile,
-        /// Wall milliseconds.
         at_ms: u64,
-        /// Whether it waits for somebody to let it begin.
+        /// Whether the rollout starts paused.
         waits: bool,
     },
     Pause,
-    /// Goes on, and tries again where a machine failed.
+    /// Continues, and retries the machines that failed.
     Resume,
     RollBack {
-        /// Wall milliseconds.
         at_ms: u64,
     },
     Finish,
-    /// A machine's word of itself.
+    /// A machine's report on itself.
     Report {
         node: NodeId,
-        /// When the rollout was begun that is meant: it may be another one by now.
+        /// The `begun_ms` of the rollout that is meant, which may have been replaced.
         of_ms: u64,
         progress: Progress,
     },
 }
 
-/// How an update stands on a machine itself.
+/// The local state of an update on one machine.
 #[derive(Debug, Clone, Copy)]
 pub struct Local<'a> {
-    /// The release that runs.
     pub running: &'a str,
-    /// It is still watched, and may go back.
+    /// The new release is still being watched, and may be rolled back.
     pub on_probation: bool,
-    /// It has the release, which runs there.
+    /// The machine has the release and can run it.
     pub has_release: bool,
-    /// Why the release was given up here.
+    /// Why this machine gave up the release.
     pub refused: Option<&'a str>,
-    /// It serves, and has all that it is to have.
+    /// It serves, and has all the data that it should have.
     pub is_well: bool,
-    /// All other machines are there and well.
+    /// All other machines are up and healthy.
     pub others_are_well: bool,
     /// Machines that have been away for longer than a restart takes.
     pub down: &'a BTreeSet<NodeId>,
-    /// Every other machine is there, or down.
+    /// Every other machine is either up or in `down`.
     pub nobody_restarts: bool,
     /// It still has the previous release.
     pub has_previous: bool,
 }
 
-/// What a machine does next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Wait,
@@ -164,11 +160,11 @@ impl Update {
 }
 
 impl Rollout {
-    /// Decides by what is true now, not by what was done before: a machine that lost power anywhere goes on from there.
+    /// Decides from the current state alone, so a machine that lost power at any step can continue.
     #[must_use]
     pub fn next_action(&self, node: NodeId, members: &BTreeMap<NodeId, Member>, local: Local<'_>) -> Action {
         let goes_back = self.stage != Stage::Finished && local.running == self.before;
-        // Somebody may have installed a newer one by hand.
+        // An operator may have installed a newer release by hand.
         let is_done = !goes_back && !release::is_newer(&self.release, local.running);
         // Machines leave a bad release in the order of their ids. Each announces its release when it is back.
         let leaves_next = || {
@@ -199,7 +195,7 @@ impl Rollout {
             Some(Progress::Updated { .. } | Progress::Ready) if let Some(reason) = local.refused => {
                 Action::Report(Progress::Failed { reason: reason.to_owned() })
             }
-            // The state would give it no turn before the others are ready.
+            // The state would not give this machine its turn before the others are ready.
             Some(Progress::Ready)
                 if local.has_release && self.is_back && self.stage == Stage::Going && !local.down.is_empty() =>
             {
@@ -214,7 +210,7 @@ impl Rollout {
                 if may_go { Action::Report(Progress::Away) } else { Action::Wait }
             }
             _ if local.has_release => Action::Report(Progress::Ready),
-            // A machine that joined later may run what it likes.
+            // A machine that joined later may run any release.
             _ if self.stage == Stage::Finished && self.file.is_none() => Action::Wait,
             _ => Action::Fetch,
         }
@@ -227,7 +223,7 @@ impl Rollout {
         (self.stage != Stage::Finished && running == newer).then_some(older)
     }
 
-    /// A machine that the release took down after its test, and on which the previous release runs again.
+    /// A machine on which the release crashed repeatedly after its test, and which runs the previous release again.
     fn crash_loop(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let is_there = |node| members.get(node).is_some_and(|member| member.state != MemberState::Removed);
         let crashed =
@@ -235,7 +231,7 @@ impl Rollout {
         self.machines.iter().find(|(node, progress)| is_there(*node) && crashed(progress)).map(|(node, _)| *node)
     }
 
-    /// Whose turn it is: the first that is not updated, when all others are ready or updated.
+    /// The first machine that is not updated, once all are ready or updated.
     #[must_use]
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let there = || members.iter().filter(|(_, member)| member.state != MemberState::Removed).map(|(node, _)| *node);
@@ -250,12 +246,11 @@ impl Rollout {
     fn turn_back(&mut self, at_ms: u64) {
         std::mem::swap(&mut self.release, &mut self.before);
         std::mem::swap(&mut self.file, &mut self.file_before);
-        // Whoever is away comes back first.
+        // A machine that is restarting must come back first.
         self.machines.retain(|_, progress| *progress == Progress::Away);
         (self.is_back, self.begun_ms, self.stage) = (true, at_ms, Stage::Going);
     }
 
-    /// Whether all machines run it.
     #[must_use]
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
         let mut there = members.iter().filter(|(_, member)| member.state != MemberState::Removed);
@@ -264,7 +259,7 @@ impl Rollout {
 }
 
 impl State {
-    /// The release whose formats may be written: all machines read them, also after the way back.
+    /// The release whose formats may be written, because all machines read them even after a rollback.
     #[must_use]
     pub fn agreed_release(&self) -> &str {
         let members = self.members.values().filter(|member| member.state != MemberState::Removed);
@@ -290,7 +285,7 @@ impl State {
                 }
                 rollout.machines.retain(|_, progress| !matches!(progress, Progress::Failed { .. }));
             }
-            // Also a second press of the same button.
+            // A repeated request changes nothing.
             UpdateCommand::RollBack { .. } if rollout.is_back && !is_finished => return Ok(Applied::Unchanged),
             UpdateCommand::RollBack { .. } if is_finished => {
                 return refuse("the update is finished: there is no way back any more");
@@ -330,10 +325,7 @@ impl State {
         Ok(Applied::Made)
     }
 
-    /// The release that an update to this one would start from, by the rules of `level`. None: it is under way already.
-    ///
-    /// # Errors
-    /// Why there can be no such update now.
+    /// The release that this update would start from, by the rules of `level`. `None` if it is already under way.
     pub fn check_offer(&self, release: &str, file: ReleaseFile, level: Level) -> Result<Option<String>, Refused> {
         let members = || self.members.values().filter(|member| member.state != MemberState::Removed);
         if let Some(old) = members().find(|member| release::is_newer(FIRST, &member.release)) {
@@ -372,7 +364,7 @@ impl State {
 }
 
 impl UpdateCommand {
-    /// As the rest of a sentence that begins with who gives it.
+    /// The audit text: the rest of a sentence that begins with the author.
     pub(super) fn in_words(&self) -> String {
         match self {
             Self::Offer { release, waits: true, .. } => format!("offers release {release}"),

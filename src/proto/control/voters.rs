@@ -8,39 +8,35 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringfort_base::id::NodeId;
 
-/// Members from which on there are this many voters.
+/// The number of voters, once the cluster has this many members.
 pub const VOTERS: usize = 3;
-/// How long a voter is down before it is replaced: longer than a restart of a machine with a fast disk, much shorter than
-/// the time in which a second one fails.
+/// How long a voter is down before it is replaced: longer than the restart of a machine with a fast disk, and much
+/// shorter than the usual time to a second failure.
 pub const VOTER_LOST_MS: u64 = 30_000;
 
-/// A member as far as voting goes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Candidate {
     /// Members in one zone may fail together.
     pub zone: String,
-    /// It is to leave: it gets no vote, and gives back the one it has.
+    /// A leaving member gets no vote, and gives up the one that it has.
     pub leaving: bool,
 }
 
-/// Who is in the group now.
 #[derive(Debug, Clone, Default)]
 pub struct Present {
-    /// The voters; two sets while one replaces the other.
+    /// Two sets while one replaces the other.
     pub voters: Vec<BTreeSet<NodeId>>,
     pub learners: BTreeSet<NodeId>,
     /// Learners that have all entries but the last few.
     pub caught_up: BTreeSet<NodeId>,
 }
 
-/// One change of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// A member gets a copy of the state.
     AddLearner(NodeId),
-    /// These vote from now on; those who did become learners.
+    /// Sets the voters. Former voters become learners.
     SetVoters(BTreeSet<NodeId>),
-    /// Who is no member any more gets no copy any more.
+    /// Removes a learner that is no longer a member.
     Remove(NodeId),
 }
 
@@ -50,8 +46,8 @@ pub fn is_majority(voters: &[BTreeSet<NodeId>], of: impl Fn(NodeId) -> bool) -> 
     voters.iter().all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
 }
 
-/// The next change towards what should be; none where all is so, or nothing can be done now. `down_ms` says for how long
-/// the members that are down have been so; `leader` judges.
+/// The next change towards the wanted group; `None` if none is needed or possible. `down_ms` says how long each member
+/// has been down, as `leader` sees it.
 #[must_use]
 pub fn next_change(
     members: &BTreeMap<NodeId, Candidate>,
@@ -61,7 +57,7 @@ pub fn next_change(
 ) -> Option<Change> {
     let voters = present.voters.last()?;
     if present.voters.len() > 1 {
-        // A change that its leader did not bring to its end.
+        // Completes a change that its leader left unfinished.
         return Some(Change::SetVoters(voters.clone()));
     }
     let new = |node: &&NodeId| !voters.contains(node) && !present.learners.contains(node);
@@ -89,7 +85,7 @@ impl Choice<'_> {
         if voters.len() == count && count > 1 {
             return self.replace_one(voters);
         }
-        // First whoever votes already, the leader before all.
+        // Prefer the current voters, and the leader above all.
         let mut order: Vec<_> = voters.iter().filter(|node| self.is_good(**node)).copied().collect();
         order.sort_by_key(|node| (*node != self.leader, self.down_ms.contains_key(node)));
         let mut wanted: BTreeSet<_> = order.into_iter().take(count).collect();
@@ -100,7 +96,7 @@ impl Choice<'_> {
         wanted
     }
 
-    /// The worst that is not good enough makes room for the best.
+    /// Replaces the worst unfit voter by the best candidate.
     fn replace_one(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let bad = voters.iter().filter(|node| !self.is_good(**node));
         let Some(worst) = bad.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default()) else {
@@ -122,7 +118,7 @@ impl Choice<'_> {
         stays && self.down_ms.get(&voter).is_none_or(|down| *down < VOTER_LOST_MS)
     }
 
-    /// The best beside these: in a zone of its own, then the oldest member.
+    /// The best addition to these voters: one in a new zone, then the oldest member.
     fn best(&self, beside: &BTreeSet<NodeId>) -> Option<NodeId> {
         let zones: BTreeSet<_> = beside.iter().filter_map(|node| self.members.get(node)).map(|it| &it.zone).collect();
         let able = |node: &&NodeId| self.present.caught_up.contains(node) && !self.down_ms.contains_key(node);
@@ -131,10 +127,7 @@ impl Choice<'_> {
     }
 }
 
-/// Whether the group can do without a voter, of which some others are down.
-///
-/// # Errors
-/// A sentence with the arithmetic.
+/// Checks that the group keeps a majority without this voter while others are down. The error explains the numbers.
 pub fn may_remove(node: NodeId, voters: &BTreeSet<NodeId>, down: &BTreeSet<NodeId>) -> Result<(), String> {
     let left = voters.iter().filter(|voter| **voter != node && !down.contains(voter)).count();
     let needed = voters.len() / 2 + 1;

@@ -1,5 +1,6 @@
-//! A release that an admin has checked, but not begun. An offer would replace the last rollout and so close its way back,
-//! and no new command may be used while that way is open. So the audit holds the preview, in the words below.
+//! A preview is a release that an admin has checked but not started. An offer would replace the last rollout and so
+//! prevent its rollback, and no new command may be used while a rollback is possible. So the audit log holds the
+//! preview, in the texts below.
 
 use crate::control::State;
 use crate::control::format::Level;
@@ -18,13 +19,13 @@ pub struct Preview {
 }
 
 impl Preview {
-    /// The audit entry that makes it wait.
+    /// The audit text that records the preview.
     #[must_use]
     pub fn in_words(&self) -> String {
         format!("{CHECKS}{}: {} bytes, SHA-256 {}", self.release, self.file.bytes, codec::hex(&self.file.sha256))
     }
 
-    /// The audit entry that ends it.
+    /// The audit text that cancels it.
     #[must_use]
     pub fn cancelled_in_words(&self) -> String {
         format!("{CANCELS}{}", self.release)
@@ -39,7 +40,7 @@ impl Preview {
 }
 
 impl State {
-    /// The release that waits, with the one that it would replace, and since when in wall milliseconds.
+    /// The waiting release, the release that it would replace, and the wall time of the preview.
     #[must_use]
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
         let concerns = |words: &str| [CHECKS, CANCELS, BEGINS].iter().any(|start| words.starts_with(start));
