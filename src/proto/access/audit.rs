@@ -21,11 +21,11 @@ use ringfort_base::{checksum, codec, time};
 #[cfg(test)]
 mod tests;
 
-/// Entries that are kept of each chain of the audit, about 3 MiB on every node; older ones are in backups, and in the
-/// logs as long as those are kept.
+/// Entries kept in each chain, about 3 MiB on every node. Older ones are in backups, and in the logs while those are
+/// kept.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
-/// How somebody came in. Stored: variants are appended, never reordered.
+/// How the author authenticated. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Via {
@@ -37,44 +37,43 @@ pub enum Via {
     Session,
 }
 
-/// Who gives an order, and when.
+/// The author and time of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct By {
     /// The name of a token or user.
     pub name: String,
     pub via: Via,
-    /// Where they asked from; none through the control socket.
+    /// The author's address; `None` for the control socket.
     pub from: Option<IpAddr>,
-    /// Wall milliseconds of the node that took the order.
+    /// The wall time of the node that took the command.
     pub at_ms: u64,
 }
 
-/// What became of an order. Stored: variants are appended, never reordered.
+/// The result of a command. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Made,
     Changed,
     Removed,
-    /// Something happened that changed no control state.
+    /// An event that changed no control state.
     Noted,
 }
 
-/// One entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// From 1, without gaps.
     pub seq: u64,
     pub by: By,
-    /// In words; never a secret.
+    /// Never contains a secret.
     pub what: String,
     pub outcome: Outcome,
-    /// Of this entry and all before it.
+    /// Covers this entry and all before it.
     pub hash: [u8; 32],
 }
 
 impl Entry {
-    /// What its hash must be behind an entry with this one.
+    /// The hash that this entry must have after one with the hash `before`.
     #[must_use]
     pub fn expected_hash(&self, before: &[u8; 32]) -> [u8; 32] {
         let from = self.by.from.map(|from| from.to_string()).unwrap_or_default();
@@ -95,16 +94,14 @@ impl Entry {
     }
 }
 
-/// Which entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Chain {
     All,
-    /// Those of users, tokens, scopes and the claim.
+    /// Only the changes of access, such as users, tokens and scopes.
     Access,
 }
 
 impl Chain {
-    /// As in a query.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -113,25 +110,24 @@ impl Chain {
         }
     }
 
-    /// The chain with this name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         [Self::All, Self::Access].into_iter().find(|chain| chain.name() == name)
     }
 }
 
-/// The last entry that is not kept any more, or the beginning.
+/// The last dropped entry, or the start of the chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Anchor {
-    /// Its number; 0 before the first entry.
+    /// 0 before the first entry.
     pub seq: u64,
     pub hash: [u8; 32],
 }
 
-/// Entries that are copied together when one is added to a log that others still read.
+/// Entries per chunk. Appending to a shared log copies one chunk.
 const CHUNK: u64 = 64;
 
-/// The last entries. Cheap to clone: chunks are shared.
+/// The latest entries. A clone is cheap, because it shares the chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub struct Log {
@@ -160,25 +156,23 @@ impl From<Log> for Stored {
 }
 
 impl Log {
-    /// Where the chain of the kept entries begins.
     #[must_use]
     pub fn anchor(&self) -> Anchor {
         self.anchor
     }
 
-    /// The kept entries in order.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 
-    /// The last entry, or where the chain begins.
+    /// The last entry, or the anchor if there is none.
     #[must_use]
     pub fn head(&self) -> Anchor {
         let last = self.chunks.last().and_then(|chunk| chunk.last());
         last.map_or(self.anchor, |entry| Anchor { seq: entry.seq, hash: entry.hash })
     }
 
-    /// Adds an entry; the oldest ones go when there are more than [`AUDIT_ENTRIES_MAX`].
+    /// Adds an entry. Drops the oldest chunk once the rest holds [`AUDIT_ENTRIES_MAX`] entries.
     pub fn push(&mut self, by: By, what: String, outcome: Outcome) {
         let before = self.head();
         let mut entry = Entry { seq: before.seq.saturating_add(1), by, what, outcome, hash: [0; 32] };
@@ -200,16 +194,13 @@ impl Log {
         }
     }
 
-    /// Entries behind this number, oldest first, with the hash before each.
+    /// The entries after this number, oldest first, each with the previous hash.
     pub fn after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &Entry)> {
         let before = std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
         before.zip(self.entries()).skip_while(move |(_, entry)| entry.seq <= seq)
     }
 
-    /// Walks the chain.
-    ///
-    /// # Errors
-    /// The number of the first entry that does not fit.
+    /// Checks the chain. The error is the number of the first bad entry.
     pub fn verify(&self) -> Result<(), u64> {
         let mut before = self.anchor;
         for entry in self.entries() {
@@ -222,14 +213,14 @@ impl Log {
     }
 }
 
-/// An entry as documents carry it: with everything that its hash is made of.
+/// An entry in the API, with all inputs of its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryDocument {
     /// From 1, without gaps.
     pub seq: u64,
-    /// When, for people.
+    /// RFC 3339.
     pub at: String,
-    /// When, in wall milliseconds.
+    /// The same time in milliseconds since 1970.
     pub at_ms: u64,
     /// The name of a token or user.
     pub by: String,
@@ -244,7 +235,6 @@ pub struct EntryDocument {
 }
 
 impl EntryDocument {
-    /// An entry behind one with this hash.
     #[must_use]
     pub fn new(before: &[u8; 32], entry: &Entry) -> Self {
         let Entry { seq, by, what, outcome, hash } = entry.clone();
@@ -262,7 +252,7 @@ impl EntryDocument {
         }
     }
 
-    /// Whether it is what its hash says, right behind an entry with this number and hash.
+    /// Whether its hash is right and it directly follows the entry with this number and hash.
     #[must_use]
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
         let Some(before) = codec::from_hex::<32>(&self.prev) else { return false };

@@ -5,36 +5,35 @@ use core::net::{IpAddr, Ipv6Addr};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::time;
 
-/// What the name of a node's certificate among nodes ends in. No certificate for devices carries such a name alone, and
-/// none may be shown by a client, as these may.
+/// The suffix of the name in a node's peer certificate. No certificate for devices has only such a name, and unlike
+/// peer certificates none is valid for client authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
-/// The one name in a node's certificate among nodes: `n7.<cluster>.peer.ringfort`.
+/// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.
 #[must_use]
 pub fn peer_name(cluster: ClusterId, node: NodeId) -> String {
     format!("n{node}.{cluster}{PEER_SUFFIX}")
 }
 
-/// Whom a certificate names; `None` where it names anything but one node.
+/// The node that a certificate names; `None` unless it names exactly one node and nothing else.
 #[must_use]
 pub fn peer(facts: &Facts) -> Option<(ClusterId, NodeId)> {
     let [name] = facts.names.as_slice() else { return None };
     let (node, cluster) = name.strip_prefix('n')?.strip_suffix(PEER_SUFFIX)?.split_once('.')?;
     let who = (ClusterId(u128::from_str_radix(cluster, 16).ok()?), NodeId(node.parse().ok()?));
-    // One way to write it only.
+    // Accept only the canonical spelling.
     (peer_name(who.0, who.1) == *name).then_some(who)
 }
 
-/// What a certificate says of itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// The issuer's common name; empty where it has none.
+    /// The issuer's common name, or empty.
     pub issuer: String,
-    /// Names and addresses it is made out for, in its order.
+    /// Its DNS names and IP addresses, in order.
     pub names: Vec<String>,
-    /// Valid from; milliseconds since 1970, 0 where earlier.
+    /// Milliseconds since 1970; 0 for an earlier date.
     pub not_before_ms: u64,
-    /// Valid until; milliseconds since 1970.
+    /// Milliseconds since 1970.
     pub not_after_ms: u64,
 }
 
@@ -58,7 +57,7 @@ const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 /// 2.5.29.17
 const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
 
-/// Reads a certificate in DER; `None` where it is not one.
+/// Parses DER; `None` if it is not a certificate.
 #[must_use]
 pub fn read(der: &[u8]) -> Option<Facts> {
     let mut certificate = Elements(Elements(der).expect(SEQUENCE)?);
@@ -75,7 +74,7 @@ pub fn read(der: &[u8]) -> Option<Facts> {
     Some(Facts { issuer, names, not_before_ms, not_after_ms })
 }
 
-/// The elements of a DER value, one behind the other: tag, length, content.
+/// Iterates over the elements of a DER value, each encoded as tag, length and content.
 struct Elements<'a>(&'a [u8]);
 
 impl<'a> Iterator for Elements<'a> {
@@ -86,7 +85,7 @@ impl<'a> Iterator for Elements<'a> {
         let (first, rest) = rest.split_first()?;
         let (len, rest) = match usize::from(*first) {
             len @ ..=0x7f => (len, rest),
-            // The long form: how many bytes the length has, then those. Four are a certificate of gigabytes.
+            // The long form gives the number of length bytes first. Four already allow gigabytes.
             long @ 0x81..=0x84 => {
                 let (bytes, rest) = rest.split_at_checked(long - 0x80)?;
                 (bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)), rest)
@@ -100,12 +99,11 @@ impl<'a> Iterator for Elements<'a> {
 }
 
 impl<'a> Elements<'a> {
-    /// The next element's content, where it has this tag.
+    /// The next element's content, if it has this tag.
     fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.next().filter(|(found, _)| *found == tag).map(|(_, content)| content)
     }
 
-    /// Passes over an optional element.
     fn pass_over(&mut self, tag: u8) {
         if self.0.first() == Some(&tag) {
             self.next();
@@ -126,7 +124,7 @@ fn alternative_names(extensions: &[u8]) -> Option<Vec<String>> {
     let content = Elements(list).find_map(|(_, extension)| {
         let mut extension = Elements(extension);
         let is_it = extension.expect(OBJECT_ID)? == SUBJECT_ALT_NAME;
-        // A mark "critical" may stand in between.
+        // A "critical" flag may come in between.
         is_it.then(|| extension.find(|(tag, _)| *tag == OCTET_STRING))?
     })?;
     let names = Elements(Elements(content.1).expect(SEQUENCE)?);
@@ -148,7 +146,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(bytes).ok().map(|sixteen| Ipv6Addr::from(sixteen).into())
 }
 
-/// For a terminal or a page: nothing that would control it.
+/// Replaces control characters, for display.
 fn printable(text: &[u8]) -> String {
     String::from_utf8_lossy(text).chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }

@@ -6,14 +6,12 @@ use super::fleet::Device;
 use crate::access::scope::Scope;
 use crate::control::{SessionKey, State};
 
-/// What a caller authenticated with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Credential {
     /// A token by its number. Unlike a name, a number is never reused.
     Token(u64),
     /// A session, and the scopes that its user had when the request began.
     Session(SessionKey, Arc<[Scope]>),
-    /// A device of a fleet.
     Device(Arc<Device>),
 }
 

@@ -13,7 +13,7 @@ use crate::control::format::Level;
 /// Stands for the device's id in a pattern.
 pub const ID: &str = "{id}";
 pub const ID_BYTES_MAX: usize = 128;
-/// Each is tried on a token that is not valid.
+/// An invalid token is checked against each key.
 pub const KEYS_MAX: usize = 8;
 /// For reading, and as many for writing.
 pub const PATTERNS_MAX: usize = 16;
@@ -24,7 +24,7 @@ pub const VOLUME_DEFAULT: u64 = 64 * 1024 * 1024;
 /// The largest value must fit.
 const VOLUME_MIN: u64 = 1024 * 1024;
 const HOUR_MS: u128 = 3_600_000;
-/// A device may send the requests of so many seconds at once, as after an outage.
+/// A device may send this much time's worth of requests at once, as after an outage.
 const BURST_US: u64 = 5_000_000;
 
 /// Stored: variants are appended, never reordered.
@@ -35,10 +35,10 @@ pub enum PublicKey {
     P256(Vec<u8>),
 }
 
-/// `config/{id}/` is all keys that begin so, `online/{id}` is one key, and `firmware/stable/` is the same for all devices.
+/// `config/{id}/` is a prefix, `online/{id}` is one key, and `firmware/stable/` is the same for all devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pattern {
-    /// The bucket, and what stands before the id.
+    /// The bucket and the text before the id.
     head: Area,
     /// What follows the id: nothing, or a slash and more. `None` in a pattern without an id.
     tail: Option<String>,
@@ -49,7 +49,7 @@ pub struct Definition {
     pub keys: Vec<PublicKey>,
     pub read: Vec<Pattern>,
     pub write: Vec<Pattern>,
-    /// Requests a second of one device at one machine.
+    /// Requests per second of one device at one machine.
     pub rate: u32,
 }
 
@@ -57,7 +57,6 @@ pub struct Definition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target<'k> {
     Key(&'k [u8]),
-    /// All keys that begin so.
     Prefix(&'k [u8]),
 }
 
@@ -68,16 +67,14 @@ pub struct Device {
     pub id: String,
     pub expires_ms: Option<u64>,
     pub not_before_ms: u64,
-    /// The key that signed its token, by its place in `definition`.
+    /// The index in `definition` of the key that signed its token.
     pub key: usize,
     /// As it was when the token was checked.
     pub definition: Arc<Definition>,
 }
 
-/// A slash ends the id in every pattern. So an id without one reaches no key of another id.
-///
-/// # Errors
-/// The rule, without the id.
+/// A slash ends the id in every pattern, so an id without one reaches no key of another id. The error does not repeat
+/// the id.
 pub fn check_id(id: &str) -> Result<(), String> {
     let is_good = (1..=ID_BYTES_MAX).contains(&id.len()) && !id.contains(|c: char| c == '/' || c.is_control());
     is_good
@@ -86,7 +83,7 @@ pub fn check_id(id: &str) -> Result<(), String> {
 }
 
 impl PublicKey {
-    /// Tells keys apart in lists and in the audit.
+    /// Identifies a key in lists and in the audit log.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let (Self::Ed25519(bytes) | Self::P256(bytes)) = self;
@@ -104,8 +101,6 @@ impl Target<'_> {
 }
 
 impl Pattern {
-    /// # Errors
-    /// What is wrong, and what would do.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (head, tail) = text.split_once(ID).map_or((text, None), |(head, tail)| (head, Some(tail)));
         let wrong = |rule: &str| Err(format!("`{}` is no pattern: {rule}", text.escape_debug()));
@@ -130,7 +125,7 @@ impl Pattern {
         Ok(Self { head: Area::parse(head)?, tail: tail.map(str::to_owned) })
     }
 
-    /// Where it leads for this id.
+    /// The area that it grants to this id.
     #[must_use]
     pub fn area(&self, id: &str) -> Area {
         let own = self.tail.as_ref().map(|tail| format!("{id}{tail}")).unwrap_or_default();
@@ -191,8 +186,6 @@ impl Definition {
         }
     }
 
-    /// # Errors
-    /// The limit that it breaks.
     pub fn check(&self) -> Result<(), String> {
         if self.keys.len() > KEYS_MAX {
             return Err(format!("keys: a fleet has at most {KEYS_MAX}"));
@@ -214,14 +207,14 @@ impl Definition {
 }
 
 impl Device {
-    /// Whether it may write there if `need` is a write, and else whether it may read there.
+    /// Checks the write patterns if `need` is a write, and the read patterns otherwise.
     #[must_use]
     pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         let patterns = if need == Need::WriteValues { &self.definition.write } else { &self.definition.read };
         patterns.iter().any(|pattern| pattern.covers(&self.id, bucket, target))
     }
 
-    /// Whether `now` still has its key, and all that it could read and write.
+    /// Whether the definition `now` still has the device's key and all its patterns.
     #[must_use]
     pub fn is_kept_by(&self, now: &Arc<Definition>) -> bool {
         let before = &self.definition;
@@ -243,18 +236,15 @@ impl Device {
     }
 }
 
-/// The pace of one device, by the generic cell rate algorithm: the time until which its requests so far are paid for.
+/// Limits one device's request rate with the generic cell rate algorithm.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Pace {
     paid_until_us: u64,
 }
 
 impl Pace {
-    /// Counts requests if the device is within its rate. Refused ones cost nothing. Many at once may overdraw the burst, or a
-    /// large batch could never pass.
-    ///
-    /// # Errors
-    /// The seconds until the device is within its rate again.
+    /// Counts requests if the device is within its rate, or else returns the seconds to wait. Refused requests cost
+    /// nothing. A batch may overdraw the burst, or a large one could never pass.
     pub fn admit(&mut self, requests: u64, rate: u32, now_us: u64) -> Result<(), u64> {
         if let Some(over_us) = self.paid_until_us.checked_sub(now_us + BURST_US) {
             return Err(over_us / 1_000_000 + 1);
@@ -269,8 +259,7 @@ impl Pace {
     }
 }
 
-/// # Errors
-/// It is too small, and not 0, which means no limit.
+/// 0 means no limit.
 pub fn check_volume(bytes_per_hour: u64) -> Result<(), String> {
     if bytes_per_hour == 0 || bytes_per_hour >= VOLUME_MIN {
         return Ok(());
@@ -278,7 +267,7 @@ pub fn check_volume(bytes_per_hour: u64) -> Result<(), String> {
     Err("volume: at least 1 MiB an hour, or 0 for no limit".to_owned())
 }
 
-/// What one device has written lately, as a bucket that leaks the fleet's volume in each hour.
+/// A leaky bucket for one device's written bytes. It drains by the fleet's volume each hour.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Volume {
     /// Bytes times the milliseconds of an hour, so that no fraction of a byte is lost.
@@ -287,10 +276,8 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Counts bytes unless the device has used up the volume of an hour. The last write may overdraw it.
-    ///
-    /// # Errors
-    /// The seconds until the device may write again.
+    /// Counts bytes unless the device has used up an hour's volume, or else returns the seconds to wait. The last write
+    /// may overdraw it.
     pub fn admit(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         let per_hour = u128::from(bytes_per_hour.max(1));
         self.level = self.level.saturating_sub(u128::from(now_ms.saturating_sub(self.at_ms)) * per_hour);
@@ -317,7 +304,7 @@ fn cost_us(requests: u64, rate: u32) -> u64 {
 mod tests {
     use super::{Pace, Pattern, Target, check_id};
 
-    /// All texts of up to `length` of these signs.
+    /// All texts of up to `length` of these characters.
     fn texts(signs: &str, length: usize) -> Vec<String> {
         let longer = |texts: &Vec<String>| {
             Some(texts.iter().flat_map(|text| signs.chars().map(move |sign| format!("{text}{sign}"))).collect())

@@ -14,7 +14,7 @@ use ringfort_base::{checksum, codec};
 pub struct Maker {
     pub name: String,
     pub via: Via,
-    /// Tells this token or password from a later one under the same name. Older releases did not record it.
+    /// Distinguishes this token or password from a later one under the same name. Older releases did not record it.
     stamp: Option<String>,
 }
 
@@ -83,7 +83,7 @@ fn describe(&Invite { hash, made_ms, expires_ms, replaces, .. }: &Invite) -> Str
     Command::Cluster(Change::Invite { hash, made_ms, expires_ms, replaces }).in_words()
 }
 
-/// Tells apart invites that expire in the same millisecond.
+/// Distinguishes invites that expire in the same millisecond.
 fn reference(invite: &Invite) -> String {
     format!(" (ref {}-", digest(&[&invite.hash]))
 }

@@ -7,25 +7,21 @@ use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 #[cfg(test)]
 mod tests;
 
-/// One a line, lower case, sorted; lines with `#` are not.
+/// One password on each line, in lower case and sorted. Lines that begin with `#` are comments.
 const COMMON: &str = include_str!("../../../static/common-passwords.txt");
 
-/// What everyone knows of this product.
 const PRODUCT: &str = "ringfort";
 
-/// Digits and marks around a common word that do not make it less common, such as `2026!`.
+/// Up to this many digits and marks around a common word, such as `2026!`, leave it common.
 const DRESSING_MAX: usize = 5;
 
-/// Rows of keyboards and the alphabet: a walk along one is no password.
+/// The alphabet and keyboard rows. A walk along one is easy to guess.
 const WALKS: [&str; 6] =
     ["abcdefghijklmnopqrstuvwxyz", "01234567890", "qwertyuiop", "qwertzuiop", "asdfghjkl", "zxcvbnm"];
-/// Characters that may follow one another in a walk before it weighs.
+/// The shortest run of characters that counts as a walk.
 const WALK_PIECE: usize = 4;
 
-/// Whether this may become the password of the user with this name.
-///
-/// # Errors
-/// A sentence part on what is wrong, never with the password in it.
+/// Checks a new password for this user. The error never contains the password.
 pub fn check(name: &str, password: &str) -> Result<(), String> {
     let chars = password.chars().count();
     if chars < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
@@ -64,12 +60,12 @@ fn is_common(plain: &str) -> bool {
     })
 }
 
-/// Without digits and marks at its ends.
+/// Strips digits and marks from both ends.
 fn straight(plain: &str) -> String {
     plain.trim_matches(|c: char| !c.is_alphabetic()).to_owned()
 }
 
-/// The same after look-alikes are read as letters.
+/// Strips them from the end, and reads look-alikes as letters.
 fn undressed(plain: &str) -> String {
     let end = plain.trim_end_matches(|c: char| !c.is_alphabetic());
     let letter = |c: char| match c {
@@ -84,7 +80,7 @@ fn undressed(plain: &str) -> String {
     end.chars().map(letter).collect()
 }
 
-/// Few different characters, one piece again and again, or little beside walks along rows of keys.
+/// Whether it has few distinct characters, repeats one piece, or consists mostly of walks.
 fn is_pattern(plain: &str) -> bool {
     let chars: Vec<char> = plain.chars().collect();
     let mut different = chars.clone();
@@ -94,7 +90,7 @@ fn is_pattern(plain: &str) -> bool {
     different.len() < 4 || (1..=chars.len() / 2).any(repeats) || outside_walks(&chars) < PASSWORD_CHARS_MIN / 2
 }
 
-/// Characters that no walk of at least [`WALK_PIECE`] covers; each walk counts as one.
+/// The length if each walk of at least [`WALK_PIECE`] counts as one character.
 fn outside_walks(chars: &[char]) -> usize {
     let mut outside = 0;
     let mut rest = chars;

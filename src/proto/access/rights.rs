@@ -9,24 +9,25 @@ use crate::control::format::Level;
 use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
-/// Bytes of their names together: one bucket with the longest prefix, so that all tokens fit the control state.
+/// The total bytes of a token's areas: enough for one bucket with the longest prefix, and small enough that all tokens
+/// fit the control state.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
-/// Before a name in the place of a bucket's. No bucket has a colon, so a release that lacks these opens nothing for them.
+/// Prefixes that mark a name as something other than a bucket. No bucket has a colon, so a release that does not know
+/// them grants nothing.
 pub const DOCUMENT: &str = "document:";
 pub const SINK: &str = "sink:";
 
-/// A bucket, or the keys in it that begin with a prefix. People write it as a key's path has it: `readings/site-7/`. It can also
-/// be one document or one sink.
+/// A bucket, or its keys with a prefix, written like a key's path: `readings/site-7/`. It can also be one document or
+/// one sink.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Area {
     /// A bucket's name, `document:NAME` or `sink:NAME`.
     pub bucket: String,
-    /// How its keys begin; empty for all of them.
+    /// Empty for all keys.
     pub prefix: String,
 }
 
-/// What an area names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject<'a> {
     Bucket(&'a str),
@@ -35,10 +36,7 @@ pub enum Subject<'a> {
 }
 
 impl Area {
-    /// Reads `BUCKET`, `BUCKET/PREFIX`, `document:NAME` or `sink:NAME`.
-    ///
-    /// # Errors
-    /// A sentence that says what is expected.
+    /// Parses `BUCKET`, `BUCKET/PREFIX`, `document:NAME` or `sink:NAME`.
     pub fn parse(text: &str) -> Result<Self, String> {
         match text.strip_prefix(DOCUMENT).or_else(|| text.strip_prefix(SINK)) {
             None => Self::parse_keys(text),
@@ -52,10 +50,7 @@ impl Area {
         }
     }
 
-    /// Reads `BUCKET` or `BUCKET/PREFIX`. The prefix is taken as it is.
-    ///
-    /// # Errors
-    /// A sentence that says what is expected.
+    /// Parses `BUCKET` or `BUCKET/PREFIX`. The prefix is taken literally.
     pub fn parse_keys(text: &str) -> Result<Self, String> {
         let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
         if key::check_bucket_name(bucket).is_err() || prefix.len() > KEY_BYTES_MAX {
@@ -81,7 +76,7 @@ impl Area {
         }
     }
 
-    /// Whether every key of a bucket that begins with `start` is in it. Of one key, `start` is the key.
+    /// Whether the area contains every key of `bucket` that begins with `start`. For a single key, pass the key.
     #[must_use]
     pub fn covers(&self, bucket: &str, start: &[u8]) -> bool {
         self.bucket == bucket && start.starts_with(self.prefix.as_bytes())
@@ -95,7 +90,6 @@ impl fmt::Display for Area {
     }
 }
 
-/// The rights of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(from = "Vec<Right>", into = "Vec<Right>")]
 pub struct Rights {
@@ -105,10 +99,7 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Scopes limited to areas as people write them; none for all data.
-    ///
-    /// # Errors
-    /// As [`Area::parse`] and [`Rights::check`].
+    /// Parses and checks the areas in `only`. Without any, the scopes apply to all data.
     pub fn new<'a>(scopes: Vec<Scope>, only: impl Iterator<Item = &'a str>) -> Result<Self, String> {
         let rights = Self { scopes, only: only.map(Area::parse).collect::<Result<_, _>>()? };
         rights.check().map(|()| rights)
@@ -127,10 +118,7 @@ impl Rights {
         of_scopes.chain(self.only.iter().map(Area::level)).max().unwrap_or(Level::BASE)
     }
 
-    /// Checks that the areas go with the scopes, and are not too many.
-    ///
-    /// # Errors
-    /// A sentence that says what is expected.
+    /// Checks that the areas suit the scopes and are within their limits.
     pub fn check(&self) -> Result<(), String> {
         let bytes: usize = self.only.iter().map(|area| area.bucket.len() + area.prefix.len()).sum();
         if self.only.len() > TOKEN_AREAS_MAX || bytes > TOKEN_AREAS_BYTES_MAX {
@@ -149,7 +137,6 @@ impl Rights {
     }
 }
 
-/// Areas for people.
 #[must_use]
 pub fn in_words(areas: &[Area]) -> String {
     areas.iter().map(|area| format!("`{area}`")).collect::<Vec<_>>().join(", ")
@@ -161,8 +148,8 @@ impl From<Vec<Scope>> for Rights {
     }
 }
 
-/// As [`Rights`] are stored and sent. Tokens from before there were areas have scopes in this place, with the same numbers;
-/// and a release that does not know areas refuses to read such a token, rather than let it reach everything. Variants are
+/// The stored and sent form of [`Rights`]. Tokens from before areas existed have scopes here, with the same numbers. A
+/// release that does not know areas fails to read a limited token, instead of letting it reach everything. Variants are
 /// appended, never reordered.
 #[derive(Serialize, Deserialize)]
 enum Right {

@@ -33,7 +33,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// All scopes, in the order of the surface.
+    /// In the order in which users see them.
     pub const ALL: [Self; 8] = [
         Self::DeviceRead,
         Self::DeviceWrite,
@@ -60,7 +60,7 @@ impl Scope {
         }
     }
 
-    /// Whether it is there for data: only such a right may be limited to a part of it.
+    /// Only a scope about data may be limited to areas.
     #[must_use]
     pub fn is_about_data(self) -> bool {
         match self {
@@ -84,7 +84,6 @@ impl Scope {
         }
     }
 
-    /// The scope with this name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|scope| scope.name() == name)
@@ -109,9 +108,9 @@ pub enum Need {
     Routes,
     /// Seeing how the cluster runs.
     Observe,
-    /// As [`Need::Observe`]; on a loopback address nothing at all.
+    /// Like [`Need::Observe`], but open to all on a loopback address.
     Metrics,
-    /// Changing how the cluster runs: who is in it, and who owns what.
+    /// Changing how the cluster runs: its members and layout.
     Operate,
     Admin,
     /// Any caller with a token or a session, whatever they may do.
@@ -123,7 +122,7 @@ pub enum Need {
 }
 
 impl Need {
-    /// The scopes that are enough, each by itself; none where no scope is.
+    /// The scopes of which any one is enough; empty if no scope is.
     #[must_use]
     pub fn scopes(self) -> &'static [Scope] {
         use Scope::{Admin, Data, DataRead, DeviceRead, DeviceWrite, Operate, Routes, Support};
@@ -143,20 +142,18 @@ impl Need {
         }
     }
 
-    /// Whether one of these scopes is enough.
     #[must_use]
     pub fn met_by(self, scopes: &[Scope]) -> bool {
         self == Self::Nothing || self.scopes().iter().any(|scope| scopes.contains(scope))
     }
 }
 
-/// Names of scopes for people.
 #[must_use]
 pub fn in_words(scopes: &[Scope]) -> String {
     scopes.iter().map(|scope| scope.name()).collect::<Vec<_>>().join(", ")
 }
 
-/// The same where one of them is enough.
+/// Joins the names as alternatives: `a, b or c`.
 #[must_use]
 pub fn one_of(scopes: &[Scope]) -> String {
     match scopes.split_last() {

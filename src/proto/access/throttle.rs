@@ -11,14 +11,13 @@ use std::collections::BTreeMap;
 #[cfg(test)]
 mod tests;
 
-/// Whom a record is about: a hash under a secret of the process, so that nobody outside can aim at one.
+/// A hash under a secret of the process, so that an outsider cannot target a record.
 pub type Key = [u8; 16];
 
-/// When failures cost how much.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
     pub free: u32,
-    /// The wait after the first that does.
+    /// The wait after the first failure that is not free.
     pub first_ms: u64,
     pub max_ms: u64,
 }
@@ -35,10 +34,10 @@ impl Rule {
     }
 }
 
-/// Its free failures are used up.
+/// The free failures are used up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wait {
-    /// Until the next attempt is taken.
+    /// Until the next attempt is allowed.
     pub ms: u64,
 }
 
@@ -50,7 +49,6 @@ struct Record {
     last_ms: u64,
 }
 
-/// Failures by key.
 #[derive(Debug)]
 pub struct Throttle {
     records: BTreeMap<Key, Record>,
@@ -68,10 +66,8 @@ impl Throttle {
         Self { records: BTreeMap::new(), order: BTreeMap::new(), touches: 0, records_max, forget_ms }
     }
 
-    /// Counts an attempt under all of these keys as failed, or under none of them.
-    ///
-    /// # Errors
-    /// [`Wait`], the longest of the keys'.
+    /// Counts an attempt as failed under all of these keys. If any must wait, counts nothing and returns the longest
+    /// wait.
     pub fn begin(&mut self, keys: &[(Key, Rule)], now_ms: u64) -> Result<(), Wait> {
         let wait = |(key, _): &(Key, Rule)| self.record(key, now_ms).map(|record| record.free_at_ms);
         let free_at_ms = keys.iter().filter_map(wait).max().unwrap_or(0);
@@ -94,7 +90,7 @@ impl Throttle {
         }
     }
 
-    /// Forgets all failures of this key: whoever it is knows the secret.
+    /// Clears a key's failures after it has proved the secret.
     pub fn forget(&mut self, key: &Key) {
         if let Some(record) = self.records.remove(key) {
             self.order.remove(&record.touched);
