@@ -43,13 +43,13 @@ impl LastDrop {
         checksum::sha256_16(&[result.as_bytes()]).to_vec()
     }
 
-    /// From what that key holds. Its expiry does not count, so no clock does.
+    /// Computed from that key's object. Its expiry is ignored, so no clock matters.
     #[must_use]
     pub fn of(marker: Option<&Object>) -> Self {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was dropped since `earlier` was read. A marker that is gone was that of an old drop.
+    /// Whether the result was dropped since `earlier` was read. A missing marker belonged to an old drop.
     #[must_use]
     pub fn is_after(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
@@ -57,7 +57,7 @@ impl LastDrop {
 }
 
 impl State {
-    /// The ETags alone would not do: they are the same again after a value has come and gone.
+    /// ETags alone are not enough, because they repeat after a value has been created and deleted.
     pub fn of<'s>(sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>, now_ms: u64) -> Self {
         let mut sum = Running::default();
         for (key, object) in sources {
@@ -69,7 +69,7 @@ impl State {
         Self(checksum::sha256_16(&[&sum.sum()]))
     }
 
-    /// After a drop it is another job, so the next caller does not wait for a result that will be refused.
+    /// A drop changes the job, so the next caller does not wait for a result that will be refused.
     #[must_use]
     pub fn job(self, result: &IndexKey, last_drop: LastDrop) -> Job {
         Job(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
@@ -114,12 +114,12 @@ impl Ticket {
         codec::base64url(&[&body[..], &Self::signature(secret, result, &body)].concat())
     }
 
-    /// None unless this cluster gave it for this result.
+    /// `None` unless this cluster issued the ticket for this result.
     #[must_use]
     pub fn decode(text: &str, secret: &HmacKey, result: &IndexKey) -> Option<Self> {
         let bytes = codec::from_base64url(text)?;
         let (body, signature) = bytes.split_last_chunk::<16>()?;
-        // As numbers, so that the time does not tell how many bytes fit.
+        // Compared as numbers, so that the timing does not reveal how many bytes match.
         let fits = u128::from_le_bytes(*signature) == u128::from_le_bytes(Self::signature(secret, result, body));
         let first = || codec::unseal(1, b"", body).map(|(sources, state)| Self { sources, state, last_drop: None });
         let second =
@@ -138,11 +138,11 @@ pub enum Ask {
     Release,
 }
 
-/// The computations that are under way, of the results that this node is the first live owner of.
+/// The running computations of the results whose first live owner is this node.
 #[derive(Debug, Default)]
 pub struct Leases {
     until_ms: BTreeMap<Job, u64>,
-    /// In the order of their ends, released ones too.
+    /// Ordered by expiry, including released leases.
     ends: VecDeque<(Job, u64)>,
 }
 

@@ -1,8 +1,9 @@
-//! Documents: configuration whose versions each hold from a given time.
+//! Documents are configuration whose versions each apply from a given time.
 //!
-//! The version *in force* at a moment has the latest `from` that is not after it; of equal ones, the higher number. The past
-//! is *sealed* up to one moment for all documents. No command changes what was in force up to then, so a question about it
-//! has one answer on every node. Only [`DocumentCommand::ResetSeal`] breaks that rule, to undo the work of wrong clocks.
+//! The version *in force* at a moment has the latest `from` that is not after it; on a tie, the higher number. The past
+//! is *sealed* up to one moment for all documents. No command changes what was in force up to then, so a query about it
+//! has the same answer on every node. Only [`DocumentCommand::ResetSeal`] breaks that rule, to undo the effect of wrong
+//! clocks.
 
 use std::collections::BTreeMap;
 
@@ -70,13 +71,12 @@ pub struct Content {
     pub body: Option<Blob>,
 }
 
-/// A new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Draft {
     pub content: Option<Content>,
     /// None: at once.
     pub from_ms: Option<u64>,
-    /// The version that its author has seen; 0 for none at all.
+    /// The version that the author has seen; 0 if the document had none.
     pub based_on: Option<u64>,
     pub author: String,
     pub at_ms: u64,
@@ -114,7 +114,7 @@ pub enum DocumentCommand {
 }
 
 impl DocumentCommand {
-    /// For the audit: the rest of a sentence that begins with who gives it.
+    /// The audit text: the rest of a sentence that begins with the author.
     #[must_use]
     pub fn in_words(&self) -> String {
         match self {
@@ -154,7 +154,7 @@ impl Version {
         self.content.as_ref()?.body.as_ref()
     }
 
-    /// Names its content, wherever the body is.
+    /// Identifies the content, wherever the body is stored.
     fn identity(content: Option<&Content>) -> Option<(&str, &[u8; 32])> {
         content.map(|content| (content.content_type.as_str(), &content.sha256))
     }
@@ -214,7 +214,7 @@ impl Document {
         self.in_force(at_ms).into_iter().chain(self.staged(at_ms)).any(|version| version.content.is_some())
     }
 
-    /// The version that makes this draft a repetition.
+    /// The existing version that this draft would only repeat.
     #[must_use]
     pub fn same_as(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
         let holds = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
@@ -223,7 +223,7 @@ impl Document {
             .then_some(holds)
     }
 
-    /// A change under a staged version is undone when that version comes, so its author must show that they know of it.
+    /// A staged version will override a change made before its time, so the author must show that they know of it.
     fn check_basis(&self, name: &str, based_on: Option<u64>, now_ms: u64) -> Result<(), Refused> {
         let current =
             self.in_force(now_ms).filter(|version| version.content.is_some()).map_or(0, |version| version.number);
@@ -251,8 +251,6 @@ impl Documents {
         !self.all.is_empty()
     }
 
-    /// # Errors
-    /// There is no such document.
     pub fn named(&self, name: &str) -> Result<&Document, Refused> {
         self.all.get(name).map(|document| &**document).ok_or_else(|| missing(name))
     }
@@ -282,10 +280,7 @@ impl Documents {
         })
     }
 
-    /// A new version gets a number above `floor`.
-    ///
-    /// # Errors
-    /// [`Refused`], with the state unchanged.
+    /// A new version gets a number above `floor`. An error leaves the state unchanged.
     pub fn apply(&mut self, command: DocumentCommand, floor: u64) -> Result<Applied, Refused> {
         match command {
             DocumentCommand::Put { name, draft } => self.put(name, *draft, floor),
@@ -422,10 +417,7 @@ pub fn missing_version(name: &str, number: u64) -> Refused {
     Reason::NotFound.because(format!("document `{name}` has no version {number}"))
 }
 
-/// Reads a time with its zone, as RFC 3339 writes it.
-///
-/// # Errors
-/// It is none, or has no zone.
+/// Parses an RFC 3339 time, which must have an offset.
 pub fn parse_time(field: &str, text: &str) -> Result<u64, Refused> {
     // A tariff that begins an hour early is costly, so UTC is not assumed.
     let period = crate::typed_time::Period::parse(text).filter(|period| period.has_offset);

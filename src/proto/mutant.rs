@@ -1,14 +1,13 @@
 //! Each mutant breaks one rule, to prove that the simulator notices. Only the simulator's crate has the feature
 //! `mutants`. In the product the switches are constants and compile away.
 
-/// One rule, broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A write is acked with one owner too few.
     AckAtWMinusOne,
     /// A replica acks what it has not synced.
     SkipTheFsync,
-    /// A node comes back as the actor it was.
+    /// A restarted node reuses its actor.
     ReuseAnIncarnation,
     /// A read is answered with one owner too few.
     ReadAtRMinusOne,
@@ -16,9 +15,9 @@ pub enum Mutant {
     ReadOnlyTheNewLayout,
     /// A replica takes requests of an older epoch.
     AcceptAStaleEpoch,
-    /// A replica counts what became durable after it gave the partition to its new owners.
+    /// A replica acks a write that became durable after it handed the partition to its new owners.
     CountWhatCameTooLate,
-    /// A partition counts as merged while what it rests on is on its way to the disk.
+    /// A partition counts as merged before its data is durable.
     SyncedBeforeItIsDurable,
     /// An old owner forgets a partition before the new ones are durable.
     ForgetBeforeTheReceiverIsDurable,
@@ -28,17 +27,17 @@ pub enum Mutant {
     MergeDropsASibling,
     /// A write that lost to a higher stamp is acked.
     LwwAcksALoser,
-    /// An owner that was silent and is to be told later counts as one that holds a write.
+    /// An owner that only got a hint counts as holding the write.
     CountAHint,
-    /// A tombstone goes before all owners have it.
+    /// A tombstone is purged before all owners have it.
     CollectATombstoneEarly,
-    /// What anti-entropy brings takes the place of what is there.
+    /// Anti-entropy overwrites instead of merging.
     RepairOverwrites,
     /// A decision about a task counts although a later leader has announced itself.
     ObeyADeposedLeader,
     /// A decision about a task counts although the task has changed since.
     DecideOnAnOldRevision,
-    /// A try is renewed while the command that takes it away is on its way.
+    /// A try is renewed while the command that revokes it is in flight.
     RenewARevokedTry,
     /// A lease counts from now, not from when a majority confirmed the leader.
     LeaseWithoutAMajority,
@@ -62,7 +61,7 @@ pub enum Mutant {
     RefuseWithoutAccept,
     /// The purge floor is checked only where nothing is held.
     FloorOnlyWhereEmpty,
-    /// The promise of a purged key binds nobody.
+    /// The promise of a purged key is ignored.
     PurgeForgetsPromise,
     /// A new or refilled owner takes values without their promises.
     RefillWithoutPromise,
@@ -88,7 +87,7 @@ pub enum Mutant {
 
 #[cfg(not(feature = "mutants"))]
 impl Mutant {
-    /// Whether this rule is broken: never in the product.
+    /// Always false in the product.
     #[inline]
     #[must_use]
     pub const fn is_on(self) -> bool {

@@ -55,7 +55,7 @@ pub fn bucket_of_rows(name: &str) -> Option<BucketId> {
 pub struct Row {
     pub node: NodeId,
     pub ttl_ms: u64,
-    /// Wall milliseconds of the arrival. A move keeps them.
+    /// The wall time of the arrival. A move keeps it.
     pub since_ms: u64,
     pub value: Blob,
 }
@@ -94,22 +94,22 @@ pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
     Some((rows.iter().map(|row| row.since_ms).min()?, &rows.last()?.value))
 }
 
-/// Whether a row's time is over. `away_ms` is how long its node has been silent; none while it is up.
+/// Whether a row has timed out. `away_ms` is how long its node has been silent; `None` while it is up.
 #[must_use]
 pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
     away_ms.is_some_and(|away_ms| away_ms >= ttl_ms + UNHEARD_MS)
 }
 
-/// What a node wants of an id's rows.
+/// The change that a node wants to make to an id's rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wish {
     /// The id is present at this row's node.
     Hold(Row),
-    /// Its time is over at this node.
+    /// The id has timed out at this node.
     Release(NodeId),
-    /// Rows that are [abandoned](is_abandoned) go.
+    /// Removes the rows that are [abandoned](is_abandoned).
     Sweep,
-    /// It has signed off: all rows go.
+    /// The id has signed off, so all rows are removed.
     Remove,
 }
 
@@ -120,8 +120,8 @@ pub struct Write {
     pub row: Option<Row>,
 }
 
-/// The write that fulfils a wish; none if `stored` does so already. It names the siblings that it replaces, so a row that
-/// another node writes meanwhile stays.
+/// The write that makes this change; `None` if `stored` needs none. It names the siblings that it replaces, so a row
+/// that another node writes meanwhile stays.
 pub fn plan(stored: &Object, wish: &Wish, away_ms: impl Fn(NodeId) -> Option<u64>) -> Option<Write> {
     let goes = |old: &Row| match wish {
         Wish::Hold(new) => old.node == new.node || old.value != new.value || away_ms(old.node).is_some(),

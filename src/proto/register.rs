@@ -31,8 +31,9 @@ pub fn refused_bucket(register: BucketId) -> String {
     format!("~refused.{}", register.0)
 }
 
-/// The least floor of a restored register or task. The backup does not know what an earlier restore of it gave out, but the
-/// clock runs faster than fences are taken. The fences stay below 2^53, which JavaScript can count.
+/// The lowest floor of a restored register or task. The backup does not know which fences an earlier restore of it
+/// issued, but the clock advances faster than fences are taken. The fences stay below 2^53, so JavaScript represents
+/// them exactly.
 #[must_use]
 pub fn floor_after_restore(saved: u64, wall_ms: u64) -> u64 {
     saved.max(wall_ms.saturating_mul(1000))
@@ -40,7 +41,7 @@ pub fn floor_after_restore(saved: u64, wall_ms: u64) -> u64 {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Fences {
-    /// Of a new register: above all fences of removed ones.
+    /// The floor of a new register: above all fences of removed ones.
     pub first_floor: u64,
     pub floors: BTreeMap<BucketId, u64>,
 }
@@ -78,7 +79,7 @@ fn also_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<Ra
 }
 
 impl Row {
-    /// The life that took it last, unless that has let go or its fence is void.
+    /// The life that took the id last, unless it has released it or its fence is void.
     #[must_use]
     pub fn holder(&self, floor: u64) -> Option<&str> {
         self.holder.as_deref().filter(|_| self.fence > floor)

@@ -1,5 +1,6 @@
-//! A second site is another cluster that shares chosen buckets with this one. This file has the link as the control state
-//! keeps it. [`invite`] is the line that makes a link, and [`exchange`] is what the sites say to each other.
+//! A second site is another cluster that shares chosen buckets with this one. This file has the link as the control
+//! state keeps it. [`invite`] is the command line that creates a link, and [`exchange`] has the messages between the
+//! sites.
 
 pub mod exchange;
 pub mod first_link;
@@ -133,7 +134,7 @@ impl Link {
 pub struct Site {
     pub invite: Option<Invite>,
     pub link: Option<Link>,
-    /// The linked maps that take no TTL. One that was linked below level 2 is not among them, and works as it did.
+    /// The linked maps that take no TTL. A map that was linked below level 2 is not among them, and may keep one.
     #[serde(skip)]
     pub without_ttl: BTreeSet<String>,
 }

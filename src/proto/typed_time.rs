@@ -7,7 +7,7 @@ use ringfort_base::time;
 /// The forms, for messages.
 pub const FORMS: &str =
     "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
-/// The same where [`Period::parse_or_ago`] reads it.
+/// The forms that [`Period::parse_or_ago`] accepts.
 pub const FORMS_OR_AGO: &str = "a day such as 2026-12-20, a time such as 2026-12-20 14:05 (UTC) or \
                                 2026-12-20T15:05:00+01:00, or how long ago such as 10m";
 

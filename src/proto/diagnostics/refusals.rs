@@ -15,7 +15,7 @@ pub const GROUPS_MAX: usize = 256;
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 /// A group has stopped failing after three of its longest pauses, but not sooner than this.
 const OVER_MS_MIN: u64 = 15_000;
-/// So many refusals over so many milliseconds come from a program, not from a person who mistypes.
+/// This many refusals over this many milliseconds come from a program, not from a person who mistypes.
 const MANY: (u64, u64) = (20, 30_000);
 /// The same for a token that the cluster issued: one device that tries every half minute.
 const FEW: (u64, u64) = (5, 120_000);

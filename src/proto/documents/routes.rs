@@ -24,7 +24,7 @@ pub struct Rule {
     pub to: String,
 }
 
-/// Where a path leads.
+/// Where a path is routed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     Redirect(String),
@@ -48,15 +48,14 @@ struct Sent<'t> {
 }
 
 impl Table {
-    /// # Errors
-    /// A sentence that names the first bad rule.
+    /// The error names the first bad rule.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
         let form = r#"a table is {"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
         let sent: Sent<'_> = serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
         let mut table = Self::default();
         for (at, raw) in sent.rules.into_iter().enumerate() {
             let rule: Rule = serde_json::from_str(raw.get()).map_err(|error| {
-                // Its position counts from the rule, not from the table.
+                // The error's line and column are relative to the rule, so they are dropped.
                 format!("rule {}: {}", at + 1, error.to_string().split(" at line ").next().unwrap_or_default())
             })?;
             let named =
@@ -106,7 +105,7 @@ impl Table {
     }
 }
 
-/// The byte that an escape such as `%2F` at this place stands for.
+/// Decodes an escape such as `%2F` at this position.
 fn escaped(path: &[u8], at: usize) -> Option<u8> {
     let [b'%', high, low] = *path.get(at..)?.first_chunk()? else { return None };
     u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
@@ -136,7 +135,7 @@ impl Rule {
         self.to.strip_prefix("bucket:")?.split('/').next()
     }
 
-    /// Where a path of this rule leads, given as it was sent. None for a path that would climb out of the rule's URL.
+    /// The target of a path as it was sent. `None` for a path that would escape the rule's URL.
     #[must_use]
     pub fn target(&self, sent: &str) -> Option<Target> {
         let path = &decoded(sent);
@@ -149,7 +148,7 @@ impl Rule {
             return None;
         }
         let mut url = self.to.trim_end_matches('/').to_owned();
-        // A server may tell `%2F` from `/`, so escapes stay as they are.
+        // A server may distinguish `%2F` from `/`, so escapes stay as they are.
         for (at, byte) in sent.as_bytes().iter().enumerate() {
             let is_escape = *byte == b'%' && escaped(sent.as_bytes(), at).is_some();
             if is_escape || byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,;=:@".contains(byte) {
@@ -198,7 +197,7 @@ mod tests {
         rules.iter().find(|rule| rule.path == path).or_else(|| fits.max_by_key(|rule| rule.path.len()))
     }
 
-    /// Few letters, so that many paths begin alike.
+    /// Few letters, so that many paths share a prefix.
     fn path(bits: u32, shortest: u32) -> String {
         let letters = (0..shortest + bits % 7).map(|at| ['a', 'b', 'é', '/'][(bits >> (4 + 2 * at)) as usize % 4]);
         std::iter::once('/').chain(letters).collect()

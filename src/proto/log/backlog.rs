@@ -1,5 +1,5 @@
-//! One node's account of its logs: which entries it holds, which partitions it sends, and what goes out next. It keeps ranges
-//! of numbers and no entries, so its size follows the hours of a backlog and not its changes.
+//! One node's view of its logs: which entries it holds, which partitions it sends, and what goes out next. It keeps
+//! ranges of numbers instead of entries, so its size grows with the hours of a backlog and not with its changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,9 @@ use ringfort_base::id::{BucketId, PartitionId};
 pub const TAKEOVER_MS: u64 = 2000;
 /// Long enough for a sender to pass all partitions of a bucket that cannot be sent.
 const POSTPONED_MS: u64 = 5000;
-/// An entry that has failed alone waits longer than its partition, so that the entries behind it get their turn.
+/// An entry that has failed alone waits longer than its partition, so that later entries get their turn.
 const SET_BACK_MS: u64 = 3 * POSTPONED_MS;
-/// Open and confirmed ones, for one sink on one node.
+/// Open and confirmed leases, for one sink on one node.
 const LEASES_MAX: usize = 256;
 
 /// A log, as the control state describes it.
@@ -59,7 +59,7 @@ pub struct Count {
 #[derive(Debug, Default)]
 pub struct Backlog {
     logs: BTreeMap<BucketId, Log>,
-    /// An entry may come before the news of its log. Only an unknown log below this id is a removed one.
+    /// An entry may arrive before this node learns of its log. Only an unknown log below this id is a removed one.
     next_log: Option<BucketId>,
     shelves: BTreeMap<Segment, Shelf>,
     bytes: BTreeMap<BucketId, u64>,
@@ -128,7 +128,7 @@ impl Backlog {
         }
     }
 
-    /// This node's disk holds an object of so many bytes in this slot.
+    /// Records that this node's disk holds an object of this size in this slot.
     pub fn stored(&mut self, slot: Slot, bytes: u64) {
         let segment = match slot {
             Slot::Progress(segment) if self.shelves.contains_key(&segment) => segment,
@@ -191,7 +191,8 @@ impl Backlog {
         self.unread.iter().copied().filter(is_due)
     }
 
-    /// Takes what a quorum holds, and when that was written. A node that was away would otherwise send again what others sent.
+    /// Takes the progress from a quorum read, and its write time. Without it a node that was away would resend what
+    /// others sent.
     pub fn read(&mut self, segment: Segment, progress: &Progress, written_ms: u64) {
         let Some(shelf) = self.shelves.get_mut(&segment).filter(|_| self.unread.remove(&segment)) else { return };
         (shelf.is_read, shelf.active_ms) = (true, written_ms);
@@ -199,7 +200,7 @@ impl Backlog {
         self.ledger.saved(segment, progress);
     }
 
-    /// Waiting entries of a sink that no consumer holds and that are not in `skipped`: of each bucket the oldest. The buckets
+    /// The oldest waiting entries of each of a sink's buckets that are neither leased nor in `skipped`. The buckets
     /// take turns, so one whose entries cannot be sent starves no other.
     pub fn next(&mut self, sink: &str, feeds: &[SinkId], limit: usize, skipped: &[Item], now_ms: u64) -> Vec<Item> {
         let mut out: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
@@ -271,7 +272,7 @@ impl Backlog {
         items.iter().for_each(|item| self.postpone(*item, now_ms));
     }
 
-    /// Holds entries back for a consumer. False if too many leases are open.
+    /// Leases entries to a consumer. Returns false if too many leases are open.
     pub fn lease(&mut self, sink: &str, id: u64, items: Vec<Item>, now_ms: u64, until_ms: u64) -> bool {
         let leases = self.leases.entry(sink.to_owned()).or_default();
         // Ended leases stay as long as there is room, so that a late or repeated confirmation counts.
@@ -318,7 +319,7 @@ impl Backlog {
         });
     }
 
-    /// What waits for a quorum read is left out: that read usually shows it as saved.
+    /// Omits segments that wait for a quorum read, which usually shows them as saved.
     pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &Progress)> {
         self.ledger.unsaved().filter(|(segment, _)| !self.unread.contains(segment) && self.knows(segment.bucket))
     }
@@ -348,7 +349,7 @@ impl Backlog {
         self.held(log).filter(|(segment, _)| self.leads(*segment))
     }
 
-    /// The waiting entries of the partitions that this node leads, in the order of their ids, from behind `after`.
+    /// The waiting entries after `after` in the partitions that this node leads, in the order of their ids.
     pub fn waiting(&self, feed: SinkId, log: BucketId, after: Option<EntryId>, limit: usize) -> Vec<EntryId> {
         let mut ids = Vec::new();
         for (segment, held) in self.led(log).filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment))

@@ -37,7 +37,7 @@ impl Change {
         Self { key, version, replaces: Vec::new(), cause, logged_ms }
     }
 
-    /// Of its key and value.
+    /// The size of its key and value.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.0.len() + if let Content::Value { body, .. } = &self.version.content { body.0.len() } else { 0 }
@@ -57,7 +57,6 @@ impl Change {
             .and_then(|(version, change): (u8, Self)| (version == VERSION).then_some(change))
     }
 
-    /// The change that an entry holds.
     #[must_use]
     pub fn of(entry: &Object) -> Option<Self> {
         Self::decode(&entry.siblings.first()?.live(0)?.1.0)

@@ -4,9 +4,9 @@ use super::progress::Outcome;
 
 const FIRST_PAUSE_MS: u64 = 250;
 const PAUSE_MS_MAX: u64 = 30_000;
-/// Each look for a batch passes over all of them.
+/// Each search for a batch scans all of them.
 const SUSPECTS_MAX: usize = 1000;
-/// A try that fails pauses the sender, so it is rare while other entries wait.
+/// A failed retry pauses the sender, so retries are rare while other entries wait.
 const SUSPECT_EVERY_MS: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,9 +14,9 @@ pub enum Answer {
     Taken,
     /// Something in the batch is at fault.
     Rejected,
-    /// The receiver broke down over this batch, or took too long. A smaller one or another one may pass.
+    /// The receiver failed on this batch or timed out. A smaller or different one may pass.
     Failed,
-    /// The receiver takes no batch now, or is not reached. A wrong password must never park anything.
+    /// The receiver is unreachable or takes no batch at all. A wrong password must never park anything.
     Unavailable,
 }
 
@@ -97,8 +97,8 @@ impl<E> Delivery<E> {
     }
 }
 
-/// Entries that have failed alone. The receiver may break down over just these, so they stay out of other batches. They are
-/// tried again one at a time: now and then, and whenever nothing else waits.
+/// Entries that have failed alone. They may be what makes the receiver fail, so they stay out of other batches. They
+/// are retried one at a time: periodically, and whenever nothing else waits.
 #[derive(Debug)]
 pub struct Suspects<E> {
     entries: Vec<E>,
@@ -131,13 +131,13 @@ impl<E> Suspects<E> {
         self.entries.retain(waits);
     }
 
-    /// Whether one of them comes before the other entries.
+    /// Whether a suspect should be retried before the other entries.
     #[must_use]
     pub fn is_due(&self, now_ms: u64) -> bool {
         !self.entries.is_empty() && now_ms >= self.due_ms
     }
 
-    /// The one that has waited longest. It is no suspect any more unless it fails again.
+    /// Removes the suspect that has waited longest. Add it again if it fails.
     pub fn take(&mut self) -> Option<E> {
         (!self.entries.is_empty()).then(|| self.entries.remove(0))
     }

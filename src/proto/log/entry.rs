@@ -1,4 +1,4 @@
-//! The name of a log entry, its place, and the sinks that it is for.
+//! The id of a log entry, its key, and the sinks that it is for.
 //!
 //! ```text
 //! key of an entry    = 'e' · hour u32 · node u64 · incarnation u64 · number u64 · partition u8      all big-endian
@@ -19,18 +19,20 @@ use ringfort_base::{checksum, time};
 pub const LOG_BIT: u32 = 1 << 31;
 pub const ENTRY: u8 = b'e';
 pub const PROGRESS: u8 = b'p';
-/// The bits of an entry's number that count. Those above name its addressees, so no range of a tally has two kinds.
+/// The low bits of an entry's number are its count. The rest name its addressees, so no range of a tally mixes
+/// addressees.
 const COUNT_BITS: u32 = 40;
-/// Of `2026-12-01T14`.
+/// The length of `2026-12-01T14`.
 const HOUR_LETTERS: usize = 13;
 pub const HOUR_MS: u64 = 3_600_000;
 
-/// The part of a log that one [`Progress`](super::progress::Progress) covers. With the hour in it, no progress grows for ever.
+/// The part of a log that one [`Progress`](super::progress::Progress) covers. The hour keeps a progress from growing
+/// forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment {
     /// Since 1970, by the writer's clock. A wrong clock only files an entry under another hour.
     pub hour: u64,
-    /// The one that holds the log.
+    /// The bucket that holds the log.
     pub bucket: BucketId,
     pub partition: PartitionId,
 }
@@ -41,7 +43,7 @@ impl Segment {
         Self { bucket, partition, hour: wall_ms / HOUR_MS }
     }
 
-    /// The place of its progress.
+    /// The key of its progress.
     #[must_use]
     pub fn index_key(self) -> IndexKey {
         self.index_key_of(PROGRESS, &[])
@@ -96,7 +98,7 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// What a place in a log holds.
+/// What a key in a log holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Slot {
     Entry(EntryId),
@@ -126,7 +128,7 @@ pub fn is_log(bucket: BucketId) -> bool {
     bucket.0 & LOG_BIT != 0
 }
 
-/// How the keys of one sort and hour begin.
+/// The prefix of all keys of one sort and hour.
 #[must_use]
 pub fn key_prefix(sort: u8, hour: u64) -> [u8; 5] {
     let [h0, h1, h2, h3] = u32::try_from(hour).unwrap_or(u32::MAX).to_be_bytes();
@@ -153,7 +155,7 @@ pub fn weight(id: &str) -> u64 {
     u32::from_be_bytes([b0, b1, b2, b3]).into()
 }
 
-/// A sink gets one for each of its buckets. They rise, and none is used again.
+/// A sink gets one for each of its buckets. Ids rise and are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SinkId(pub u32);
 
@@ -221,13 +223,13 @@ impl Sinks {
         self.present.iter().copied()
     }
 
-    /// Of a change that is made now; none if it needs no entry.
+    /// The addressees of a new change; `None` if it needs no entry.
     #[must_use]
     pub fn addressees(&self) -> Option<Addressees> {
         self.present.last().copied().map(Addressees::UpTo)
     }
 
-    /// Whether this node has heard of all of them. If not, it cannot tell who still needs the entry.
+    /// Whether this node knows all these sinks. If not, it cannot tell which of them still need the entry.
     pub(super) fn know(&self, addressees: Addressees) -> bool {
         let (Addressees::UpTo(newest) | Addressees::Only(newest)) = addressees;
         Some(newest) <= self.newest

@@ -1,7 +1,7 @@
 //! Sizes the batches of a sender, so that it makes progress at any speed. A batch that fails or is slow makes the next one
 //! smaller, and a quick one makes it larger. One entry cannot shrink, so its deadline grows instead.
 
-/// Of a batch at full speed. A batch ends with the entry that passes its bytes.
+/// The limits of a batch at full speed. A batch ends with the entry that exceeds its bytes.
 pub const ENTRIES_MAX: usize = 500;
 pub const BYTES_MAX: usize = 1024 * 1024;
 
@@ -11,13 +11,12 @@ const DEADLINE_MS_MAX: u64 = 240_000;
 /// Twice such a batch still meets its deadline with time to spare.
 const QUICK_MS: u64 = DEADLINE_MS / 4;
 const SLOW_MS: u64 = DEADLINE_MS * 2 / 3;
-/// The bytes by which one entry passes the size of its batch get the time for the first speed, and at most for the second.
+/// If one entry exceeds the batch size, the deadline grows by the excess at the first speed, and at most at the second.
 const BYTES_PER_S: u64 = 4096;
 const BYTES_PER_S_MIN: u64 = 64;
 /// More would exceed the longest deadline anyway.
 const DOUBLINGS_MAX: u32 = 7;
 
-/// The size of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Load {
     pub entries: usize,
@@ -34,7 +33,7 @@ impl Load {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
     entries_max: usize,
-    /// Of the deadline.
+    /// How often the deadline was doubled.
     doublings: u32,
 }
 
@@ -43,7 +42,7 @@ impl Pace {
     /// 16 KiB, which a line of 5 kbit/s carries in time. A quick line reaches the full size in six batches.
     pub const CAUTIOUS: Self = Self::of(8);
 
-    /// A number out of range counts as the nearest one within it.
+    /// Clamps `entries_max` to its range.
     #[must_use]
     pub const fn of(entries_max: usize) -> Self {
         let entries_max = if entries_max > ENTRIES_MAX { ENTRIES_MAX } else { entries_max };
@@ -89,7 +88,7 @@ impl Pace {
 mod tests {
     use super::{DEADLINE_MS_MAX, Load, Pace};
 
-    /// Sends entries of one size to a receiver, and returns how long that took, and how long it takes at best.
+    /// Sends entries of one size. Returns the time that this took and the best possible time.
     fn send(pace: &mut Pace, count: usize, entry_bytes: usize, takes_ms: impl Fn(Load) -> u64) -> (u64, u64) {
         let mut left = count;
         let mut now_ms = 0;

@@ -1,4 +1,4 @@
-//! What has become of the entries of a log, and when an entry may be removed.
+//! The outcomes of a log's entries, and when an entry may be removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,13 +11,12 @@ use crate::kv::object::Object;
 use crate::mutant::Mutant;
 use ringfort_base::codec::Blob;
 
-/// Of the stored form.
 const VERSION: u8 = 1;
 /// Parked entries of one segment whose own reason is kept. The others show one of these.
 const REASONS_MAX: usize = 16;
 const REASON_BYTES_MAX: usize = 300;
 
-/// What has become of an entry at one sink. Where senders disagree, the later variant counts.
+/// An entry's outcome at one sink. If senders disagree, the later variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Outcome {
     /// The receiver rejects it, or a person has set it aside. It stays until a person decides.
@@ -27,11 +26,11 @@ pub enum Outcome {
     Delivered,
 }
 
-/// An order to send entries once more.
+/// A request to resend entries.
 ///
-/// A delivered entry stays delivered, so its outcome cannot show that a resend has parked it. That is noted in a second record,
-/// under the inverted number of the order: as `answered` when it is parked, and as `asked` too when it has left that state.
-/// Release 0.3.0 finds nothing to send in such a record.
+/// A delivered entry stays delivered, so its outcome cannot show that a resend has parked it. A second record, under
+/// the request's inverted number, holds that: in `answered` when the entry is parked, and also in `asked` once it has
+/// left that state. Release 0.3.0 finds nothing to send in such a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Again {
     asked: Tally,
@@ -42,7 +41,7 @@ struct Again {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     outcomes: BTreeMap<(SinkId, Outcome), Tally>,
-    /// By a random number of the order.
+    /// By the random number of each request.
     again: BTreeMap<(SinkId, u64), Again>,
     reasons: BTreeMap<(SinkId, Dot), String>,
     /// Entries that owners remove.
@@ -55,7 +54,7 @@ impl Progress {
         Blob(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default().into())
     }
 
-    /// The union of an object's siblings. An expired one still tells the truth.
+    /// The union of an object's siblings, including expired ones, which are still valid.
     #[must_use]
     pub fn of(object: Option<&Object>) -> Self {
         let mut all = Self::default();
@@ -140,7 +139,7 @@ impl Progress {
         self.explain(sink, number, why);
     }
 
-    /// Orders these entries to be sent once more, and returns those that owners still keep.
+    /// Requests a resend of these entries, and returns those that owners still keep.
     pub fn ask_again(&mut self, sink: SinkId, order: u64, numbers: Tally) -> Tally {
         let kept = numbers.without(&self.done);
         if !kept.is_empty() {
@@ -175,7 +174,7 @@ impl Progress {
         tallies.fold(addressed, |left, (_, tally)| left.without(tally))
     }
 
-    /// The same, with those that are to be sent once more.
+    /// Like [`Self::lacking`], plus the entries that are to be resent.
     fn open(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
         let mut open = self.lacking(sink, least, held);
         for (_, Again { asked, answered }) in self.orders(sink) {
@@ -215,7 +214,7 @@ pub struct Ledger {
 struct Page {
     /// What a write quorum has acknowledged.
     saved: Progress,
-    /// All that this node knows, where that is more.
+    /// All that this node knows, if that is more.
     known: Option<Box<Progress>>,
 }
 
@@ -281,7 +280,7 @@ impl Ledger {
         }
     }
 
-    /// Forgets the segments that fail this test. It is told whether a segment has anything to save.
+    /// Keeps only the segments that pass this test. Its second argument says whether the segment has unsaved progress.
     pub fn retain(&mut self, mut keeps: impl FnMut(Segment, bool) -> bool) {
         self.pages.retain(|segment, page| keeps(*segment, page.known.is_some()));
         self.unsaved.retain(|segment| self.pages.contains_key(segment));

@@ -1,4 +1,4 @@
-//! What nodes ask each other about sinks. Variants are appended, never reordered.
+//! The requests between nodes about sinks. Variants are appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +89,7 @@ pub struct Status {
     pub bytes: u64,
     pub bytes_max: u64,
     pub sinks: Vec<Backlog>,
-    /// The members that it takes to be up. Only if all agree on that does each partition have one leader.
+    /// The members that this node sees as up. Each partition has exactly one sender only if all nodes agree on that.
     pub up: Vec<NodeId>,
 }
 

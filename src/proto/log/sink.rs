@@ -125,7 +125,7 @@ pub enum SinkCommand {
     Copy {
         name: String,
     },
-    /// A copy has come as far as this key; none: it has ended.
+    /// A copy has reached this key, or has ended if `to` is `None`.
     Copied {
         feed: SinkId,
         copies: u32,
@@ -158,8 +158,6 @@ pub fn secret_of(key: &[u8]) -> String {
 }
 
 impl Document {
-    /// # Errors
-    /// A field is wrong.
     pub fn parse(&self) -> Result<Definition, Refused> {
         let to = self.to.trim();
         let default = Definition::default();

@@ -9,9 +9,9 @@ use super::Row;
 enum Known {
     /// A row with this digest is stored.
     Stored(u64),
-    /// This node reads or writes the row now, or that failed.
+    /// This node is reading or writing the row, or that failed.
     Checking,
-    /// The next renewal has to look.
+    /// The next renewal must check the stored row.
     Doubted,
 }
 
@@ -27,7 +27,7 @@ struct Entry {
 #[derive(Debug, Default)]
 pub struct Table {
     entries: BTreeMap<Box<str>, Entry>,
-    /// No entry ends earlier, so most ticks need not look.
+    /// No entry ends earlier, so most ticks need no scan.
     first_end_ms: u64,
     /// The number of entries of each holder.
     held: BTreeMap<NonZeroU64, u32>,
@@ -44,7 +44,7 @@ impl Table {
         self.entries.contains_key(id)
     }
 
-    /// Gives an id a new TTL. Returns whether that is all: this row is stored already.
+    /// Extends an id's TTL. Returns true if this row is already stored, so no write is needed.
     pub fn renew(&mut self, id: &str, row: &Row, now_ms: u64) -> bool {
         let until_ms = now_ms + row.ttl_ms;
         self.first_end_ms = self.first_end_ms.min(until_ms);
@@ -74,7 +74,7 @@ impl Table {
         self.set(id, Known::Checking);
     }
 
-    /// The row is stored, unless a doubt came meanwhile: it may be about a later write.
+    /// Marks the row as stored, unless [`Self::doubt`] was called meanwhile, which may concern a later write.
     pub fn stored(&mut self, id: &str, row: &Row) {
         if let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.known == Known::Checking) {
             entry.known = Known::Stored(row.digest());
@@ -116,7 +116,7 @@ impl Table {
         }
     }
 
-    /// The ids whose time is over. They stay until [`Self::released`].
+    /// The ids that have timed out. They stay until [`Self::released`].
     pub fn due(&mut self, now_ms: u64) -> Vec<Box<str>> {
         if now_ms < self.first_end_ms {
             return Vec::new();

@@ -34,7 +34,8 @@ pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
 pub const KEYS_MAX: usize = 500;
 /// Differing keys that a comparison names for one bucket.
 const NAMED_MAX: usize = 10;
-/// The level whose objects cross the line. A site at a higher level names this one, so its link to an older release works on.
+/// The format level of the objects that are sent. A site at a higher level still names this one, so its link to an
+/// older release keeps working.
 pub const LEVEL: Level = Level::ONE;
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"site exchange";
@@ -106,7 +107,7 @@ pub struct Parcel {
 }
 
 impl Parcel {
-    /// Rather too many.
+    /// A generous estimate.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         self.objects.iter().map(|(wanted, object)| wanted.key.0.len() + object.bytes_about()).sum()
@@ -166,12 +167,12 @@ pub fn changes(key: &Blob, held: &Object, received: &Object, kind: Kind, logged_
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stock {
     pub definition: Definition,
-    /// Or deleted keys. Only a caller of release 0.3.0 decides by this; later ones ask for a [`Call::Survey`].
+    /// Deleted keys count too. Only a caller of release 0.3.0 decides by this; later ones ask for a [`Call::Survey`].
     pub has_values: bool,
     pub is_linked: bool,
 }
 
-/// What a site says of itself every few seconds.
+/// The status that a site sends every few seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// Changes that the other site has not got.
@@ -210,7 +211,7 @@ pub struct Compared {
 }
 
 impl Compared {
-    /// Counts two pages that begin at the same key. `theirs` may end earlier, and then both count only so far.
+    /// Compares two pages that begin at the same key. If `theirs` ends earlier, both count only up to there.
     pub fn add(&mut self, mine: &Page, theirs: &Page) {
         let in_range = |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
         let mut here = mine.rows.iter().take_while(in_range).peekable();
@@ -241,22 +242,22 @@ impl Compared {
     }
 }
 
-/// The result of a comparison that the answering site wished for, under the number of its wish.
+/// The result of a comparison that the answering site requested, with the number of its request.
 pub type Granted = (u64, Result<Vec<Compared>, String>);
 
-/// What the calling site asks. Each call may be repeated. Variants are appended, never reordered.
+/// A request of the calling site. Each may be repeated. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// What does this invite offer?
+    /// Asks for the terms of the invite.
     Offer,
-    /// Uses the invite up. The secret with this hash takes its place.
+    /// Uses up the invite. The secret with this hash replaces it.
     Accept {
         hash: [u8; 32],
         theirs: BTreeMap<String, Definition>,
         is_new: bool,
     },
     Beat(Report),
-    /// Merge this, which was read after you told these floors. Without them, only tell your floors.
+    /// A parcel to merge, with the receiver's floors from before it was read. `None` only asks for the floors.
     Deliver(Option<(Floors, Parcel)>),
     /// Confirms a batch and waits a moment for the next.
     Fetch {
@@ -265,7 +266,7 @@ pub enum Call {
     },
     /// Keys of the batch that did not fit its parcel, or must be read again.
     Read(Vec<Wanted>),
-    /// Does your page of this range have this sum? Values expire by `now_ms` on both sites.
+    /// Asks whether the receiver's page of this range has this sum. Both sites expire values by `now_ms`.
     Compare {
         bucket: String,
         after: Blob,
@@ -274,7 +275,8 @@ pub enum Call {
         now_ms: u64,
     },
     Grant(Granted),
-    /// What does this bucket hold? Release 0.3.0 refuses this call and the following ones, which a working link does not need.
+    /// Asks what this bucket holds. Release 0.3.0 refuses this call and the following ones, which a working link does
+    /// not need.
     Survey(String),
     /// As [`Self::Fetch`], for a smaller batch.
     FetchSome {
@@ -303,7 +305,7 @@ pub enum Reply {
         stock: BTreeMap<String, Stock>,
     },
     Done,
-    /// The answering site cannot call, so it wishes for a comparison here.
+    /// The answering site cannot call, so it requests a comparison in `wish`.
     Beat {
         report: Report,
         wall_ms: u64,
@@ -323,7 +325,7 @@ pub enum Reply {
     Contents(Contents),
 }
 
-/// What one node tells the others of its own cluster, because only one of them talks to the other site.
+/// What one node reports to the others in its cluster, because only it talks to the other site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum News {
     /// The other site's backlog, if it answered, and what went wrong.
@@ -335,7 +337,7 @@ pub enum News {
     Granted(Granted),
 }
 
-/// The least difference of two clocks, where the other was read between `sent_ms` and `back_ms` of this one.
+/// A lower bound on the difference of two clocks. The other was read between `sent_ms` and `back_ms` of this one.
 #[must_use]
 pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
     sent_ms.saturating_sub(theirs_ms).max(theirs_ms.saturating_sub(back_ms))

@@ -1,5 +1,6 @@
-//! Decides whether a bucket that exists on both sites may be linked. From then on the sites merge all that they hold, deleted
-//! keys too, as if it had been written while the line was down. That is right only for what both have seen grow.
+//! Decides whether a bucket that exists on both sites may be linked. From then on the sites merge all that they hold,
+//! including deleted keys, as if it had been written while the line was down. That is right only for data whose history
+//! both sites have seen.
 
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +55,7 @@ impl Contents {
 /// Why a bucket is not linked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// Only `--merge` passes this one.
+    /// The only obstacle that `--merge` overrides.
     ValuesOnBoth,
     /// The deletes would remove the other site's values.
     OnlyDeletesHere,

@@ -75,7 +75,6 @@ pub struct Document {
     pub secret: Option<Secret>,
 }
 
-/// Refuses a definition because of one field.
 #[must_use]
 pub fn invalid(field: &str, reason: impl std::fmt::Display) -> Refused {
     Reason::Invalid.because(format!("{field}: {reason}"))
@@ -92,10 +91,7 @@ impl Mode {
 }
 
 impl Document {
-    /// Checks the fields and fills in the defaults.
-    ///
-    /// # Errors
-    /// The refusal names the field.
+    /// Checks the fields and fills in the defaults. The error names the field.
     pub fn parse(&self) -> Result<Definition, Refused> {
         check_bucket_name(&self.bucket).map_err(|wrong| invalid("bucket", wrong))?;
         if restore::is_marker(&self.bucket) {
@@ -131,9 +127,6 @@ impl Document {
     }
 
     /// The task that runs the source `name`.
-    ///
-    /// # Errors
-    /// The schedule is missing or wrong.
     pub fn task(&self, name: &str) -> Result<task::Definition, Refused> {
         check_bucket_name(name)
             .map_err(|_rule| invalid("name", "use a-z, 0-9, `.`, `_` and `-`, as in the name of a bucket"))?;

@@ -54,7 +54,7 @@ impl Trouble {
         if matches!(self, Self::Unreachable | Self::NotReady) { Outcome::Missed } else { Outcome::Failed }
     }
 
-    /// Whether another try of the same run may end better.
+    /// Whether another try of the same run may succeed.
     #[must_use]
     pub fn may_pass(self) -> bool {
         matches!(self, Self::Unreachable | Self::NotReady | Self::CutOff | Self::Interrupted)
@@ -67,7 +67,7 @@ impl Trouble {
     }
 }
 
-/// A file beside the bucket that mirrors it, before anything is stored.
+/// A file compared with the bucket that mirrors it, before anything is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Comparison {
     /// Rows of the file, and how many of them cannot be stored.
@@ -84,7 +84,7 @@ impl Comparison {
     /// Why the mirror needs an approval before it follows this file.
     #[must_use]
     pub fn objection(&self, max_removed: u8) -> Option<Trouble> {
-        // One row always may go, or a small bucket could never lose any.
+        // One row may always be removed, or a small bucket could never lose any.
         let exceeds = |percent: u8| self.vanished > 1 && self.vanished * 100 > self.keys * u64::from(percent);
         let rules = [
             (self.rows == 0, Trouble::Empty),

@@ -50,14 +50,14 @@ pub struct Memory {
     /// The bucket's keys before the first file that was stored without its removals. The rows which such files add
     /// must not shrink the share of the vanished ones.
     pub keys_before_hold: Option<u64>,
-    /// Whether the last stored file did.
+    /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
 }
 
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Imported {
-    /// The last try after which that held. A later try that never reported may have written anything.
+    /// The last try after which that was true. A later try that never reported may have written anything.
     pub fence: u64,
     pub bucket: BucketId,
     pub hash: FileHash,
@@ -181,7 +181,7 @@ impl Source {
     }
 
     pub(crate) fn redefine(&mut self, definition: Definition, secret: Option<Secret>) {
-        // Whoever may define a source must not get its secret by pointing it at a server of their own.
+        // A user who may define a source must not obtain its secret by pointing it at their own server.
         let kept = self.secret.take().filter(|_| definition.origin() == self.definition.origin());
         self.secret = secret.or(kept).filter(|secret| !secret.reveal().is_empty());
         if definition != self.definition {
@@ -228,7 +228,7 @@ impl Source {
 }
 
 impl SourceCommand {
-    /// For the audit: the rest of a sentence that begins with who gives it.
+    /// The audit text: the rest of a sentence that begins with the author.
     #[must_use]
     pub fn in_words(&self) -> String {
         match self {

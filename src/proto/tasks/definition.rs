@@ -71,10 +71,7 @@ impl Document {
         Self { always: true, ..Self::default() }
     }
 
-    /// Checks the fields and fills in the defaults.
-    ///
-    /// # Errors
-    /// [`TaskError::Invalid`] names the field.
+    /// Checks the fields and fills in the defaults. The error names the field.
     pub fn parse(&self) -> Result<Definition, TaskError> {
         for (field, text) in [("cron", &self.cron), ("zone", &self.zone), ("call", &self.call)] {
             if text.as_ref().is_some_and(|text| text.len() > TASK_TEXT_BYTES_MAX) {
@@ -145,10 +142,6 @@ impl Definition {
     }
 }
 
-/// Reads a duration within a range.
-///
-/// # Errors
-/// [`TaskError::Invalid`].
 pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Result<u64, TaskError> {
     let ms = time::parse_duration_ms(text).map_err(|reason| TaskError::invalid(field, reason))?;
     if range.contains(&ms) {

@@ -6,15 +6,14 @@ use super::state::Task;
 
 /// A run that reaches no program for this long will not recover by itself, and its row comes only when `late` is over.
 const UNREACHED_MS: u64 = 60_000;
-/// A command that always runs is restarted at once. It fails if it ends with an error so often,
+/// A command that always runs is restarted at once. It counts as failing after this many errors within [`RESTARTS_MS`].
 const RESTARTS: usize = 3;
-/// within this time.
 const RESTARTS_MS: u64 = 10 * 60_000;
 
 /// A service manager starts a command again within this time.
 const WITHOUT_PROGRAM_MS: u64 = 30_000;
 
-/// How a run ended, in words of our own.
+/// Describes how a run ended without quoting the program.
 #[must_use]
 pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<String> {
     let is_called = definition.call.is_some();
@@ -31,7 +30,7 @@ pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<S
     Some(words.to_owned())
 }
 
-/// Why the task fails now. A pause tells that the operator knows.
+/// Why the task is failing. A paused task is not, because the operator knows.
 #[must_use]
 pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
     if task.paused {
@@ -43,7 +42,7 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
         let is_recent_failure =
             |end: &&End| end.outcome == Outcome::Failed && now_ms.saturating_sub(end.at_ms) < RESTARTS_MS;
         let since_ms = ends.clone().next().map_or(0, |end| end.at_ms).max(task.cursor_ms).max(task.resumed_ms);
-        // Also a time in the future, which a wrong clock has left, must not hide it.
+        // A time in the future, left by a wrong clock, must not hide the failure.
         if task.current().is_none() && now_ms.abs_diff(since_ms) >= WITHOUT_PROGRAM_MS {
             return Some("it should always run, and no program runs it".to_owned());
         }

@@ -8,7 +8,7 @@ use crate::tasks::schedule::Ticks;
 use ringfort_base::codec;
 use ringfort_base::limits::{LEDGER_ROWS_KEPT, TASK_TEXT_BYTES_MAX};
 
-/// Rows of a task that wait for the ledger's bucket; while it takes no writes, further ones are added up.
+/// Rows of a task that may wait for the ledger's bucket. While it takes no writes, further rows are summed into one.
 const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
 /// The bucket of all ledgers. No bucket of a user can have this name, and no request for values reaches it.
@@ -82,13 +82,12 @@ pub struct Row {
 }
 
 impl Row {
-    /// Its value in the bucket, with the name of the node whose row it is where each has its own.
+    /// Its value in the bucket. `node` is set for a task that runs on each node.
     #[must_use]
     pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, &(self, node))
     }
 
-    /// Reverses [`Row::encode`].
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<(Self, Option<String>)> {
         codec::unseal(VERSION, CONTEXT, bytes).ok()
@@ -124,7 +123,7 @@ impl Rows {
         }
     }
 
-    /// Drops copied rows, but for the latest.
+    /// Drops the copied rows except the latest.
     pub(super) fn trim(&mut self, copied: u64) {
         let old = self.0.iter().take(self.0.len().saturating_sub(LEDGER_ROWS_KEPT));
         let count = old.take_while(|row| row.number <= copied).count();

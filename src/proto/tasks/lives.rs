@@ -1,5 +1,5 @@
-//! The lives that may hold ids of registers. A row names its holder, and this table says whether that life goes on. So one
-//! command frees all ids of a dead program, and no row changes before somebody asks for it.
+//! The lives that may hold ids of registers. A row names its holder, and this table says whether that life continues.
+//! So one command frees all ids of a dead program, and no row changes before a rival asks for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,9 +24,9 @@ pub struct Lives {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
     pub life: Life,
-    /// For when no leader knows a newer one.
+    /// Used if the leader knows no newer one.
     pub url: Option<String>,
-    /// Those in which it has asked for an id.
+    /// The registers in which it has asked for an id.
     pub registers: BTreeSet<BucketId>,
 }
 

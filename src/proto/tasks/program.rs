@@ -24,8 +24,6 @@ pub struct Life {
 }
 
 impl Life {
-    /// # Errors
-    /// The name is not one.
     pub fn new(name: &str, patience_ms: u64, random: u64) -> Result<Self, TaskError> {
         let is_good = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
         if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_good) {
@@ -35,10 +33,7 @@ impl Life {
         Ok(Self { name: name.to_owned(), patience_ms, random })
     }
 
-    /// Reads its text.
-    ///
-    /// # Errors
-    /// [`TaskError::Invalid`] for this field.
+    /// Parses its text. The error names `field`.
     pub fn parse(field: &str, text: &str) -> Result<Self, TaskError> {
         let read = || {
             let mut parts = text.splitn(3, '.');
@@ -56,14 +51,14 @@ impl std::fmt::Display for Life {
     }
 }
 
-/// Who does a try.
+/// The node or program that runs a try.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     /// The name of the node that calls, or that the program asked.
     pub node: String,
     /// None where the node calls.
     pub life: Option<Life>,
-    /// Names one wait for a try, so that a node whose answer was lost gets the same try when it asks again.
+    /// Identifies one wait for a try, so that a node whose response was lost gets the same try when it asks again.
     pub ticket: u64,
 }
 
@@ -89,7 +84,7 @@ pub struct Program {
     pub life: Life,
     /// The name of the node that it asked.
     pub node: String,
-    /// Where it listens, for people.
+    /// Where it listens, for display.
     pub url: Option<String>,
 }
 

@@ -39,10 +39,8 @@ impl Ticks {
 }
 
 impl Schedule {
-    /// A cron expression of five fields in a zone of the IANA database.
-    ///
-    /// # Errors
-    /// One of them is not understood, or the expression names no day of the calendar.
+    /// A cron expression of five fields in a zone of the IANA database. Fails if either is invalid, or the expression
+    /// is never due.
     pub fn cron(expression: &str, zone: &str) -> Result<Self, TaskError> {
         let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
         let calendar = Calendar::new(&expression, zone.trim())?;
@@ -119,7 +117,7 @@ impl Calendar {
             let form = "write minute, hour, day, month and weekday, such as `0 2 * * *`";
             TaskError::invalid("cron", format!("`{expression}` is not understood ({error}); {form}"))
         })?;
-        // The table in the binary: the machine may have none, or another one than its neighbour.
+        // Use the bundled table, because the machine may have none, or another one than its peers.
         let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|zone| zone.iana_name().is_some());
         let unknown =
             || TaskError::invalid("zone", format!("`{zone}` is no time zone; write it as Europe/Stockholm or UTC"));

@@ -25,7 +25,7 @@ use ringfort_base::time;
 
 /// Tries that start in one second; further ones wait. Each costs the control group two commands.
 const TASK_STARTS_PER_S_MAX: usize = 20;
-/// A leader that stood still or had no majority for this long may have missed heartbeats, and counts silence anew.
+/// A leader that was paused or had no majority for this long may have missed heartbeats, and measures silence afresh.
 const LEADER_GAP_MS_MAX: u64 = 1500;
 
 /// A waiting program takes over within this time after the holder's patience. Without one the try ends by itself.
@@ -78,11 +78,11 @@ pub enum TaskResponse {
     /// Each with the milliseconds since its last heartbeat.
     Programs(Vec<(Program, u64)>),
     Refused(TaskError),
-    /// This node does not lead, or not for long enough.
+    /// This node is not the leader, or has not been for long enough.
     NotReady,
     /// The control state has what was asked for.
     Recorded,
-    /// The challenged life goes on.
+    /// The challenged life is still alive.
     Heard {
         silent_ms: u64,
     },
@@ -132,18 +132,18 @@ pub struct Scheduler {
     programs: Programs,
     /// Lives that it has decided to retire. They get no further lease, also if that command is lost.
     retiring: BTreeSet<u64>,
-    /// A second, and the revisions on which it began tries in that second.
+    /// The current second, and the revisions on which tries began in it.
     starts: (u64, BTreeSet<u64>),
 }
 
 /// What the scheduler keeps of a task.
 #[derive(Debug, Clone, Copy, Default)]
 struct Timers {
-    /// The task's id, its fence, and whether that try goes on; the next three fields begin anew with it.
+    /// The task's id, its fence, and whether that try is running. A change resets the next three fields.
     phase: (u64, u64, bool),
     since_ms: u64,
     beat_ms: u64,
-    /// The try is renewed no more.
+    /// The try is no longer renewed.
     is_revoked: bool,
     /// The revision and the cursor that the next two ticks were computed for.
     computed_for: (u64, u64),
@@ -262,7 +262,7 @@ impl Scheduler {
         }
     }
 
-    /// Notes that the scheduler listens now; false where it has lost its majority.
+    /// Records that the scheduler is listening. Returns false if it has lost its majority.
     fn listen(&mut self, now: Now) -> bool {
         if now.confirmed_ago_ms > LEADER_GAP_MS_MAX {
             self.listened_ms = None;

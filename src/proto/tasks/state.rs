@@ -54,7 +54,7 @@ pub struct Leader {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Tells it from a removed task of the same name.
+    /// Distinguishes it from a removed task of the same name.
     pub id: u64,
     pub revision: u64,
     pub definition: Definition,
@@ -177,7 +177,7 @@ impl Change {
 }
 
 impl TaskCommand {
-    /// For the audit: the rest of a sentence that begins with who gives it.
+    /// The audit text: the rest of a sentence that begins with the author.
     #[must_use]
     pub fn in_words(&self) -> String {
         match self {
@@ -208,8 +208,6 @@ impl Tasks {
         self.revision > 0 || self.leader.is_some()
     }
 
-    /// # Errors
-    /// [`TaskError::NotFound`].
     pub fn named(&self, name: &str) -> Result<&Task, TaskError> {
         self.all.get(name).map(|task| &**task).ok_or_else(|| TaskError::NotFound(name.to_owned()))
     }
@@ -219,8 +217,7 @@ impl Tasks {
         self.all.iter().filter(move |(_, task)| task.current().is_some_and(|it| it.holder.life.as_ref() == Some(life)))
     }
 
-    /// # Errors
-    /// [`TaskError`], with the state unchanged.
+    /// An error leaves the state unchanged.
     pub fn apply(&mut self, command: TaskCommand) -> Result<Applied, TaskError> {
         match command {
             TaskCommand::Put { name, definition, fence_floor, at_ms } => {
@@ -328,7 +325,7 @@ impl Tasks {
         self.revision += 1;
     }
 
-    /// Goes past all numbers that lost voters may have given out.
+    /// Skips all numbers that lost voters may have issued.
     pub fn jump(&mut self) {
         if self.is_used() {
             for task in self.all.values_mut() {
@@ -366,8 +363,7 @@ impl Tasks {
     }
 }
 
-/// # Errors
-/// The name breaks the rule of tasks, which is that of buckets.
+/// Task names follow the rule for bucket names.
 pub fn check_name(name: &str) -> Result<(), TaskError> {
     let rule =
         format!("a task's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit");
@@ -375,7 +371,7 @@ pub fn check_name(name: &str) -> Result<(), TaskError> {
 }
 
 impl Task {
-    /// The try that goes on.
+    /// The running try.
     #[must_use]
     pub fn current(&self) -> Option<&Try> {
         self.run.as_ref()?.current.as_ref()

@@ -1,5 +1,6 @@
-//! The latest events of one bucket, for the clients of one node. Clients with the same prefix share one queue of numbers, and
-//! all share the events. So memory is bounded however slowly they read: whoever falls behind gets a reset.
+//! The latest events of one bucket, for the clients of one node. Clients with the same prefix share one queue of
+//! numbers, and all share the events. So memory is bounded however slowly they read: a client that falls behind gets a
+//! reset.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +14,7 @@ pub const LINGER_MS: u64 = 15_000;
 /// Prefixes that stay without a client, about 20 MiB at most. A client of any further one gets a reset when it returns.
 const LINGERING_MAX: usize = 16_384;
 
-/// What a client gets next. Each comes with the number to go on from.
+/// What a client gets next, with the number to continue from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next<E> {
     Reset(u64),
@@ -104,7 +105,6 @@ impl<E: Clone, S: Default> Audience<E, S> {
         self.prefixes.range_mut(..=key.len()).filter_map(move |(len, same)| same.get_mut(key.get(..*len)?))
     }
 
-    /// Adds an event of so many bytes.
     pub fn publish(&mut self, key: &[u8], event: E, bytes: usize, now_ms: u64, wake: impl Fn(&S)) {
         self.last += 1;
         let number = self.last;

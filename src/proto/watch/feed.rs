@@ -16,13 +16,13 @@ pub(super) const KEY_WEIGHT: usize = 48;
 const PAGE_KEYS_MAX: usize = 1024;
 /// A poller that is silent for this long is forgotten, and gets a reset if it returns.
 pub const POLLER_LEASE_MS: u64 = 30_000;
-/// How long a poll waits for a change. Its answer is also the owner's sign of life.
+/// How long a poll waits for a change. Its answer also serves as the owner's heartbeat.
 pub const POLL_WAIT_MS: u64 = 1000;
 
 /// A position in a feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    /// Random, and new for each feed, so a position from before a restart fits no more.
+    /// Random and new for each feed, so that a position from before a restart is rejected.
     pub feed: u64,
     pub position: u64,
 }
@@ -84,7 +84,7 @@ impl Feed {
         self.first += 1;
     }
 
-    /// The keys behind `cursor`, the position after them, and whether there is a gap before that position.
+    /// The keys after `cursor`, the position after them, and whether there is a gap before that position.
     pub fn poll(&mut self, poller: NodeId, cursor: Option<Cursor>, now_ms: u64) -> (Vec<Blob>, Cursor, bool) {
         let known = cursor.filter(|it| it.feed == self.id && (self.first..=self.end()).contains(&it.position));
         let from = known.map_or(self.end(), |it| it.position);

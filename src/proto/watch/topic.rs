@@ -3,13 +3,13 @@
 use crate::diagnostics::dates;
 use ringfort_base::{checksum, codec};
 
-/// Bytes of the longest key behind its prefix.
+/// The longest key, without its prefix.
 pub const NAME_BYTES_MAX: usize = 45;
-/// Below the milliseconds stands a counter, as in method 1 of the RFC.
+/// A counter follows the milliseconds, as in method 1 of the RFC.
 const COUNTER_BITS: u32 = 12;
 
-/// Keys go on rising through a step back of the clock up to this size. After a larger one they follow the clock, or one
-/// wrong date would keep this node's keys behind those of all others until that date.
+/// Keys keep rising through a step back of the clock up to this size. After a larger one they follow the clock, or one
+/// wrong date would sort this node's keys after those of all others until that date.
 pub const STEP_BACK_MS_MAX: u64 = dates::AHEAD_MS_MAX;
 
 /// Gives one node's keys in rising order.
@@ -19,7 +19,7 @@ pub struct Sequence {
 }
 
 impl Sequence {
-    /// Every key will be later than all keys of earlier milliseconds than this.
+    /// Every key will sort after all keys from before `ms`.
     #[must_use]
     pub fn from(ms: u64) -> Self {
         Self { last: ms << COUNTER_BITS }

@@ -26,7 +26,7 @@ const SETTLED_KEYS: usize = 8192;
 /// How often the driver calls [`Tracker::tick`].
 pub const TICK_MS: u64 = 250;
 
-/// Who must be heard for one partition.
+/// The owners that must be heard for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Rule {
     epoch: u64,
@@ -54,8 +54,8 @@ struct Pending {
 #[derive(Debug)]
 struct Settled {
     found: Context,
-    /// The last report for which a read found nothing. A strong or purged deletion leaves no context, so only its report tells
-    /// it from the deletion before.
+    /// The last report for which a read found nothing. A strong or purged deletion leaves no context, so only its
+    /// report distinguishes it from the previous deletion.
     gone: Context,
 }
 
@@ -114,7 +114,7 @@ impl Tracker {
         tracker
     }
 
-    /// Takes up the present layout.
+    /// Adopts the current layout.
     pub fn follow(&mut self, layout: &Layout, numbers: BucketNumbers) {
         let rules = layout.assignments().map(|(_, assignment)| Rule {
             epoch: assignment.epoch,
@@ -165,7 +165,7 @@ impl Tracker {
         }
     }
 
-    /// Has a key read although nobody has reported it: after a reset, for those who wait for just this key.
+    /// Reads a key without a report: after a reset, for clients that wait for exactly this key.
     pub fn recheck(&mut self, key: Blob) {
         self.add(key, Pending { is_forced: true, ..Pending::default() });
     }
@@ -256,7 +256,8 @@ impl Tracker {
         None
     }
 
-    /// Takes the context that a read has found, empty for no object; none if it failed. Returns whether that is news.
+    /// Takes the context that a read found: empty for no object, `None` if the read failed. Returns whether that is a
+    /// change.
     pub fn read_ended(&mut self, key: &Blob, found: Option<&Context>, now_ms: u64) -> bool {
         let Some((mut pending, reporter)) = self.reading.remove(key) else { return false };
         let mut is_news = false;

@@ -1,7 +1,7 @@
 //! Estimates from the pace of anti-entropy when differing owners will agree. The estimate is for display only.
 //!
 //! ```text
-//! found ─ rest between two looks ─ bring and send ─ nobody writes ─ looked through again ─ next round of roots: the same
+//! found ─ pause before the recheck ─ fetch and send ─ no writes ─ rescan ─ next round of roots: equal
 //! ```
 //!
 //! Each step assumes that the whole partition moves, so the estimate errs on the long side. A repair takes longer only

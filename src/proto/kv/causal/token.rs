@@ -3,7 +3,7 @@
 //! dropped silently.
 //!
 //! ```text
-//! base64url( [version = 1][postcard context][hmac: 16 bytes over place and the bytes before] )
+//! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )
 //! ```
 
 use crate::kv::causal::Context;

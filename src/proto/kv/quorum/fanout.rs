@@ -4,9 +4,9 @@
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEERS_MAX;
 
-/// One read in so many milliseconds asks all owners: 500 a second.
+/// One read per interval asks all owners: 500 a second.
 const SAMPLE_MS: u64 = 2;
-/// So many reads in a row may do so after a pause.
+/// After a pause, this many reads in a row may ask all owners.
 const BURST: u64 = 100;
 
 /// Whom a read asks at first.
@@ -26,7 +26,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the front, behind this node.
+    /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the front, after this node.
     pub fn choose(&mut self, me: NodeId, owners: &mut [NodeId], now_ms: u64) -> Fanout {
         if self.due_ms < now_ms {
             self.due_ms = self.due_ms.max(now_ms.saturating_sub(BURST * SAMPLE_MS)) + SAMPLE_MS;

@@ -17,7 +17,7 @@ use crate::kv::quorum::Owners;
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
-/// Requests in one proposal. The driver reserves so many dots for each.
+/// Requests in one proposal. The driver reserves this many dots for each.
 pub const BATCH_MAX: u64 = 64;
 /// The timeout of one round. It doubles while proposals fail, because the disks may be slow.
 const FIRST_PATIENCE_MS: u64 = 250;
