@@ -407,7 +407,7 @@ async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Op
 }
 
 fn keys_of(handoff: &Handoff, partition: PartitionId, bucket: BucketId) -> Result<Vec<IndexKey>, NodeError> {
-    handoff.keys.wait_for_index()?;
+    handoff.keys.wait_for_whole_index()?;
     let mut keys = Vec::new();
     handoff.store.scan(partition, bucket, Bound::Unbounded, &mut |key, _| {
         keys.push(key.clone());

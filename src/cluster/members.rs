@@ -202,9 +202,10 @@ impl Membership {
             Some(seen) => (status_in_words(seen.status), wall(seen.since_ms), self.ends.why_down(id, seen)),
             None => ("down", time::rfc3339(member.admitted_ms), "it was not heard yet".to_owned()),
         };
-        let waits = (state == "up" && member.state == MemberState::Joining).then(|| self.waits_beside(id)).flatten();
-        let reason = waits.unwrap_or(reason);
-        let waits = waits.is_some();
+        let waits_because =
+            (state == "up" && member.state == MemberState::Joining).then(|| self.waits_beside(id)).flatten();
+        let waits = waits_because.is_some();
+        let reason = waits_because.unwrap_or(reason);
         MemberView {
             id,
             name: member.name.clone(),

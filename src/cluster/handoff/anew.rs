@@ -51,7 +51,7 @@ fn keys_in(
     partition: PartitionId,
     buckets: &BTreeSet<BucketId>,
 ) -> Result<Vec<IndexKey>, NodeError> {
-    handoff.keys.wait_for_index()?;
+    handoff.keys.wait_for_whole_index()?;
     let mut keys = Vec::new();
     handoff.store.scan_raw(partition, &mut |key, _| {
         keys.extend(IndexKey::parse(key).filter(|key| buckets.contains(&key.bucket())));

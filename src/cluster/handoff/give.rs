@@ -58,7 +58,7 @@ impl Handoff {
         let walk = Walk { partition, buckets: given.map(|bucket| bucket.id).collect(), after };
         let this = self.clone();
         let page = worker::block("reading a page of a partition", move || {
-            this.keys.wait_for_index()?;
+            this.keys.wait_for_whole_index()?;
             if whole { this.objects(&walk) } else { this.digests(&walk) }
         });
         page.await.unwrap_or(Response::Refused(Why::NotYet))

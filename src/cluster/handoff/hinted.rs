@@ -123,7 +123,7 @@ async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> 
         let reader = handoff.clone();
         let from = after.clone();
         let page = worker::block("comparing a partition", move || {
-            reader.keys.wait_for_index()?;
+            reader.keys.wait_for_whole_index()?;
             let mut page = Vec::new();
             reader.store.scan_partition(partition, from.as_ref(), &mut |key, object| {
                 page.push((key.clone(), object.fingerprint()));

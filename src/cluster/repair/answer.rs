@@ -84,7 +84,7 @@ impl Repair {
         let walk = self.walk(view, other, partition, None)?;
         let this = self.clone();
         let tree = worker::block("making a partition's tree", move || {
-            this.keys.wait_for_index()?;
+            this.keys.wait_for_whole_index()?;
             let mut tree = Tree::default();
             walk.visit(&this.store, &mut |key, object| {
                 tree.add(key.as_bytes(), object.fingerprint());
@@ -108,7 +108,7 @@ impl Repair {
         let walk = self.walk(view, other, partition, after)?;
         let this = self.clone();
         let page = worker::block("reading a page of a partition's leaves", move || -> Result<Page, NodeError> {
-            this.keys.wait_for_index()?;
+            this.keys.wait_for_whole_index()?;
             let mut digests: Vec<(IndexKey, u64)> = Vec::new();
             let mut last = None;
             walk.visit(&this.store, &mut |key, object| {

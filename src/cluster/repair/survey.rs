@@ -190,7 +190,7 @@ impl Repair {
             let began = time::mono();
             let repair = self.clone();
             let page = worker::block("looking through a partition", move || {
-                repair.keys.wait_for_index()?;
+                repair.keys.wait_for_whole_index()?;
                 let mut bytes = 0;
                 let mut last = None;
                 let time = repair.clock.time_to_remove();

@@ -212,7 +212,7 @@ impl Repair {
         let mine = view.state.buckets.values().filter(|bucket| assignment.is_owner(me, bucket.numbers));
         let walk = Walk { partition, buckets: mine.map(|bucket| bucket.id).collect(), after: None };
         worker::block("looking for tombstones", move || {
-            this.keys.wait_for_index()?;
+            this.keys.wait_for_whole_index()?;
             let mut tombstones = Vec::new();
             let mut highest = None;
             let time = this.clock.time_to_remove();
