@@ -181,7 +181,7 @@ impl Doctor {
         worker::block("examining the store", move || {
             let _place = place;
             // An index that has failed is examined as it is.
-            let _behind = this.keys.wait_for_index();
+            let _behind = this.keys.wait_for_whole_index();
             let state = this.control.state();
             let mut tally = Tally::new();
             tally.unreadable.extend(this.store.unreadable().in_words());

@@ -228,7 +228,7 @@ impl Indexes {
             let store = Arc::clone(&self.store);
             let found = worker::block("searching an index", move || {
                 let _turn = turn;
-                keys.wait_for_index().map(|()| store.search(&search))
+                keys.wait_for_whole_index().map(|()| store.search(&search))
             });
             found.await.map_err(|_too_slow| Why::NotYet)?
         } else {

@@ -102,7 +102,7 @@ impl Keys {
         self.0.cluster.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
     }
 
-    pub fn wait_for_index(&self) -> Result<(), NodeError> {
+    pub fn wait_for_whole_index(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
         let caught_up = store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
         caught_up.map_err(|_stalled| NodeError::TooSlow { budget: OPERATION_BUDGET })

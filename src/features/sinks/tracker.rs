@@ -84,7 +84,7 @@ impl SinkService {
     }
 
     fn scan(&self) -> Result<(), NodeError> {
-        self.keys.wait_for_index()?;
+        self.keys.wait_for_whole_index()?;
         let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
         for (partition, log) in PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log))) {
             let mut backlog = self.backlog();

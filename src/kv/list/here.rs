@@ -133,7 +133,7 @@ impl Here {
             return;
         }
         self.opened = true;
-        if let Err(why) = self.kv.wait_for_index() {
+        if let Err(why) = self.kv.wait_for_whole_index() {
             (self.lost, self.why) = (self.part.partitions, Some(why));
             return;
         }

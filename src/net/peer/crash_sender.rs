@@ -96,7 +96,7 @@ async fn ask_there(identity: &PeerIdentity, to: NodeId, address: &str, body: &[u
             Kind::Answer => Ok(answer),
             Kind::Refusal => Err(Refusal::decode(&answer).map_or_else(|error| error.to_string(), |said| said.text)),
             Kind::Unanswered | Kind::Hello | Kind::Message | Kind::Question | Kind::Ping | Kind::Pong | Kind::Part => {
-                Err("it has too much to do, or failed over it".to_owned())
+                Err("the node is overloaded, or failed to handle the report".to_owned())
             }
         };
     }

@@ -118,7 +118,7 @@ impl Node {
         }
         let mut page = Page { changes: Vec::new(), next, has_gap, layout: self.view(io).layout.version };
         for key in keys {
-            let held = self.disk.durable.objects[usize::from(place_of(&key.0))].as_ref();
+            let held = self.disk.durable.objects[usize::from(index_key_of(&key.0))].as_ref();
             io.purged_before_poll += u64::from(held.is_none());
             page.add(key, held.map(|object| object.context.clone()));
         }
@@ -134,7 +134,7 @@ impl Node {
         tell: Tell,
     ) {
         let Tell::Changes(page) = tell else { return };
-        let partition = |key: &[u8]| Some(io.partition_of[usize::from(place_of(key))]);
+        let partition = |key: &[u8]| Some(io.partition_of[usize::from(index_key_of(key))]);
         self.watch.buckets[bucket].tracker.report(from, after, *page, partition, io.now_ms());
         self.drive_watch(io, bucket);
     }
@@ -171,7 +171,7 @@ impl Node {
             match effect {
                 Effect::Reset => self.watch.buckets[bucket].audience.reset(|()| ()),
                 Effect::Read { key, reporter } => {
-                    let index_key = place_of(&key.0);
+                    let index_key = index_key_of(&key.0);
                     self.read(io, ReplyTo::Tracker { key: index_key, reporter }, index_key, false);
                 }
             }
