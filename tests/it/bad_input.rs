@@ -1,4 +1,4 @@
-//! Bad inputs at the HTTP door, C5 to C16 of the list: each has a proper answer, applies nothing by half, leaves the
+//! Bad HTTP input: each has a proper answer, applies nothing by half, leaves the
 //! process alive and its memory bounded, and stops nobody else.
 
 use std::collections::BTreeMap;
@@ -204,13 +204,13 @@ impl WellBehaved {
 }
 
 #[tokio::test]
-async fn c5_ambiguous_or_broken_framing_is_refused_and_closed() {
-    framing::c5(&Bench::start().await).await;
+async fn ambiguous_or_broken_framing_is_refused_and_closed() {
+    framing::ambiguous_framing(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c5_http2_that_is_malformed_is_refused() {
-    http2::c5(&Bench::start().await).await;
+async fn http2_that_is_malformed_is_refused() {
+    http2::malformed(&Bench::start().await).await;
 }
 
 #[tokio::test]
@@ -220,28 +220,28 @@ async fn a_host_that_is_not_ours_is_told_so_and_nothing_done() {
 }
 
 #[tokio::test]
-async fn c6_a_body_that_is_too_large_is_refused_before_it_is_read() {
-    bodies::c6(&Bench::start().await).await;
+async fn a_body_that_is_too_large_is_refused_before_it_is_read() {
+    bodies::too_large(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c6_a_batch_of_far_too_many_operations_takes_little_more_memory_than_its_bytes() {
-    bodies::c6_batch(&Bench::start().await).await;
+async fn a_batch_of_far_too_many_operations_takes_little_more_memory_than_its_bytes() {
+    bodies::huge_batch(&Bench::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c7_five_thousand_slow_clients_stop_nobody() {
-    slow::c7(&Bench::start().await).await;
+async fn five_thousand_slow_clients_stop_nobody() {
+    slow::slow_clients(&Bench::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c7_stalled_exports_hold_no_threads() {
-    slow::c7_exports(&Bench::start().await).await;
+async fn stalled_exports_hold_no_threads() {
+    slow::stalled_exports(&Bench::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c8_http2_floods_stop_nobody() {
-    http2::c8(&Bench::start().await).await;
+async fn http2_floods_stop_nobody() {
+    http2::floods(&Bench::start().await).await;
 }
 
 #[tokio::test]
@@ -250,48 +250,48 @@ async fn what_comes_late_of_refused_uploads_ends_no_http2_connection() {
 }
 
 #[tokio::test]
-async fn c8_http2_pings_are_answered_up_to_a_limit() {
-    http2::c8_pings(&Bench::start().await).await;
+async fn http2_pings_are_answered_up_to_a_limit() {
+    http2::pings(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c9_hostile_json_in_a_request_document_is_refused_with_its_place() {
-    documents::c9(&Bench::start().await).await;
+async fn hostile_json_in_a_request_document_is_refused_with_its_place() {
+    documents::hostile_json(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c10_what_is_unknown_or_out_of_range_is_named_and_nothing_applied() {
-    documents::c10(&Bench::start().await).await;
+async fn what_is_unknown_or_out_of_range_is_named_and_nothing_applied() {
+    documents::unknown_fields(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c11_a_key_is_bytes_and_never_a_path() {
-    documents::c11(&Bench::start().await).await;
+async fn a_key_is_bytes_and_never_a_path() {
+    documents::odd_keys(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c12_a_content_type_is_one_however_it_comes_in() {
-    documents::c12(&Bench::start().await).await;
+async fn a_content_type_is_one_however_it_comes_in() {
+    documents::content_types(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c13_a_deletion_needs_a_context_and_a_stale_one_removes_nothing_newer() {
-    documents::c13(&Bench::start().await).await;
+async fn a_deletion_needs_a_context_and_a_stale_one_removes_nothing_newer() {
+    documents::stale_contexts(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c14_an_idempotency_key_is_for_one_request() {
-    documents::c14(&Bench::start().await).await;
+async fn an_idempotency_key_is_for_one_request() {
+    documents::idempotency_keys(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c15_limits_and_places_in_a_list_are_checked() {
-    documents::c15(&Bench::start().await).await;
+async fn limits_and_places_in_a_list_are_checked() {
+    documents::list_limits(&Bench::start().await).await;
 }
 
 #[tokio::test]
-async fn c16_an_import_cannot_date_its_rows() {
-    documents::c16(&Bench::start().await).await;
+async fn an_import_cannot_date_its_rows() {
+    documents::dated_rows(&Bench::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -300,20 +300,20 @@ async fn all_bad_inputs_together_leave_memory_as_it_was() {
     // What a node takes for itself when it is first used is not growth.
     WellBehaved::during(&bench, tokio::time::sleep(Duration::from_secs(2))).await.check("before");
     let before = bench.resident_at_rest(12 * MIB).await;
-    framing::c5(&bench).await;
-    http2::c5(&bench).await;
-    bodies::c6(&bench).await;
-    documents::c9(&bench).await;
-    documents::c10(&bench).await;
-    documents::c11(&bench).await;
-    documents::c12(&bench).await;
-    documents::c13(&bench).await;
-    documents::c14(&bench).await;
-    documents::c15(&bench).await;
-    documents::c16(&bench).await;
-    http2::c8(&bench).await;
-    slow::c7_exports(&bench).await;
-    slow::c7(&bench).await;
+    framing::ambiguous_framing(&bench).await;
+    http2::malformed(&bench).await;
+    bodies::too_large(&bench).await;
+    documents::hostile_json(&bench).await;
+    documents::unknown_fields(&bench).await;
+    documents::odd_keys(&bench).await;
+    documents::content_types(&bench).await;
+    documents::stale_contexts(&bench).await;
+    documents::idempotency_keys(&bench).await;
+    documents::list_limits(&bench).await;
+    documents::dated_rows(&bench).await;
+    http2::floods(&bench).await;
+    slow::stalled_exports(&bench).await;
+    slow::slow_clients(&bench).await;
     until("the slow ones are gone", async || slow::connections(&bench).await < 50).await;
     let after = bench.resident_at_rest(before + 24 * MIB).await;
     eprintln!("resident: {} MiB before, {} MiB after", before / MIB, after / MIB);

@@ -10,8 +10,8 @@ use ringfort::runtime::admission::REQUESTS_MAX;
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 
+use crate::cgroups::Group;
 use crate::cluster::{Cluster, rounds};
-use crate::groups::Group;
 use crate::support::{Reply, call, eventually};
 use crate::wire::{self, Wire};
 

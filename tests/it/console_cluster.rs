@@ -5,7 +5,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::cluster_faces::{cluster, get, invite, owned_by, start};
+use crate::cluster_status::{cluster, get, invite, owned_by, start};
 use crate::console::Browser;
 use crate::support::{Node, call, eventually};
 

@@ -15,9 +15,9 @@ use ringfort::store::crashes::Crashes;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
+use crate::cgroups::Group;
 use crate::cluster::Cluster;
 use crate::console::{Browser, until_it_says};
-use crate::groups::Group;
 use crate::rescue;
 use crate::support::{Ended, Node, assert_speed, call, command, ended, eventually};
 

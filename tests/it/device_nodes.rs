@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use ringfort::cli::client::Target;
 use serde_json::{Value, json};
 
-use crate::cluster_faces::{get, invite, owned_by};
+use crate::cluster_status::{get, invite, owned_by};
 use crate::support::{Node, assert_speed, call, command, ended, eventually};
 
 async fn start(dir: &Path, name: &str, zone: &str, join: Option<&str>) -> Node {

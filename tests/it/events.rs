@@ -11,7 +11,7 @@ use ringfort::runtime::admission::OWNER_STREAMS_MAX;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::cluster_faces::{cluster, owned_by};
+use crate::cluster_status::{cluster, owned_by};
 use crate::support::{Node, PATIENCE, call, command, eventually, ringfort_in, send};
 
 /// All that a node keeps, and whether it says that there was more.

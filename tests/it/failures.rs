@@ -12,12 +12,12 @@ use ringfort::cli::client::Client;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use serde_json::{Value, json};
 
+use crate::cgroups::Group;
 use crate::cluster::Cluster;
-use crate::cluster_faces::invite;
 use crate::cluster_losses;
+use crate::cluster_status::invite;
 use crate::crashes;
 use crate::full_disk::{RESERVE, SmallDisk};
-use crate::groups::Group;
 use crate::rescue;
 use crate::support::{Node, Reply, call, eventually};
 use crate::timeline::chain;
@@ -532,7 +532,7 @@ async fn a_plan_that_waits_a_full_disk_and_a_certificate_near_its_end_are_named(
     let mut others = Vec::new();
     for name in ["n2", "n3"] {
         let token = invite(&first).await;
-        others.push(crate::cluster_faces::start(dir.path(), name, Some(&token)).await);
+        others.push(crate::cluster_status::start(dir.path(), name, Some(&token)).await);
     }
     told.look("plan-forgotten", &first.owner(), &since, None).await;
     drop((first, others));

@@ -11,7 +11,7 @@ use ringfort::features::fleets::keys;
 use serde_json::{Value, json};
 
 use crate::bundle::unpacked;
-use crate::cluster_faces::{cluster, get};
+use crate::cluster_status::{cluster, get};
 use crate::documents::run_manual;
 use crate::settings::in_force;
 use crate::settings::run;

@@ -4,8 +4,8 @@ use hyper::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::causes::stopped;
 use crate::cluster::Cluster;
+use crate::failure_causes::stopped;
 use crate::support::{call, eventually};
 
 async fn ready(cluster: &Cluster, node: usize) -> (u16, Value) {

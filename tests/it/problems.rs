@@ -6,12 +6,12 @@ use ringfort::base::time;
 use serde_json::{Value, json};
 
 use crate::bundle::unpacked;
-use crate::cluster_faces::{cluster, get};
+use crate::cluster_status::{cluster, get};
+use crate::mail_and_upload::Site;
 use crate::report::says;
 use crate::settings::{set, settled};
 use crate::support::{Node, call, client, eventually};
 use crate::tasks::ask;
-use crate::ways_out::Site;
 
 const NAMED_WITHIN: Duration = Duration::from_secs(180);
 

@@ -7,9 +7,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::bundle::unpacked;
-use crate::cluster_faces::{get, invite};
+use crate::cgroups::Group;
 use crate::cluster_faults::start;
-use crate::groups::Group;
+use crate::cluster_status::{get, invite};
 use crate::machines::Machines;
 use crate::support::{Node, PATIENCE, eventually};
 

@@ -11,8 +11,8 @@ use ringfort::cli::client::{Client, Target};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
+use crate::cgroups::Group;
 use crate::cluster::Cluster;
-use crate::groups::Group;
 use crate::support::{Ended, Node, Reply, call, client, command, ended, eventually, ringfort_in};
 
 /// From the first failure to the console (the figure of the wish).

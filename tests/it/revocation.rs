@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::cluster_faces::{cluster, get, invite, owned_by, start};
+use crate::cluster_status::{cluster, get, invite, owned_by, start};
 use crate::console::Browser;
 use crate::support::{Node, call, client, command, ended, eventually, send};
 

@@ -14,7 +14,7 @@ use ringfort::diagnostics::logs;
 use ringfort::runtime::drill::CUT_FILE;
 use serde_json::json;
 
-use crate::cluster_faces::{get, invite, owned_by};
+use crate::cluster_status::{get, invite, owned_by};
 use crate::console::Browser;
 use crate::support::{Ended, Node, call, client, command, ended, eventually};
 use crate::tls_files::write_pair;

@@ -6,7 +6,7 @@ use std::io::Read;
 use serde_json::{Value, json};
 
 use crate::bundle::unpacked;
-use crate::cluster_faces::{cluster, get, invite, start};
+use crate::cluster_status::{cluster, get, invite, start};
 use crate::documents::run_manual;
 use crate::support::{Ended, Node, call, command, ended, eventually};
 use crate::tasks::ask;

@@ -5,7 +5,7 @@ use std::path::Path;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cluster_faces::{cluster, get};
+use crate::cluster_status::{cluster, get};
 use crate::support::{Node, call, eventually};
 
 /// Names the file of drills.

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::cluster_faces::{cluster, owned_by};
+use crate::cluster_status::{cluster, owned_by};
 use crate::console::Browser;
 use crate::support::{Node, call, command, ended, eventually};
 

@@ -1,4 +1,4 @@
-//! C6: bodies that are too large are refused before they are read, or at the limit where they did not say.
+//! Bodies that are too large are refused before they are read, or at the limit where they did not say.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -15,9 +15,9 @@ const ROUTES: [(&str, &str, u64); 5] = [
     ("PUT", "/v1/users/alice", 64 * 1024),
 ];
 
-pub async fn c6(bench: &Bench) {
+pub async fn too_large(bench: &Bench) {
     bench
-        .unharmed("C6", async |bench| {
+        .unharmed("too large", async |bench| {
             let before = bench.resident().await;
             for (method, path, max) in ROUTES {
                 let head =
@@ -28,23 +28,23 @@ pub async fn c6(bench: &Bench) {
                 endless(bench, &format!("{head}transfer-encoding: chunked\r\n\r\n"), max).await;
             }
             let grown = bench.resident().await.saturating_sub(before);
-            eprintln!("C6: resident memory grew by {} MiB", grown / MIB);
+            eprintln!("too large: resident memory grew by {} MiB", grown / MIB);
             assert!(grown < 64 * MIB, "{grown}");
         })
         .await;
 }
 
 /// The smallest operations, as many as a body can hold: each would take ten times its bytes.
-pub async fn c6_batch(bench: &Bench) {
+pub async fn huge_batch(bench: &Bench) {
     const SMALLEST: &str = r#"{"op":"get","bucket":""},"#;
     bench
-        .unharmed("C6, a batch", async |bench| {
+        .unharmed("huge batch", async |bench| {
             let count = 8 * MIB as usize / SMALLEST.len() - 1;
             let body = format!(r#"{{"ops":[{}{}]}}"#, SMALLEST.repeat(count - 1), SMALLEST.trim_end_matches(','));
             let before = bench.peak().await;
             let reply = call(&bench.client, "POST", "/v1/batch", &[], body).await;
             let grown = bench.peak().await.saturating_sub(before);
-            eprintln!("C6, a batch: {} MiB more at most", grown / MIB);
+            eprintln!("huge batch: {} MiB more at most", grown / MIB);
             assert_eq!(reply.problem(), (422, "too_many_operations".to_owned()));
             let detail = format!("{count} operations; 1000 are possible; nothing was changed");
             assert_eq!(reply.json()["detail"], detail);

@@ -1,4 +1,4 @@
-//! C9 to C16: request documents, parameters, keys, contexts, idempotency keys, places in lists, dates.
+//! Request documents, parameters, keys, contexts, idempotency keys, places in lists, dates.
 
 use ringfort::base::codec;
 use serde_json::{Value, json};
@@ -27,9 +27,9 @@ fn refused(reply: &Reply, statuses: &[u16], what: &str) -> Value {
     document
 }
 
-pub async fn c9(bench: &Bench) {
+pub async fn hostile_json(bench: &Bench) {
     bench
-        .unharmed("C9", async |bench| {
+        .unharmed("hostile json", async |bench| {
             let deep = |open: &str, close: &str| format!("{}{}", open.repeat(100_000), close.repeat(100_000));
             let broken = [
                 deep("[", "]").into_bytes(),
@@ -212,9 +212,9 @@ const PARAMETERS: [(&str, &str, &[&str]); 13] = [
     ("GET", "/v1/buckets/l/export?after=", &["k"]),
 ];
 
-pub async fn c10(bench: &Bench) {
+pub async fn unknown_fields(bench: &Bench) {
     bench
-        .unharmed("C10", async |bench| {
+        .unharmed("unknown fields", async |bench| {
             for (method, path, document, names) in fields() {
                 let what = format!("{method} {path} {document}");
                 let told = refused(&send(bench, method, path, document.to_string()).await, &[422], &what);
@@ -254,9 +254,9 @@ fn percent(text: &str) -> Vec<u8> {
     ringfort::http::path::decode(text).unwrap()
 }
 
-pub async fn c11(bench: &Bench) {
+pub async fn odd_keys(bench: &Bench) {
     bench
-        .unharmed("C11", async |bench| {
+        .unharmed("odd keys", async |bench| {
             for method in ["GET", "PUT", "DELETE"] {
                 for (key, status) in [
                     ("", 400),
@@ -310,9 +310,9 @@ pub async fn c11(bench: &Bench) {
     }
 }
 
-pub async fn c12(bench: &Bench) {
+pub async fn content_types(bench: &Bench) {
     bench
-        .unharmed("C12", async |bench| {
+        .unharmed("content types", async |bench| {
             let long = "x/".repeat(200);
             for content_type in [long.as_str(), "text/html\r\nx: y", "a\0b", "a\u{7f}b", "\u{202e}"] {
                 let op = json!({ "op": "put", "bucket": "l", "key": "k", "value_b64": "eA==", "content_type": content_type });
@@ -328,9 +328,9 @@ pub async fn c12(bench: &Bench) {
         .await;
 }
 
-pub async fn c13(bench: &Bench) {
+pub async fn stale_contexts(bench: &Bench) {
     bench
-        .unharmed("C13", async |bench| {
+        .unharmed("stale contexts", async |bench| {
             for forged in ["", "AAAA", "x y", &"A".repeat(8000)] {
                 let reply = call(&bench.client, "DELETE", "/v1/kv/s/k", &[("ringfort-context", forged)], "").await;
                 refused(&reply, &[400], forged);
@@ -353,7 +353,7 @@ pub async fn c13(bench: &Bench) {
         .await;
 }
 
-pub async fn c14(bench: &Bench) {
+pub async fn idempotency_keys(bench: &Bench) {
     let path = "/v1/kv/good/once";
     let named = [("idempotency-key", "order-66")];
     let first = call(&bench.client, "PUT", path, &named, "a").await;
@@ -367,7 +367,7 @@ pub async fn c14(bench: &Bench) {
     assert_eq!((again.status, again.json()), (200, first.json()));
     assert_eq!(call(&bench.client, "GET", path, &[], "").await.text(), "a");
     bench
-        .unharmed("C14", async |bench| {
+        .unharmed("idempotency keys", async |bench| {
             for bad in ["", &"k".repeat(129)] {
                 let reply = call(&bench.client, "PUT", "/v1/kv/l/k", &[("idempotency-key", bad)], "x").await;
                 assert_eq!(reply.problem(), (400, "bad_idempotency_key".to_owned()));
@@ -376,9 +376,9 @@ pub async fn c14(bench: &Bench) {
         .await;
 }
 
-pub async fn c15(bench: &Bench) {
+pub async fn list_limits(bench: &Bench) {
     bench
-        .unharmed("C15", async |bench| {
+        .unharmed("list limits", async |bench| {
             for query in [
                 "limit=9223372036854775808",
                 "limit=18446744073709551615",
@@ -405,9 +405,9 @@ pub async fn c15(bench: &Bench) {
         .await;
 }
 
-pub async fn c16(bench: &Bench) {
+pub async fn dated_rows(bench: &Bench) {
     bench
-        .unharmed("C16", async |bench| {
+        .unharmed("dated rows", async |bench| {
             for field in ["at", "stamp", "timestamp", "ttl", "context"] {
                 let line = json!({ "key": "k", "value": 1, field: "2036-11-20T00:00:00Z" }).to_string();
                 let reply = send(bench, "POST", "/v1/buckets/l/import?format=ndjson", line).await;

@@ -1,4 +1,4 @@
-//! C5 on HTTP/1: where one request ends and the next begins is never open to interpretation.
+//! HTTP/1: where one request ends and the next begins is never open to interpretation.
 
 use ringfort::base::limits::ANSWER_PIECE_BYTES;
 use serde_json::Value;
@@ -96,9 +96,9 @@ fn explained(what: &str, answered: &Answered) {
     }
 }
 
-pub async fn c5(bench: &Bench) {
+pub async fn ambiguous_framing(bench: &Bench) {
     bench
-        .unharmed("C5", async |bench| {
+        .unharmed("ambiguous framing", async |bench| {
             let head =
                 format!("PUT /v1/kv/l/k HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n", bench.token);
             // Read by whoever disagrees about where the first request ends.

@@ -1,4 +1,4 @@
-//! C5 and C8 on HTTP/2: malformed requests, and the floods of recent years, frame by frame.
+//! HTTP/2: malformed requests, and the floods of recent years, frame by frame.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -112,9 +112,9 @@ fn is_refusal(frames: &[(u8, Vec<u8>)]) -> bool {
     })
 }
 
-pub async fn c5(bench: &Bench) {
+pub async fn malformed(bench: &Bench) {
     bench
-        .unharmed("C5 over HTTP/2", async |bench| {
+        .unharmed("malformed", async |bench| {
             let authorization = format!("Bearer {}", bench.token);
             let base = request("PUT", "/v1/kv/l/k", &authorization);
             let with = |more: &[(&'static str, &'static str)]| [base.clone(), more.to_vec()].concat();
@@ -261,12 +261,12 @@ fn lines_that_anybody_causes(bench: &Bench) -> usize {
     bench.node.log().lines().filter(|line| !line.contains("a request was not served")).count()
 }
 
-pub async fn c8(bench: &Bench) {
+pub async fn floods(bench: &Bench) {
     const SOURCES: usize = 3;
     assert_eq!(call(&bench.client, "PUT", "/v1/kv/good/large", &[], vec![7; MIB as usize]).await.status, 200);
     let authorization = format!("Bearer {}", bench.token);
     bench
-        .unharmed("C8", async |bench| {
+        .unharmed("floods", async |bench| {
             for flood in FLOODS {
                 let before = bench.resident().await;
                 let logged = lines_that_anybody_causes(bench);
@@ -275,10 +275,10 @@ pub async fn c8(bench: &Bench) {
                 let sources: Vec<_> = (0..SOURCES).map(|_| pour()).collect();
                 WellBehaved::during(bench, tokio::time::sleep(Duration::from_secs(3)))
                     .await
-                    .check(&format!("C8, {flood:?}"));
+                    .check(&format!("floods, {flood:?}"));
                 let grown = bench.resident().await.saturating_sub(before);
                 let cut = cut.load(Ordering::Relaxed);
-                eprintln!("C8, {flood:?}: {cut} connections cut, {} MiB more", grown / MIB);
+                eprintln!("floods, {flood:?}: {cut} connections cut, {} MiB more", grown / MIB);
                 assert!(cut > 0 || !flood.is_cut(), "{flood:?} is answered for as long as it lasts");
                 sources.iter().for_each(tokio::task::JoinHandle::abort);
                 let logged = lines_that_anybody_causes(bench) - logged;
@@ -333,7 +333,7 @@ pub async fn refused_uploads(bench: &Bench) {
 }
 
 /// Pings that wait for their answers are answered up to the limit, requests among them too; then the connection ends.
-pub async fn c8_pings(bench: &Bench) {
+pub async fn pings(bench: &Bench) {
     let mut line = Line::open(bench).await;
     let mut answered = 0;
     let end = loop {

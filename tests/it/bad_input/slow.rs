@@ -1,4 +1,4 @@
-//! C7: clients that begin and do not go on, in every place where one can stop.
+//! Clients that begin and do not go on, in every place where one can stop.
 
 use std::time::{Duration, Instant};
 
@@ -85,11 +85,11 @@ async fn dawdle(mut stream: TcpStream, stops: Stops, begins: String) -> Duration
     }
 }
 
-pub async fn c7(bench: &Bench) {
+pub async fn slow_clients(bench: &Bench) {
     ringfort::base::open_files::raise_limit().unwrap();
     assert_eq!(call(&bench.client, "PUT", "/v1/kv/good/large", &[], vec![7; MIB as usize]).await.status, 200);
     bench
-        .unharmed("C7", async |bench| {
+        .unharmed("slow clients", async |bench| {
             let mut slow = Vec::new();
             let began = Instant::now();
             let attack = async {
@@ -98,12 +98,12 @@ pub async fn c7(bench: &Bench) {
                     let stream = connect(bench).await;
                     slow.push((stops, tokio::spawn(dawdle(stream, stops, stops.begins(&bench.token)))));
                 }
-                eprintln!("C7: {} slow clients after {:.1} s", slow.len(), began.elapsed().as_secs_f32());
+                eprintln!("slow clients: {} slow clients after {:.1} s", slow.len(), began.elapsed().as_secs_f32());
                 until("they are there", async || connections(bench).await > EACH * 4).await;
                 tokio::time::sleep(Duration::from_secs(25)).await;
             };
-            WellBehaved::during(bench, attack).await.check("C7, 5,000 slow clients");
-            eprintln!("C7: resident {} MiB at the end", bench.resident().await / MIB);
+            WellBehaved::during(bench, attack).await.check("slow clients, 5,000 slow clients");
+            eprintln!("slow clients: resident {} MiB at the end", bench.resident().await / MIB);
             // Silent, in the head and in the body: cut after at most twenty seconds, whatever trickles.
             for (stops, client) in slow {
                 if [Stops::Silent, Stops::InTheHead, Stops::InTheBody].contains(&stops) {
@@ -119,7 +119,7 @@ pub async fn c7(bench: &Bench) {
 }
 
 /// More readers of exports than a runtime has threads, none of which reads.
-pub async fn c7_exports(bench: &Bench) {
+pub async fn stalled_exports(bench: &Bench) {
     const READERS: usize = 600;
     ringfort::base::open_files::raise_limit().unwrap();
     for number in 0..8 {
@@ -127,7 +127,7 @@ pub async fn c7_exports(bench: &Bench) {
         assert_eq!(call(&bench.client, "PUT", &path, &[], vec![number; MIB as usize]).await.status, 200);
     }
     bench
-        .unharmed("C7, exports", async |bench| {
+        .unharmed("stalled exports", async |bench| {
             let ask = format!(
                 "GET /v1/buckets/good/export HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n\r\n",
                 bench.token

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::browser::driver::Browser;
 use crate::browser::house::{KEEPER, PASSWORD};
 use crate::browser::inspect::Inspector;
-use crate::cluster_faces::{get, invite, owned_by, start};
+use crate::cluster_status::{get, invite, owned_by, start};
 use crate::machines::Machines;
 use crate::support::{Node, call, eventually};
 

@@ -5,10 +5,10 @@ use serde_json::Value;
 use super::cluster::sign_in;
 use super::driver::Browser;
 use super::inspect::Inspector;
-use crate::cluster_faces::{cluster, get, start};
+use crate::cluster_status::{cluster, get, start};
+use crate::mail_and_upload::Site;
 use crate::settings::settled;
 use crate::support::eventually;
-use crate::ways_out::Site;
 
 async fn passes_on(browser: &Browser, group: &str, machines: usize) {
     browser.click(&format!("#test-{group}")).await;

@@ -8,7 +8,7 @@ use ringfort::store::crashes::Crashes;
 use serde_json::{Value, json};
 
 use super::unpacked;
-use crate::cluster_faces::get;
+use crate::cluster_status::get;
 use crate::support::{BINARY, Node, call, command, ended, eventually};
 use crate::timeline::wrong_clock::{append, crash};
 

@@ -5,7 +5,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{definition, device, factory, set_up, write};
-use crate::cluster_faces::{cluster, owned_by};
+use crate::cluster_status::{cluster, owned_by};
 use crate::settings::run;
 use crate::support::{Node, Reply, call, eventually, send};
 use crate::tasks::{ask, get};

@@ -14,7 +14,7 @@ use ringfort::store::log_file::{Bounds, Writer};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::cluster_faces::get;
+use crate::cluster_status::get;
 use crate::support::{Node, call, eventually, send};
 
 const YEAR_MS: i64 = 365 * 86_400_000;

@@ -13,7 +13,7 @@ use ringfort::store::log_file::{Bounds, Writer};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::cluster_faces::{cluster, get};
+use crate::cluster_status::{cluster, get};
 use crate::settings::set;
 use crate::support::{Ended, Node, call, command, ended, eventually, spawn_logged};
 use crate::tls_files::write_pair;

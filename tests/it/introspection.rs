@@ -3,7 +3,7 @@
 use ringfort::diagnostics::logs;
 use serde_json::Value;
 
-use crate::cluster_faces::{cluster, get, owned_by};
+use crate::cluster_status::{cluster, get, owned_by};
 use crate::console::Browser;
 use crate::support::{call, eventually};
 

@@ -6,8 +6,8 @@ use std::process::Command;
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
-use crate::causes::{peer_address, reason, reports, stopped};
 use crate::cluster::Cluster;
+use crate::failure_causes::{peer_address, reason, reports, stopped};
 use crate::support::{BINARY, Ended, call, ended, eventually};
 
 /// The node that fails.

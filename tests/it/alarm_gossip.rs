@@ -6,8 +6,8 @@ use std::net::TcpListener;
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::causes::stopped;
 use crate::cluster::Cluster;
+use crate::failure_causes::stopped;
 use crate::support::{call, command, ended, eventually};
 use crate::timeline::{chain, entries};
 
