@@ -242,15 +242,20 @@ async fn a_watcher_hears_of_each_id_once_and_a_renewal_touches_no_disk() {
     assert!(renew(&nodes[0], "/a?ttl=1h", "{\"v\":1}").await);
     assert_eq!(watcher.expect("a", false).await["value"], json!({ "v": 1 }));
     let records = async || join_all(nodes.iter().map(|node| metric(node, "ringfort_journal_records_total"))).await;
-    // Each node reads all rows once at the first arrival, and that read may repair a copy during the first round.
-    eventually("200 renewals without a record in any journal", async || {
-        let before = records().await;
+    let renew_often = async || {
         for _ in 0..200 {
             assert!(!renew(&nodes[0], "/a?ttl=1h", "{\"v\":1}").await);
         }
-        (!before.contains(&0) && records().await == before).then_some(())
-    })
-    .await;
+    };
+    eventually("the row in each journal", async || (!records().await.contains(&0)).then_some(())).await;
+    // Each node reads all rows once at the first arrival, and that read may repair a copy. So one round warms up.
+    for node in &nodes {
+        assert_eq!(get(node, "/a").await["machines"], json!(["n1"]));
+    }
+    renew_often().await;
+    let before = records().await;
+    renew_often().await;
+    assert_eq!(records().await, before);
 
     // Its row at another node comes and goes without an event.
     assert!(renew(&nodes[2], "/a?ttl=1s", "{\"v\":1}").await);

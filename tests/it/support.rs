@@ -254,7 +254,7 @@ pub async fn call(
     Reply::read(send(client, method.parse().unwrap(), path, headers, body).await).await
 }
 
-/// Waits until there is an answer; the only place where a test lets time pass.
+/// Asks until there is an answer, and panics after [`PATIENCE`].
 pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {

@@ -109,10 +109,8 @@ fn an_answer_before_its_sync_would_be_noticed() {
     assert!(calls[1].began < calls[0].ended, "this sync does not cover that write");
 }
 
-/// Rounds of which one has to have processors to itself.
-const ROUNDS: usize = 5;
 const WRITERS: usize = 64;
-const WRITES: usize = 30;
+const WRITES: usize = 10;
 
 /// How many records these writers made, and by how many syncs.
 async fn acked_by_many(node: &Node, url: &str, token: &str) -> (u64, u64) {
@@ -140,24 +138,15 @@ async fn acked_by_many(node: &Node, url: &str, token: &str) -> (u64, u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_sync_serves_at_least_twenty_of_64_writers() {
     let dir = tempfile::tempdir().unwrap();
-    // Each sync takes as long as that of a busy hard disk: how many come meanwhile does not depend on how fast this machine is today.
-    let slow = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=100000"];
+    // Each sync takes 0.3 s, so that all writers get a turn meanwhile even on a busy machine.
+    let slow = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=300000"];
     let in_front = [&["strace", "-f", "--seccomp-bpf", "-o", "/dev/null"][..], &slow].concat();
     let node = Node::start_with(&dir.path().join("node"), &in_front, &[]).await;
     let token = wire::prepare(&node, "k").await;
     let url = node.url().await;
-    // Where other tests have the processors there are no 64 who write at once.
-    let mut best = 0;
-    for _ in 0..ROUNDS {
-        let (records, syncs) = acked_by_many(&node, &url, &token).await;
-        eprintln!("{records} acks, {syncs} syncs: {:.1} acks per sync", records as f64 / syncs as f64);
-        assert_eq!(records, (WRITERS * WRITES) as u64);
-        best = best.max(records / syncs);
-        if best >= 20 {
-            return;
-        }
-    }
-    panic!("{best} acks per sync at the most");
+    let (records, syncs) = acked_by_many(&node, &url, &token).await;
+    assert_eq!(records, (WRITERS * WRITES) as u64);
+    assert!(records / syncs >= 20, "{records} acks took {syncs} syncs");
 }
 
 /// What writers were told.
