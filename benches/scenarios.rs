@@ -82,7 +82,7 @@ fn message(times: u64) {
     let (place, object, mut frames) = (place(), written(None, 1, 1), Decoder::default());
     frames.trust();
     for id in 0..times {
-        let request = Request::Merge { place: WireKey::from(&place), object: Sealed::of(&place, &object), round: 0 };
+        let request = Request::Merge { key: WireKey::from(&place), object: Sealed::of(&place, &object), round: 0 };
         let question = RequestFrame { epoch: 1, view: 9, steady_ms: id, left_ms: 5000, floor: 0, stamp: id, request };
         let sent = wire::encode(Kind::Question, id, &question.encode()).expect("a frame");
         let frame = frames.next(&mut sent.as_slice()).ok().flatten().expect("a whole frame");
