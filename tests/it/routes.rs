@@ -345,7 +345,7 @@ fn bearer(token: &str) -> String {
 }
 
 fn cookie(node: &Node, session: &Session) -> String {
-    line("cookie", &format!("ringfort-{}={}", node.who().cluster, session.secret.reveal()))
+    line("cookie", &format!("ringfort-{}={}", node.cluster.who.cluster, session.secret.reveal()))
 }
 
 async fn token(node: &Node, name: &str, scope: Scope, ttl_ms: Option<u64>) -> String {
@@ -383,7 +383,7 @@ async fn nothing_gets_through_any_route_that_must_not() {
     let (address, stop, serving) = serve(&node, faces).await;
     let keys = Keys::make(&node).await;
     let mut house = House { keys, address, rows: rows.clone(), tried: BTreeMap::new() };
-    let before = node.state();
+    let before = node.control.state();
     for row in &rows {
         house.strangers(*row).await;
         house.others(*row).await;
@@ -393,7 +393,7 @@ async fn nothing_gets_through_any_route_that_must_not() {
         house.disguised(*row).await;
         house.crooked(*row).await;
     }
-    assert_eq!(node.state(), before, "something was changed");
+    assert_eq!(node.control.state(), before, "something was changed");
     // Last, as this may change something.
     for row in &rows {
         house.welcome(*row).await;
