@@ -1,24 +1,29 @@
-//! A form with a file, without script (`multipart/form-data`, RFC 7578): its file is handed on piece by piece as it comes in.
-//! Nothing but the small fields before it is ever held.
+//! Reads a form with a file (`multipart/form-data`, RFC 7578). It holds the small fields before the file, and passes the
+//! file on piece by piece.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
 
+use axum::body::Bytes;
 use axum::http::{HeaderMap, StatusCode, header};
+use futures_util::{FutureExt, stream};
+use multer::{Field, Multipart};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use ringfort_http::problem::Problem;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::worker;
 
-/// Bytes of a part's head, and of a field before the file.
-const PART_BYTES_MAX: usize = 4 * 1024;
-/// Letters of a boundary (RFC 2046 §5.1.1).
-const BOUNDARY_LETTERS_MAX: usize = 70;
-/// Fields before the file.
-const FIELDS_MAX: usize = 16;
-/// Pieces of the file waiting for the import.
+/// Bytes before the file. The largest field is a private key in PEM.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// Pieces of the file that wait for the import.
 const PIECES_AHEAD: usize = 4;
+const ENDS_EARLY: &str = "the upload ends too early";
 
 /// What a form says before its file begins.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -37,109 +42,95 @@ impl Fields {
 
 /// A form with a file, as it comes in.
 pub struct Upload {
+    feed: Feed,
+    form: Multipart<'static>,
+    file: Option<Field<'static>>,
+}
+
+/// Gives the parser a piece only when it cannot go on. Otherwise it would buffer all that arrives, without a limit.
+struct Feed {
     pieces: Pieces,
-    /// Came in and is not yet used.
-    ready: Vec<u8>,
-    /// What ends a part: a line end, two dashes and the boundary.
-    end: Vec<u8>,
+    /// The parser takes it from here. `Some(None)` is the end of the body.
+    next: Arc<Mutex<Option<Option<Bytes>>>>,
+    /// How many more bytes the parser may ask for.
+    bytes_left: usize,
+}
+
+impl Feed {
+    async fn run<T>(&mut self, step: impl Future<Output = multer::Result<T>>) -> io::Result<T> {
+        let mut step = pin!(step);
+        loop {
+            if let Some(done) = step.as_mut().now_or_never() {
+                return done.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, explain(&error)));
+            }
+            if self.bytes_left == 0 {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "a field of the upload is too long"));
+            }
+            let piece = self.pieces.recv().await.transpose()?;
+            self.bytes_left = self.bytes_left.saturating_sub(piece.as_ref().map_or(0, Bytes::len));
+            *self.next.lock() = Some(piece);
+        }
+    }
+}
+
+fn explain(error: &multer::Error) -> String {
+    use multer::Error::{IncompleteFieldData, IncompleteHeaders, IncompleteStream};
+    if matches!(error, IncompleteFieldData { .. } | IncompleteHeaders | IncompleteStream) {
+        return ENDS_EARLY.to_owned();
+    }
+    format!("the upload is malformed ({error})")
 }
 
 impl Upload {
     /// Reads nothing yet.
-    ///
-    /// # Errors
-    /// Where it is no form with a file.
     pub fn begin(headers: &HeaderMap, pieces: Pieces) -> Result<Self, Problem> {
         let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let boundary = boundary(content_type).ok_or_else(|| {
+        let boundary = multer::parse_boundary(content_type).map_err(|_other| {
             let detail = "an upload is sent as multipart/form-data with a boundary; nothing was changed";
             Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_an_upload", detail)
         })?;
-        // The first boundary has no line before it; with one all are alike.
-        Ok(Self { pieces, ready: b"\r\n".to_vec(), end: format!("\r\n--{boundary}").into_bytes() })
+        let feed = Feed { pieces, next: Arc::default(), bytes_left: HEAD_BYTES_MAX };
+        let next = Arc::clone(&feed.next);
+        let body = stream::poll_fn(move |_| match next.lock().take() {
+            Some(piece) => Poll::Ready(piece.map(Ok::<_, Infallible>)),
+            None => Poll::Pending,
+        });
+        Ok(Self { feed, form: Multipart::new(body, boundary), file: None })
     }
 
     /// Reads the fields up to the file's first byte.
-    ///
-    /// # Errors
-    /// Where the form is broken.
     pub async fn fields(&mut self) -> Result<Fields, Problem> {
+        let refused = |error: io::Error| {
+            let code = if error.kind() == io::ErrorKind::InvalidData { "bad_upload" } else { "body_broken" };
+            Problem::bad_request(code, format!("{error}; nothing was changed"))
+        };
         let mut fields = Fields::default();
-        let end = self.end.clone();
-        self.take_until(&end).await?;
-        loop {
-            let head = self.take_until(b"\r\n\r\n").await?;
-            if head.starts_with(b"--") {
-                return Ok(fields);
-            }
-            let head = String::from_utf8_lossy(&head).into_owned();
-            let name = parameter(&head, "name").unwrap_or_default();
+        while let Some(field) = self.feed.run(self.form.next_field()).await.map_err(refused)? {
+            let name = field.name().unwrap_or_default().to_owned();
             if name == "file" {
-                fields.file_name = parameter(&head, "filename").unwrap_or_default().to_owned();
-                return Ok(fields);
+                fields.file_name = field.file_name().unwrap_or_default().to_owned();
+                self.file = Some(field);
+                break;
             }
-            let value = String::from_utf8_lossy(&self.take_until(&end).await?).into_owned();
-            // Whatever a form of ours does not have is not looked at.
-            if fields.values.len() < FIELDS_MAX {
-                fields.values.insert(name.to_owned(), value);
-            }
+            let value = self.feed.run(field.bytes()).await.map_err(refused)?;
+            fields.values.insert(name, String::from_utf8_lossy(&value).into_owned());
         }
+        Ok(fields)
     }
 
-    /// What comes before `mark`, which is taken too.
-    async fn take_until(&mut self, mark: &[u8]) -> Result<Vec<u8>, Problem> {
-        loop {
-            if let Some(at) = find(&self.ready, mark) {
-                let rest = self.ready.split_off(at + mark.len());
-                let mut taken = std::mem::replace(&mut self.ready, rest);
-                taken.truncate(at);
-                return Ok(taken);
-            }
-            // The form's end has no blank line behind it.
-            if mark == b"\r\n\r\n" && self.ready.starts_with(b"--") {
-                return Ok(std::mem::take(&mut self.ready));
-            }
-            if self.ready.len() > PART_BYTES_MAX {
-                return Err(Problem::bad_request(
-                    "bad_upload",
-                    "a field of the upload is too long; nothing was changed",
-                ));
-            }
-            match self.pieces.recv().await {
-                Some(Ok(piece)) => self.ready.extend_from_slice(&piece),
-                Some(Err(error)) => {
-                    return Err(Problem::bad_request("body_broken", format!("{error}; nothing was changed")));
-                }
-                None => {
-                    return Err(Problem::bad_request("bad_upload", "the upload ends too early; nothing was changed"));
-                }
-            }
-        }
-    }
-
-    /// The file's bytes from here on.
+    /// The file's bytes. A form without a file gives an error.
     #[must_use]
     pub fn file(mut self) -> Pieces {
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        self.feed.bytes_left = usize::MAX;
         worker::feed("import-upload", to.clone(), async move {
-            loop {
-                let found = find(&self.ready, &self.end);
-                // The last bytes may be the beginning of the end.
-                let sure = found.unwrap_or_else(|| (self.ready.len() + 1).saturating_sub(self.end.len()));
-                let rest = self.ready.split_off(sure);
-                let piece = std::mem::replace(&mut self.ready, rest);
-                if !piece.is_empty() && to.send(Ok(piece.into())).await.is_err() || found.is_some() {
+            let Some(mut file) = self.file else {
+                return drop(to.send(Err(io::Error::new(io::ErrorKind::UnexpectedEof, ENDS_EARLY))).await);
+            };
+            while let Some(piece) = self.feed.run(file.chunk()).await.transpose() {
+                let is_broken = piece.is_err();
+                if to.send(piece).await.is_err() || is_broken {
                     return;
-                }
-                match self.pieces.recv().await {
-                    Some(Ok(piece)) => self.ready.extend_from_slice(&piece),
-                    broken => {
-                        let early = || io::Error::new(io::ErrorKind::UnexpectedEof, "the upload ends too early");
-                        let error = broken.and_then(Result::err).unwrap_or_else(early);
-                        // Who reads no more needs no reason.
-                        let _gone = to.send(Err(error)).await;
-                        return;
-                    }
                 }
             }
         });
@@ -147,35 +138,13 @@ impl Upload {
     }
 }
 
-fn find(bytes: &[u8], mark: &[u8]) -> Option<usize> {
-    bytes.windows(mark.len()).position(|window| window == mark)
-}
-
-fn boundary(content_type: &str) -> Option<&str> {
-    let (essence, parameters) = content_type.split_once(';')?;
-    let all = parameters.split(';').filter_map(|one| one.trim().split_once('='));
-    let mut named = all.filter(|(name, _)| name.eq_ignore_ascii_case("boundary"));
-    let boundary = named.next()?.1.trim_matches('"');
-    let fits =
-        (1..=BOUNDARY_LETTERS_MAX).contains(&boundary.len()) && boundary.bytes().all(|byte| byte.is_ascii_graphic());
-    (essence.trim().eq_ignore_ascii_case("multipart/form-data") && fits).then_some(boundary)
-}
-
-/// A quoted parameter of a part's `Content-Disposition`; browsers escape quotes in it.
-fn parameter<'h>(head: &'h str, name: &str) -> Option<&'h str> {
-    let mut lines = head.lines();
-    let line = lines.find(|line| line.to_ascii_lowercase().starts_with("content-disposition:"))?;
-    let mut parameters = line.split(';').filter_map(|one| one.trim().split_once('='));
-    parameters.find(|(known, _)| *known == name).map(|(_, value)| value.trim_matches('"'))
-}
-
 #[cfg(test)]
 mod tests {
     use axum::body::Bytes;
-    use axum::http::{HeaderMap, HeaderValue};
+    use axum::http::{HeaderMap, HeaderValue, header};
     use tokio::sync::mpsc;
 
-    use super::{Fields, Upload, boundary};
+    use super::{Fields, Upload};
     use ringfort_http::problem::Problem;
 
     /// Sends a body in pieces of this many bytes.
@@ -228,8 +197,8 @@ mod tests {
             [&b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n"[..], &[b'x'; 100_000]].concat();
         assert_eq!(upload(&endless, 1000).await.0.unwrap_err().code, "bad_upload");
         assert_eq!(upload(b"--XyZ--\r\n", 3).await.0, Ok(Fields::default()), "no file at all");
-        assert_eq!(boundary("multipart/form-data; boundary=\"a b\""), None);
-        assert_eq!(boundary("multipart/form-data; charset=x; Boundary=\"ab\""), Some("ab"));
-        assert_eq!(boundary("text/plain; boundary=a"), None);
+        let no_boundary = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"))]);
+        assert_eq!(Upload::begin(&no_boundary, mpsc::channel(1).1).err().unwrap().code, "not_an_upload");
+        assert_eq!(upload(&[b'x'; 100_000], 1000).await.0.unwrap_err().code, "bad_upload", "no first boundary");
     }
 }
