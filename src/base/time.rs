@@ -77,7 +77,7 @@ pub fn rfc3339(wall_ms: u64) -> String {
 /// Days from 1970 to a calendar date, after Hinnant's `days_from_civil`. 0 for earlier dates, and `None` if a part is
 /// out of range.
 #[must_use]
-pub fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
+fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) || year > 9999 {
         return None;
     }

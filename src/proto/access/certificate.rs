@@ -2,8 +2,10 @@
 
 use core::net::{IpAddr, Ipv6Addr};
 
+use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
+
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::time;
 
 /// The suffix of the name in a node's peer certificate. No certificate for devices has only such a name, and unlike
 /// peer certificates none is valid for client authentication.
@@ -37,106 +39,25 @@ pub struct Facts {
     pub not_after_ms: u64,
 }
 
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const INTEGER: u8 = 0x02;
-const OCTET_STRING: u8 = 0x04;
-const OBJECT_ID: u8 = 0x06;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-/// `[0]`, constructed: the version.
-const VERSION: u8 = 0xa0;
-/// `[3]`, constructed: the extensions.
-const EXTENSIONS: u8 = 0xa3;
-/// `[2]` of a general name.
-const DNS_NAME: u8 = 0x82;
-/// `[7]` of a general name.
-const IP_ADDRESS: u8 = 0x87;
-/// 2.5.4.3
-const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
-/// 2.5.29.17
-const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
-
-/// Parses DER; `None` if it is not a certificate.
+/// Reads a certificate in DER; `None` if it is not one.
 #[must_use]
 pub fn read(der: &[u8]) -> Option<Facts> {
-    let mut certificate = Elements(Elements(der).expect(SEQUENCE)?);
-    let mut fields = Elements(certificate.expect(SEQUENCE)?);
-    fields.pass_over(VERSION);
-    fields.expect(INTEGER)?;
-    fields.expect(SEQUENCE)?;
-    let issuer = common_name(fields.expect(SEQUENCE)?).unwrap_or_default();
-    let mut validity = Elements(fields.expect(SEQUENCE)?);
-    let not_before_ms = instant(validity.next()?)?;
-    let not_after_ms = instant(validity.next()?)?;
-    let extensions = fields.find(|(tag, _)| *tag == EXTENSIONS);
-    let names = extensions.and_then(|(_, body)| alternative_names(body)).unwrap_or_default();
-    Some(Facts { issuer, names, not_before_ms, not_after_ms })
-}
-
-/// Iterates over the elements of a DER value, each encoded as tag, length and content.
-struct Elements<'a>(&'a [u8]);
-
-impl<'a> Iterator for Elements<'a> {
-    type Item = (u8, &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let (tag, rest) = self.0.split_first()?;
-        let (first, rest) = rest.split_first()?;
-        let (len, rest) = match usize::from(*first) {
-            len @ ..=0x7f => (len, rest),
-            // The long form gives the number of length bytes first. Four already allow gigabytes.
-            long @ 0x81..=0x84 => {
-                let (bytes, rest) = rest.split_at_checked(long - 0x80)?;
-                (bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)), rest)
-            }
-            _ => return None,
-        };
-        let (content, rest) = rest.split_at_checked(len)?;
-        self.0 = rest;
-        Some((*tag, content))
-    }
-}
-
-impl<'a> Elements<'a> {
-    /// The next element's content, if it has this tag.
-    fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
-        self.next().filter(|(found, _)| *found == tag).map(|(_, content)| content)
-    }
-
-    fn pass_over(&mut self, tag: u8) {
-        if self.0.first() == Some(&tag) {
-            self.next();
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let issuer = certificate.issuer().iter_common_name().next().map(|name| printable(name.as_slice()));
+    let name = |name: &GeneralName<'_>| {
+        if let GeneralName::IPAddress(bytes) = name {
+            return address(bytes).map(|address| address.to_string());
         }
-    }
-}
-
-fn common_name(name: &[u8]) -> Option<String> {
-    let attributes = Elements(name).filter(|(tag, _)| *tag == SET).flat_map(|(_, set)| Elements(set));
-    attributes.filter(|(tag, _)| *tag == SEQUENCE).find_map(|(_, attribute)| {
-        let mut attribute = Elements(attribute);
-        (attribute.expect(OBJECT_ID)? == COMMON_NAME).then(|| attribute.next().map(|(_, text)| printable(text)))?
+        if let GeneralName::DNSName(name) = name { Some(printable(name.as_bytes())) } else { None }
+    };
+    let names = certificate.subject_alternative_name().ok()?;
+    let wall_ms = |at: ASN1Time| u64::try_from(at.timestamp()).unwrap_or(0) * 1000;
+    Some(Facts {
+        issuer: issuer.unwrap_or_default(),
+        names: names.iter().flat_map(|names| &names.value.general_names).filter_map(name).collect(),
+        not_before_ms: wall_ms(certificate.validity().not_before),
+        not_after_ms: wall_ms(certificate.validity().not_after),
     })
-}
-
-fn alternative_names(extensions: &[u8]) -> Option<Vec<String>> {
-    let list = Elements(extensions).expect(SEQUENCE)?;
-    let content = Elements(list).find_map(|(_, extension)| {
-        let mut extension = Elements(extension);
-        let is_it = extension.expect(OBJECT_ID)? == SUBJECT_ALT_NAME;
-        // A "critical" flag may come in between.
-        is_it.then(|| extension.find(|(tag, _)| *tag == OCTET_STRING))?
-    })?;
-    let names = Elements(Elements(content.1).expect(SEQUENCE)?);
-    Some(
-        names
-            .filter_map(|(tag, name)| match tag {
-                DNS_NAME => Some(printable(name)),
-                IP_ADDRESS => address(name).map(|address| address.to_string()),
-                _ => None,
-            })
-            .collect(),
-    )
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
@@ -149,26 +70,6 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 /// Replaces control characters, for display.
 fn printable(text: &[u8]) -> String {
     String::from_utf8_lossy(text).chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
-}
-
-/// `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ` in milliseconds since 1970.
-fn instant((tag, text): (u8, &[u8])) -> Option<u64> {
-    let text = std::str::from_utf8(text).ok()?.strip_suffix('Z')?;
-    let (year, rest) = match tag {
-        UTC_TIME => {
-            let year: u64 = text.get(..2)?.parse().ok()?;
-            // RFC 5280 §4.1.2.5.1
-            (if year < 50 { 2000 + year } else { 1900 + year }, text.get(2..)?)
-        }
-        GENERALIZED_TIME => (text.get(..4)?.parse().ok()?, text.get(4..)?),
-        _ => return None,
-    };
-    if rest.len() != 10 {
-        return None;
-    }
-    let part = |at: usize| rest.get(at..at + 2)?.parse::<u64>().ok();
-    let days = time::days_since_1970(year, part(0)?, part(2)?)?;
-    Some((days * 86_400 + part(4)? * 3600 + part(6)? * 60 + part(8)?) * 1000)
 }
 
 #[cfg(test)]
