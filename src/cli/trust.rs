@@ -6,16 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::ring;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme, crypto};
-use sha2::{Digest, Sha256};
+use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
 
 use crate::output::Failure;
 use crate::secret;
 use ringfort_base::exit::Exit;
+use ringfort_net::tls::verify;
 
 /// Bytes of the authorities that a client is given: the whole list of a Linux distribution is 220 KiB.
 const AUTHORITIES_BYTES_MAX: usize = 1024 * 1024;
@@ -62,8 +62,14 @@ impl Trust {
             let form = "write the 64 digits that `ringfort ca --fingerprint` prints on the node's machine";
             Failure::new(Exit::Usage, format!("`{text}` is not a fingerprint: {form}; nothing was sent"))
         })?;
-        let pinned = Pinned { fingerprint, provider: Arc::new(ring::default_provider()) };
-        let config = builder()?.dangerous().with_custom_certificate_verifier(Arc::new(pinned)).with_no_client_auth();
+        let pinned = verify::servers_by(move |shown| {
+            let roots = Arc::new(shown.authority(fingerprint)?);
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(roots, Arc::new(ring::default_provider())).build();
+            let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
+            verifier.verify_server_cert(shown.certificate, shown.intermediates, shown.name, &[], shown.now)
+        });
+        let config = builder()?.dangerous().with_custom_certificate_verifier(pinned).with_no_client_auth();
         Ok(Self { config: ready(config), whom: "the authority with that fingerprint".to_owned() })
     }
 }
@@ -92,57 +98,6 @@ pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
         *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
     }
     Some(bytes)
-}
-
-/// Takes a chain that ends in the authority with this fingerprint, and then checks it as any other: signatures, time and
-/// the node's name.
-#[derive(Debug)]
-struct Pinned {
-    fingerprint: [u8; DIGEST_BYTES],
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let is_it = |certificate: &&CertificateDer<'_>| Sha256::digest(certificate).as_slice() == self.fingerprint;
-        let authority = intermediates.iter().chain([end_entity]).find(is_it);
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned())?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&self.provider)).build();
-        let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
-        verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        crypto::verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
 }
 
 /// Why a handshake failed, in words.

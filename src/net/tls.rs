@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -20,12 +20,14 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use ringfort_base::checksum;
+use crate::tls::verify::Shown;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::redact::Redacted;
 use ringfort_proto::access::certificate;
 
-/// The ALPN name. It keeps out clients that were meant for another protocol.
+pub mod verify;
+
+/// What both sides say they speak (ALPN), so that nobody is led here who meant to speak something else.
 const PROTOCOL: &[u8] = b"ringfort-peer";
 
 /// This node's identity and credentials. The strings are PEM.
@@ -68,7 +70,10 @@ impl PeerTls {
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
         let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
-        let client = client.dangerous().with_custom_certificate_verifier(peers).with_client_auth_cert(chain, key)?;
+        let client = client
+            .dangerous()
+            .with_custom_certificate_verifier(verify::servers_by(move |shown| peers.check_server(shown)))
+            .with_client_auth_cert(chain, key)?;
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
             connector: TlsConnector::from(Arc::new(ready(client))),
@@ -105,7 +110,10 @@ impl PeerTls {
 pub(super) async fn dial_as_guest(tcp: TcpStream, sha256: [u8; 32]) -> io::Result<client::TlsStream<TcpStream>> {
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let client = client.map_err(io::Error::other)?.dangerous();
-    let client = client.with_custom_certificate_verifier(Arc::new(Pinned { sha256 })).with_no_client_auth();
+    let pinned = verify::servers_by(move |shown| {
+        Peers { cluster: None, authority: verifier(shown.authority(sha256)?)? }.check_server(shown)
+    });
+    let client = client.with_custom_certificate_verifier(pinned).with_no_client_auth();
     let name = ServerName::try_from("join.peer.ringfort").map_err(io::Error::other)?;
     connect(&TlsConnector::from(Arc::new(ready(client))), name, tcp).await
 }
@@ -194,6 +202,15 @@ impl Peers {
         let who = named(end_entity).filter(|(cluster, _)| self.cluster.is_none_or(|own| own == *cluster));
         who.ok_or(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
     }
+
+    fn check_server(&self, shown: &Shown<'_>) -> Result<ServerCertVerified, Error> {
+        let (cluster, node) = self.check(shown.certificate, shown.intermediates, shown.now)?;
+        if self.cluster.is_some() && shown.name.to_str() != certificate::peer_name(cluster, node) {
+            let other = OtherError(Arc::new(OtherNode(node)));
+            return Err(Error::InvalidCertificate(CertificateError::Other(other)));
+        }
+        Ok(ServerCertVerified::assertion())
+    }
 }
 
 impl ClientCertVerifier for Peers {
@@ -234,92 +251,5 @@ impl ClientCertVerifier for Peers {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.authority.supported_verify_schemes()
-    }
-}
-
-impl ServerCertVerifier for Peers {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let (cluster, node) = self.check(end_entity, intermediates, now)?;
-        if self.cluster.is_some() && server_name.to_str() != certificate::peer_name(cluster, node) {
-            let other = OtherError(Arc::new(OtherNode(node)));
-            return Err(Error::InvalidCertificate(CertificateError::Other(other)));
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.authority.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.authority.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.authority.supported_verify_schemes()
-    }
-}
-
-/// The verifier for guests. It takes the authority from the presented chain, if its hash matches the invite's.
-#[derive(Debug)]
-struct Pinned {
-    sha256: [u8; 32],
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let authority = intermediates.iter().find(|shown| checksum::sha256(&[shown]) == self.sha256);
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned())?;
-        let peers = Peers { cluster: None, authority: verifier(roots)? };
-        peers.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = ring::default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, &algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = ring::default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
     }
 }

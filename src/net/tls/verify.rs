@@ -1,0 +1,85 @@
+//! Lets a closure check a server's chain. The signatures of the handshake are always verified as rustls does it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use ringfort_base::checksum;
+
+/// What a server showed, and the name that the client asked for.
+pub struct Shown<'a> {
+    pub certificate: &'a CertificateDer<'a>,
+    pub intermediates: &'a [CertificateDer<'a>],
+    pub name: &'a ServerName<'a>,
+    pub now: UnixTime,
+}
+
+impl Shown<'_> {
+    /// Takes the certificate with this SHA-256 out of the chain, as the only authority.
+    pub fn authority(&self, sha256: [u8; 32]) -> Result<RootCertStore, Error> {
+        let mut chain = self.intermediates.iter().chain([self.certificate]);
+        let authority = chain.find(|shown| checksum::sha256(&[shown]) == sha256);
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned())?;
+        Ok(roots)
+    }
+}
+
+type Check = dyn Fn(&Shown<'_>) -> Result<ServerCertVerified, Error> + Send + Sync;
+
+pub fn servers_by(
+    check: impl Fn(&Shown<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
+) -> Arc<dyn ServerCertVerifier> {
+    let algorithms = crypto::ring::default_provider().signature_verification_algorithms;
+    Arc::new(Verifier { check: Box::new(check), algorithms })
+}
+
+struct Verifier {
+    check: Box<Check>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl fmt::Debug for Verifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Verifier")
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        (self.check)(&Shown { certificate, intermediates, name, now })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
