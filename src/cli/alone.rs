@@ -17,13 +17,14 @@ use tokio::signal::unix;
 use tokio::time::{sleep, timeout};
 
 use crate::alone::guard::Guard;
-use crate::client::{Connection, full};
+use crate::client::Connection;
 use crate::output::Failure;
 use crate::place::RunArguments;
 use crate::{Global, connect, output};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::{PATIENCE_MS, TASK_POLL};
 use ringfort_base::{rng, time};
+use ringfort_net::client::full;
 use ringfort_proto::tasks::definition::duration_ms;
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::program::Life;

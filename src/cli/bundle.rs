@@ -13,12 +13,13 @@ use ringfort_diagnostics::bundle::sealed;
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::cluster::{cell, rows};
 use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::{checksum, compressed, user_file};
+use ringfort_net::client::full;
 
 /// `ringfort bundle …`.
 #[derive(Subcommand, Debug)]

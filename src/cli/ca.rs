@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
-use crate::client::{Client, Target, full};
+use crate::client::{Client, Target};
 use crate::output::{Done, Failure};
 use crate::trust::Trust;
 use crate::{Global, connect, output, trust};
@@ -16,6 +16,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file;
 use ringfort_config::Config;
+use ringfort_net::client::full;
 use ringfort_runtime::certificate;
 
 /// `ringfort ca`.

@@ -5,11 +5,12 @@ use std::process::{Command, Stdio};
 use clap::Args;
 use hyper::{Method, StatusCode};
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
+use ringfort_net::client::full;
 
 const TICKET: &str = "ringfort-ticket";
 /// Computations whose sources change meanwhile.

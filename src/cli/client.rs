@@ -1,35 +1,26 @@
-//! A small HTTP client over TLS, plain TCP on this machine, or the control socket: commands use a connection once, `load`
-//! uses it for many requests. Names go through `net::resolve`.
+//! Sends the requests of commands to a node: over TLS, plain TCP on this machine, or the control socket. It turns each
+//! refusal into a message and an exit status.
 
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fmt, io};
 
-use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
+use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use crate::output::Failure;
 use crate::trust;
 use crate::trust::Trust;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
-use ringfort_net::resolve;
-use ringfort_runtime::worker;
+use ringfort_net::client::{RequestBody, Response, Stream, full};
+use ringfort_net::{client, resolve};
 
-/// How long a connection may take; a node on the same site answers in milliseconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Where nodes listen unless they are told otherwise.
 const DEFAULT_PORT: u16 = 7480;
 /// The largest answer read whole: a list page, a value, a report.
@@ -90,18 +81,15 @@ pub fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, SEGMENT).to_string()
 }
 
-/// The body of a request.
-pub type RequestBody = BoxBody<Bytes, io::Error>;
-
-/// A body of known bytes.
-pub fn full(bytes: impl Into<Bytes>) -> RequestBody {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed()
-}
-
 /// An answer with its head read.
-pub struct Answer {
-    pub head: hyper::http::response::Parts,
-    body: Incoming,
+pub struct Answer(Response);
+
+impl Deref for Answer {
+    type Target = Response;
+
+    fn deref(&self) -> &Response {
+        &self.0
+    }
 }
 
 /// Talks to one node.
@@ -171,56 +159,43 @@ impl Client {
     /// # Errors
     /// Where nobody listens.
     pub async fn open(&self) -> Result<Connection, Failure> {
-        let sender = match &self.target {
-            Target::Tcp(host, port) => self.handshake(self.connect_tcp(host, *port).await?).await?,
-            Target::Tls(host, port) => {
-                let stream = Box::pin(self.connect_tls(host, *port)).await?;
-                self.handshake(stream).await?
-            }
+        let stream: Box<dyn Stream> = match &self.target {
+            Target::Tcp(host, port) => Box::new(self.connect_tcp(host, *port).await?),
+            Target::Tls(host, port) => self.connect_tls(host, *port).await?,
             Target::Socket(path) => {
-                let stream = UnixStream::connect(path).await.map_err(|error| self.unreachable(&error))?;
-                self.handshake(stream).await?
+                Box::new(UnixStream::connect(path).await.map_err(|error| self.unreachable(&error))?)
             }
         };
-        Ok(Connection { client: self.clone(), sender })
+        let open = client::Connection::open(stream).await.map_err(|error| self.broke(&error))?;
+        Ok(Connection { client: self.clone(), open })
     }
 
     async fn connect_tcp(&self, host: &str, port: u16) -> Result<TcpStream, Failure> {
         let addresses = resolve::resolve(host, port).await;
         let addresses = addresses.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
-        let mut last = io::Error::from(io::ErrorKind::NotFound);
-        for address in addresses {
-            if matches!(self.target, Target::Tcp(..)) && !address.ip().is_loopback() {
-                let reason = "is not this machine, and over plain HTTP a token could be read on the way";
-                let message = format!("{address} {reason}; write https:// in front; nothing was sent");
-                return Err(Failure::new(Exit::Usage, message));
-            }
-            match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-                Ok(Ok(stream)) => {
-                    // A request is written at once; waiting for an acknowledgement would only delay its end.
-                    stream.set_nodelay(true).map_err(|error| self.unreachable(&error))?;
-                    return Ok(stream);
-                }
-                Ok(Err(error)) => last = error,
-                Err(_elapsed) => last = io::ErrorKind::TimedOut.into(),
-            }
+        if matches!(self.target, Target::Tcp(..))
+            && let Some(address) = addresses.iter().find(|address| !address.ip().is_loopback())
+        {
+            let reason = "is not this machine, and over plain HTTP a token could be read on the way";
+            let message = format!("{address} {reason}; write https:// in front; nothing was sent");
+            return Err(Failure::new(Exit::Usage, message));
         }
-        Err(self.unreachable(&last))
+        client::connect(&addresses).await.map_err(|error| self.unreachable(&error))
     }
 
-    async fn connect_tls(&self, host: &str, port: u16) -> Result<TlsStream<TcpStream>, Failure> {
+    async fn connect_tls(&self, host: &str, port: u16) -> Result<Box<dyn Stream>, Failure> {
         let refused = |exit, reason: String| Failure::new(exit, format!("{}: {reason}; nothing was sent", self.target));
         let no_trust = || refused(Exit::Usage, "there is no authority to check it by; give --ca FILE".to_owned());
         let trust = self.trust.as_ref().ok_or_else(no_trust)?;
         let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(bare).map_err(|error| refused(Exit::Usage, error.to_string()))?;
         let stream = self.connect_tcp(host, port).await?;
-        let handshake = TlsConnector::from(Arc::clone(&trust.config)).connect(name, stream);
-        match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
-            Ok(Ok(stream)) => Ok(stream),
-            Ok(Err(error)) => Err(refused(Exit::Denied, trust::explain(&error, host, &trust.whom))),
-            Err(_elapsed) => Err(self.unreachable(&io::ErrorKind::TimedOut.into())),
-        }
+        client::secure(stream, Arc::clone(&trust.config), name).await.map_err(|error| {
+            if error.kind() == io::ErrorKind::TimedOut {
+                return self.unreachable(&error);
+            }
+            refused(Exit::Denied, trust::explain(&error, host, &trust.whom))
+        })
     }
 
     /// What the request's `Host` says.
@@ -233,16 +208,6 @@ impl Client {
 
     fn unreachable(&self, error: &io::Error) -> Failure {
         Failure::new(Exit::Unavailable, format!("{} does not answer: {error}; nothing was changed", self.target))
-    }
-
-    async fn handshake<S>(&self, stream: S) -> Result<http1::SendRequest<RequestBody>, Failure>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let handshake = http1::handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = handshake.map_err(|error| self.broke(&error))?;
-        worker::spawn("client-connection", connection);
-        Ok(sender)
     }
 
     fn broke(&self, error: &hyper::Error) -> Failure {
@@ -272,7 +237,7 @@ impl Client {
 /// A connection to a node that serves many requests, one after the other.
 pub struct Connection {
     client: Client,
-    sender: http1::SendRequest<RequestBody>,
+    open: client::Connection,
 }
 
 impl Connection {
@@ -295,10 +260,7 @@ impl Connection {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.reveal()));
         }
         let request = request.body(body).map_err(|error| Failure::new(Exit::Usage, error.to_string()))?;
-        self.sender.ready().await.map_err(|error| self.client.broke(&error))?;
-        let answer = self.sender.send_request(request).await;
-        let (head, body) = answer.map_err(|error| self.client.broke(&error))?.into_parts();
-        Ok(Answer { head, body })
+        self.open.send(request).await.map(Answer).map_err(|error| self.client.broke(&error))
     }
 }
 
@@ -314,13 +276,7 @@ impl Answer {
     /// # Errors
     /// Where the connection breaks off.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
-        while let Some(frame) = self.body.frame().await {
-            let broke = |error| Failure::new(Exit::Io, format!("the answer broke off: {error}"));
-            if let Ok(bytes) = frame.map_err(broke)?.into_data() {
-                return Ok(Some(bytes));
-            }
-        }
-        Ok(None)
+        self.0.piece().await.map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
     }
 
     /// The whole body of a success.

@@ -23,7 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 
-use crate::client::{Client, Target, escape, full};
+use crate::client::{Client, Target, escape};
 use crate::dev::log::Log;
 use crate::output::{Done, Failure};
 use crate::transfer::ImportArguments;
@@ -34,6 +34,7 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{program, time};
 use ringfort_config as config;
 use ringfort_diagnostics::supervisor;
+use ringfort_net::client::full;
 use ringfort_store::data_dir;
 
 mod log;

@@ -6,13 +6,14 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::output::{Done, Failure};
 use crate::tasks::{print_table, text};
 use crate::transfer::with_query;
 use crate::{output, secret};
 use ringfort_base::compressed;
 use ringfort_features::documents::view::{DocumentView, VersionView};
+use ringfort_net::client::full;
 use ringfort_proto::documents::routes;
 
 const ROUTES: &str = "/v1/routes";

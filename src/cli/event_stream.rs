@@ -4,9 +4,10 @@ use hyper::body::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
-use crate::client::{Answer, Client, full};
+use crate::client::{Answer, Client};
 use crate::output::Failure;
 use ringfort_base::exit::Exit;
+use ringfort_net::client::full;
 
 /// Bytes of one line: above a value of 64 KiB in which every byte is escaped.
 const LINE_BYTES_MAX: usize = 512 * 1024;

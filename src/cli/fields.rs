@@ -5,9 +5,10 @@ use hyper::Method;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::client::{Client, full};
+use crate::client::Client;
 use crate::kv;
 use crate::output::Done;
+use ringfort_net::client::full;
 
 #[derive(Subcommand, Debug)]
 pub enum FieldCommand {

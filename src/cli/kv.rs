@@ -7,12 +7,13 @@ use hyper::{Method, StatusCode};
 use ringfort_proto::kv::embed;
 use serde_json::Value;
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::fields::{self, FieldCommand};
 use crate::lists::{self, FindArguments, ListArguments};
 use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
+use ringfort_net::client::full;
 
 /// `ringfort kv`.
 #[derive(Subcommand, Debug)]

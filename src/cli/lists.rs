@@ -7,8 +7,9 @@ use ringfort_proto::diagnostics::logline::text::one_line;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::output::{self, Done, Failure};
+use ringfort_net::client::full;
 
 #[derive(Args, Debug)]
 pub struct ListArguments {

@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use ringfort_base::open_files;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::load::lanes::{Run, Work};
 use crate::load::plan::{Plan, Shape};
 use crate::load::tally::{Tally, Verdict, milliseconds};
@@ -19,6 +19,7 @@ use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, rng, time};
+use ringfort_net::client::full;
 
 mod fill;
 mod fleet;

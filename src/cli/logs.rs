@@ -6,12 +6,13 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::client::{Answer, Client, escape, full};
+use crate::client::{Answer, Client, escape};
 use crate::cluster::cell;
 use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::LOG_PAGE_LINES;
+use ringfort_net::client::full;
 use ringfort_proto::diagnostics::logline::{Record, text};
 
 /// Before a stream that broke off is asked for again.

@@ -4,12 +4,13 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::output;
 use crate::output::Done;
 use crate::tasks::{print_table, text};
 use crate::transfer::with_query;
 use ringfort_features::presence::view::Present;
+use ringfort_net::client::full;
 
 #[derive(Subcommand, Debug)]
 pub enum PresenceCommand {

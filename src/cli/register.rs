@@ -4,13 +4,14 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, full};
+use crate::client::{Client, escape};
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::tasks::{print_table, read, text};
 use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
 use ringfort_features::register::{IdView, RefusedView};
+use ringfort_net::client::full;
 
 #[derive(Subcommand, Debug)]
 pub enum RegisterCommand {

@@ -5,7 +5,7 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
-use crate::client::{Client, Target, full};
+use crate::client::{Client, Target};
 use crate::cluster::cell;
 use crate::output;
 use crate::output::{Done, Failure};
@@ -13,6 +13,7 @@ use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
 use ringfort_diagnostics::rescue::look::DataLocation;
+use ringfort_net::client::full;
 use ringfort_store::data_dir;
 
 /// `ringfort rescue`.

@@ -16,7 +16,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::client::{Answer, Client, RequestBody, escape, full};
+use crate::client::{Answer, Client, escape};
 use crate::output::{Done, Failure};
 use crate::transfer::source::{ImportFile, Source};
 use crate::{client, output};
@@ -26,6 +26,7 @@ use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
 use ringfort_features::export::table::as_formula;
 use ringfort_features::import::rows::Format;
+use ringfort_net::client::{RequestBody, full};
 
 pub mod source;
 

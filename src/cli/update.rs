@@ -7,13 +7,14 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, full};
+use crate::client::Client;
 use crate::cluster::{cell, rows};
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
 use ringfort_base::{release, user_file};
+use ringfort_net::client::full;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::{Channel, Vendor};
 use ringfort_runtime::worker;

@@ -4,28 +4,20 @@
 
 pub mod session;
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
+use hyper::body::Bytes;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri, header};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
-use crate::resolve;
+use crate::client::{Connection, Response, Stream};
+use crate::{client, resolve};
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::time;
-
-/// Applies to the connection, and again to its handshake. After that another node tries.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest `Retry-After` that is heeded. A wrong header must not stop a sender for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -43,9 +35,6 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     };
     Some(wait.min(RETRY_AFTER_MAX))
 }
-
-pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// A URL that this node may call.
 #[derive(Debug)]
@@ -133,10 +122,10 @@ impl Endpoint {
         if addresses.is_empty() {
             return Err(failed(&"the name leads to a link-local address"));
         }
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await;
-        let stream = stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?;
-        // On a high-latency link, the end of a request must not wait for an acknowledgement.
-        stream.set_nodelay(true).map_err(|error| failed(&error))?;
+        let broke = |error: io::Error| {
+            if error.kind() == io::ErrorKind::TimedOut { failed(&"no answer") } else { failed(&error) }
+        };
+        let stream = client::connect(&addresses).await.map_err(broke)?;
         if !self.is_tls {
             return Ok(Box::new(stream));
         }
@@ -144,10 +133,9 @@ impl Endpoint {
         roots.add_parsable_certificates(authorities);
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
-        let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth()));
+        let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
         let name = ServerName::try_from(name.to_owned()).map_err(|error| failed(&error))?;
-        let stream = timeout(CONNECT_TIMEOUT, connector.connect(name, stream)).await;
-        Ok(Box::new(stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?))
+        client::secure(stream, config, name).await.map_err(broke)
     }
 
     /// Sends one request and returns when the response's headers arrive, with no time limit. After an error the server
@@ -169,13 +157,9 @@ impl Endpoint {
             request = request.header(header::CONTENT_LENGTH, body.len());
         }
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
-        let request = request.method(method).body(Full::new(body)).map_err(|error| error.to_string())?;
-        let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
-        let (mut sender, connection) = handshake.await.map_err(|error| error.to_string())?;
-        let mut connection = Connection(Some(Box::new(connection)));
-        let response = connection.drive(sender.send_request(request)).await.map_err(|error| error.to_string())?;
-        let (head, body) = response.into_parts();
-        Ok(Response { status: head.status, headers: head.headers, body, connection })
+        let request = request.method(method).body(client::full(body)).map_err(|error| error.to_string())?;
+        let sent = async { Connection::open(stream).await?.send(request).await };
+        sent.await.map_err(|error| error.to_string())
     }
 
     /// Sends a POST without a body. Returns the status, the beginning of the response and its [`retry_after`]. After an
@@ -192,57 +176,11 @@ impl Endpoint {
         while let Some(piece) = response.piece().await.map_err(broke)? {
             text.extend(piece.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }
-        Ok((response.status, String::from_utf8_lossy(&text).trim().to_owned(), retry_after(&response.headers)))
-    }
-}
-
-type Http1 = http1::Connection<TokioIo<Box<dyn Stream>>, Full<Bytes>>;
-
-/// A connection that is polled only while its request is awaited, so it needs no task and ends with its response.
-struct Connection(Option<Box<Http1>>);
-
-impl Connection {
-    async fn drive<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        if let Some(connection) = &mut self.0 {
-            tokio::select! {
-                biased;
-                done = &mut work => return done,
-                // Its error reaches `work`.
-                _ended = connection => {}
-            }
-        }
-        self.0 = None;
-        work.await
-    }
-}
-
-/// A response whose body has not been read yet.
-pub struct Response {
-    pub status: StatusCode,
-    pub headers: HeaderMap,
-    body: Incoming,
-    connection: Connection,
-}
-
-impl Response {
-    /// Whether the body has a length or a last chunk. Otherwise a broken connection looks like its end.
-    #[must_use]
-    pub fn has_end(&self) -> bool {
-        match self.headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
-            Some(codings) => codings.as_bytes().to_ascii_lowercase().ends_with(b"chunked"),
-            None => self.headers.contains_key(header::CONTENT_LENGTH),
-        }
-    }
-
-    /// The next piece of the body, or `None` at its end. Fails if the body is truncated.
-    pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
-        match self.connection.drive(self.body.frame()).await {
-            Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
-            Some(Err(error)) if self.has_end() => Err(error.to_string()),
-            // Such a body ends with its connection, which many servers close without a TLS `close_notify`.
-            Some(Err(_)) | None => Ok(None),
-        }
+        Ok((
+            response.head.status,
+            String::from_utf8_lossy(&text).trim().to_owned(),
+            retry_after(&response.head.headers),
+        ))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use hyper::Method;
-use ringfort::cli::client::full;
+use ringfort::net::client::full;
 use ringfort::proto::access::audit::AUDIT_ENTRIES_MAX;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::base::time;
-use ringfort::cli::client::{Answer, Client, full};
+use ringfort::cli::client::{Answer, Client};
+use ringfort::net::client::full;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 

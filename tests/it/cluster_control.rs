@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use hyper::Method;
-use ringfort::cli::client::{Client, Target, full};
+use ringfort::cli::client::{Client, Target};
+use ringfort::net::client::full;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

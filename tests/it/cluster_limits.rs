@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use ringfort::base::limits::OPERATION_BUDGET;
-use ringfort::cli::client::{Client, full};
+use ringfort::cli::client::Client;
+use ringfort::net::client::full;
 use ringfort::runtime::admission::REQUEST_WAIT_MAX;
 use ringfort::runtime::admission::REQUESTS_MAX;
 use rustix::process::{Pid, Signal};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::base::id::{BucketId, PartitionId};
-use ringfort::cli::client::full;
+use ringfort::net::client::full;
 use ringfort::proto::cluster::ring::partition_of;
 use ringfort::store::data_dir::DataDir;
 use ringfort::store::index::{Change, Index, salvage};

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hyper::Method;
 use ringfort::base::time;
-use ringfort::cli::client::{Answer, Client, Connection, full};
+use ringfort::cli::client::{Answer, Client, Connection};
+use ringfort::net::client::full;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

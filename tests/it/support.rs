@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use hyper::{Method, StatusCode};
 use ringfort::base::redact::Redacted;
-use ringfort::cli::client::{Answer, Client, Target, full};
+use ringfort::cli::client::{Answer, Client, Target};
+use ringfort::net::client::full;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags};
 use serde_json::{Value, json};

@@ -9,7 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::cli::client::{Client, full};
+use ringfort::cli::client::Client;
+use ringfort::net::client::full;
 use ringfort::runtime::program::TARGET;
 use serde_json::Value;
 use zipsign_api::SigningKey;

@@ -92,7 +92,7 @@ async fn look(client: &Client, worker: u32, trial: &Trial, before: (u64, u64)) -
 }
 
 async fn ask(client: &Client, path: &str) -> Result<String, String> {
-    let asking = async { client.send(Method::GET, path, &[], ringfort_cli::client::full("")).await?.bytes().await };
+    let asking = async { client.send(Method::GET, path, &[], ringfort_net::client::full("")).await?.bytes().await };
     let answer = tokio::time::timeout(ANSWER_PATIENCE, asking).await;
     let answer = answer.map_err(|_late| format!("no answer within {} s", ANSWER_PATIENCE.as_secs()))?;
     answer.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).map_err(|failure| failure.message)
@@ -125,7 +125,7 @@ async fn read_something(client: &Client) -> Result<(), String> {
         return Ok(());
     };
     let path = format!("/v1/kv/{bucket}/{}", escape(key.as_bytes()));
-    let asking = client.send(Method::GET, &path, &[], ringfort_cli::client::full(""));
+    let asking = client.send(Method::GET, &path, &[], ringfort_net::client::full(""));
     let answer = tokio::time::timeout(ANSWER_PATIENCE, asking).await.map_err(|_late| "reading a key takes too long")?;
     let status = answer.map_err(|failure| failure.message)?.head.status;
     if status.is_server_error() { Err(format!("reading a key fails: {status}")) } else { Ok(()) }

@@ -11,13 +11,14 @@ use futures_util::future::{join_all, try_join_all};
 use hyper::Method;
 use hyper::body::Bytes;
 
-use crate::client::{Answer, Client, Connection, Target, full};
+use crate::client::{Answer, Client, Connection, Target};
 use crate::load::plan::{Arrival, Operation, Plan};
 use crate::load::tally::{Tally, Trouble};
 use crate::load::timer::Timer;
 use crate::output::Failure;
 use ringfort_base::limits::LOAD_ANSWER_TIMEOUT;
 use ringfort_base::time;
+use ringfort_net::client::full;
 
 /// Before a lane without a connection tries again: a node that restarts is met soon and not hammered.
 const RECONNECT_AFTER: Duration = Duration::from_millis(100);

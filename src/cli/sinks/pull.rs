@@ -12,12 +12,13 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{Named, events};
-use crate::client::{Client, full};
+use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::{rng, time};
 use ringfort_features::sinks::view::{BatchView, SinkView};
+use ringfort_net::client::full;
 use ringfort_proto::log::pace::{Load, Pace};
 
 /// Longer than any wait that a request asks for.

@@ -19,7 +19,8 @@ use super::view::Refusal;
 use super::{SinkService, event, feeds_of, verdict};
 use ringfort_base::release;
 use ringfort_base::{checksum, codec, time};
-use ringfort_net::call::{self, Endpoint, Response, Stream};
+use ringfort_net::call::{self, Endpoint};
+use ringfort_net::client::{Response, Stream};
 use ringfort_net::roots;
 use ringfort_proto::log::backlog::Item;
 use ringfort_proto::log::change::Change;
@@ -88,8 +89,8 @@ impl Reply {
     }
 
     fn of(response: &Response, body: &[u8], batch: &[Event]) -> Self {
-        let says = format!("the receiver answers {}", response.status);
-        match Answer::of_status(response.status.as_u16()) {
+        let says = format!("the receiver answers {}", response.head.status);
+        match Answer::of_status(response.head.status.as_u16()) {
             Answer::Taken => match refused_of(response, body, batch) {
                 Ok(refused) => Self { refused, ..Self::without_answer(Answer::Taken, says) },
                 Err(flaw) => Self::without_answer(Answer::Failed, format!("{says}, which confirms nothing: {flaw}")),
@@ -102,7 +103,7 @@ impl Reply {
                 }
             }
             answer @ (Answer::Failed | Answer::Unavailable) => {
-                let retry_after = call::retry_after(&response.headers).unwrap_or_default();
+                let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
                 let asks = format!("{says}, and asks for a pause of {} s", retry_after.as_secs());
                 Self { retry_after, ..Self::without_answer(answer, if retry_after.is_zero() { says } else { asks }) }
             }
@@ -111,7 +112,7 @@ impl Reply {
 }
 
 fn refused_of(response: &Response, body: &[u8], batch: &[Event]) -> Result<BTreeMap<EntryId, String>, &'static str> {
-    let is_coded = response.headers.get(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
+    let is_coded = response.head.headers.get(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     let mut plain = Vec::new();
     // Some servers compress although the request asks them not to.
     let body = if is_coded && !body.is_empty() {

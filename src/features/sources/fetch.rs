@@ -17,7 +17,8 @@ use crate::import::text::Encoding;
 use crate::sources::run::Failure;
 use ringfort_base::checksum::Running;
 use ringfort_base::{compressed, release};
-use ringfort_net::call::{self, Endpoint, Response};
+use ringfort_net::call::{self, Endpoint};
+use ringfort_net::client::Response;
 use ringfort_net::roots;
 use ringfort_proto::sources::definition::{Definition, Mode};
 use ringfort_proto::sources::guard::Trouble;
@@ -126,12 +127,13 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
     for _ in 0..=REDIRECTS_MAX {
         let response = get(&endpoint, etag, secret).await?;
-        if !matches!(response.status.as_u16(), 301..=303 | 307 | 308) {
+        if !matches!(response.head.status.as_u16(), 301..=303 | 307 | 308) {
             return Ok(response);
         }
         // The message quotes only the host of `Location`, because its path or query may be a secret.
-        let refused =
-            |why: &str| Failure::new(Trouble::Denied, format!("the server answers {}, but {why}", response.status));
+        let refused = |why: &str| {
+            Failure::new(Trouble::Denied, format!("the server answers {}, but {why}", response.head.status))
+        };
         url = location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
         let next = endpoint.redirected(&url, &settings.may_call).map_err(|why| refused(&why))?;
         secret = secret.filter(|_| next.has_origin_of(&endpoint));
@@ -141,7 +143,7 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
 }
 
 fn location(from: &str, response: &Response) -> Option<String> {
-    let location = std::str::from_utf8(response.headers.get(header::LOCATION)?.as_bytes()).ok()?;
+    let location = std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
     let mut url = Url::parse(from).ok()?.join(location).ok()?;
     url.set_fragment(None);
     Some(url.into())
@@ -188,18 +190,18 @@ async fn download(
     to: PieceSender,
 ) -> Result<Option<Facts>, Failure> {
     let mut response = request(source, etag, settings).await?;
-    match response.status {
+    match response.head.status {
         StatusCode::OK => {}
         StatusCode::NOT_MODIFIED if etag.is_some() => return Ok(None),
         status => {
-            let retry_after = call::retry_after(&response.headers).unwrap_or_default();
+            let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
             return Err(Failure { retry_after, ..refusal(status) });
         }
     }
     if source.definition.mode == Mode::Mirror && !response.has_end() {
         return Err(Failure::new(Trouble::NoLength, "let it send Content-Length or chunks"));
     }
-    let text = |name| response.headers.get(name).and_then(|value| value.to_str().ok());
+    let text = |name| response.head.headers.get(name).and_then(|value| value.to_str().ok());
     check_size(text(header::CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0))?;
     let etag = text(header::ETAG).filter(|etag| etag.len() <= ETAG_BYTES_MAX).map(str::to_owned);
     let mut facts = Facts { etag, charset: text(header::CONTENT_TYPE).and_then(charset), ..Facts::default() };

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use ringfort::cli::client::{Client, full};
+use ringfort::cli::client::Client;
+use ringfort::net::client::full;
 use serde_json::{Value, json};
 
 use super::{definition, device, factory, set_up};

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use hyper::Method;
-use ringfort::cli::client::{Client, full};
+use ringfort::cli::client::Client;
+use ringfort::net::client::full;
 use serde_json::json;
 
 use super::{create, ready};

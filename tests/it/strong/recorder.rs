@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use hyper::Method;
 use parking_lot::Mutex;
-use ringfort::cli::client::{Client, Connection, full};
+use ringfort::cli::client::{Client, Connection};
+use ringfort::net::client::full;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use ringfort::cli::client::full;
+use ringfort::net::client::full;
 use ringfort::runtime::program::TARGET;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;

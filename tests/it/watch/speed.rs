@@ -9,7 +9,8 @@ use futures_util::future::join_all;
 use hyper::Method;
 use parking_lot::Mutex;
 use ringfort::base::codec::{base64, from_base64};
-use ringfort::cli::client::{Client, full};
+use ringfort::cli::client::Client;
+use ringfort::net::client::full;
 use serde_json::{Value, json};
 
 use super::watch;

@@ -1,0 +1,123 @@
+//! The HTTP/1.1 client of the command line and of a node's outgoing calls. The caller decides which addresses it may
+//! reach, and whom it trusts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1;
+use hyper::http::response::Parts;
+use hyper::{Request, header};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use crate::task;
+
+/// For each address, and again for the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+pub type RequestBody = BoxBody<Bytes, io::Error>;
+
+/// A body of known bytes.
+pub fn full(bytes: impl Into<Bytes>) -> RequestBody {
+    Full::new(bytes.into()).map_err(|never| match never {}).boxed()
+}
+
+/// Connects to the first address that answers.
+pub async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let mut last = io::Error::from(io::ErrorKind::NotFound);
+    for address in addresses {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+            // The end of a request must not wait for an acknowledgement.
+            Ok(Ok(stream)) => return stream.set_nodelay(true).map(|()| stream),
+            Ok(Err(error)) => last = error,
+            Err(_elapsed) => last = io::ErrorKind::TimedOut.into(),
+        }
+    }
+    Err(last)
+}
+
+pub async fn secure(
+    stream: TcpStream,
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> io::Result<Box<dyn Stream>> {
+    // Boxed, because the state of a handshake is large.
+    let handshake = Box::pin(TlsConnector::from(config).connect(name, stream));
+    Ok(Box::new(timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_elapsed| io::ErrorKind::TimedOut)??))
+}
+
+/// The task that reads and writes a connection. It ends when the connection and its last response are dropped.
+struct Driver(JoinHandle<()>);
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// A connection for many requests, one after the other.
+pub struct Connection {
+    sender: http1::SendRequest<RequestBody>,
+    driver: Arc<Driver>,
+}
+
+impl Connection {
+    pub async fn open(stream: Box<dyn Stream>) -> hyper::Result<Self> {
+        // Some small servers know header names only with capitals.
+        let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
+        let (sender, connection) = handshake.await?;
+        // An error of the connection reaches its request too.
+        let driver = task::spawn("client-connection", async move { drop(connection.await) });
+        Ok(Self { sender, driver: Arc::new(Driver(driver)) })
+    }
+
+    /// Returns when the head of the response has come, and sets no time limit. The previous response must have been
+    /// read to its end. After an error the connection is spent, and the server may have got the request.
+    pub async fn send(&mut self, request: Request<RequestBody>) -> hyper::Result<Response> {
+        self.sender.ready().await?;
+        let (head, body) = self.sender.send_request(request).await?.into_parts();
+        Ok(Response { head, body, _driver: Arc::clone(&self.driver) })
+    }
+}
+
+/// A response whose body is still on its way.
+pub struct Response {
+    pub head: Parts,
+    body: Incoming,
+    _driver: Arc<Driver>,
+}
+
+impl Response {
+    /// Whether the body has a length or a last chunk. Otherwise a broken connection looks like its end.
+    #[must_use]
+    pub fn has_end(&self) -> bool {
+        match self.head.headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
+            Some(codings) => codings.as_bytes().to_ascii_lowercase().ends_with(b"chunked"),
+            None => self.head.headers.contains_key(header::CONTENT_LENGTH),
+        }
+    }
+
+    /// The next piece of the body; none at its end.
+    pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
+        match self.body.frame().await {
+            Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
+            Some(Err(error)) if self.has_end() => Err(error.to_string()),
+            // Such a body ends with its connection, which many servers close without telling TLS.
+            Some(Err(_)) | None => Ok(None),
+        }
+    }
+}
