@@ -11,7 +11,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::{describe, schema};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_features::presence::view::{Listing, Present};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -98,7 +98,7 @@ async fn renew(
     }
     let written = node.presence.renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone())).await?;
     Ok(Json(
-        json!({ "id": id, "ttl": time::short_duration(ttl_ms), "machine": node.cluster.who.name, "written": written }),
+        json!({ "id": id, "ttl": units::short_duration(ttl_ms), "machine": node.cluster.who.name, "written": written }),
     ))
 }
 

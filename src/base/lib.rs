@@ -27,4 +27,5 @@ pub mod shared;
 pub mod size;
 pub mod tasks;
 pub mod time;
+pub mod units;
 pub mod user_file;

@@ -109,37 +109,9 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
     (rfc3339(wall_ms).get(..19) == text.get(..19)).then_some(wall_ms)
 }
 
-/// A duration in the largest unit that divides it, in a form that can be parsed again: `30d`.
-#[must_use]
-pub fn short_duration(ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let whole = units.into_iter().find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
-    whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
-}
-
-/// Parses `500ms`, `30s`, `10m`, `2h` or `7d` into milliseconds. A number without a unit is ambiguous and refused. An
-/// error names the expected form.
-pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        "" => return Err(format!("`{text}` has no unit: write it as 500ms, 30s, 10m, 2h or 7d")),
-        _ => return Err(format!("`{text}` is not a duration: write it as 500ms, 30s, 10m, 2h or 7d")),
-    };
-    let number: u64 = number
-        .parse()
-        .map_err(|error| format!("`{text}` is not a duration ({error}): write it as 30s, 10m, 2h or 7d"))?;
-    number.checked_mul(factor).ok_or_else(|| format!("`{text}` is too long"))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{days_since_1970, parse_duration_ms, parse_rfc3339, rfc3339};
+    use super::{days_since_1970, parse_rfc3339, rfc3339};
 
     #[test]
     fn dates_are_those_of_the_calendar() {
@@ -178,15 +150,6 @@ mod tests {
             ["", "2026-11-20", "2026-13-20T15:36:30.123Z", "2026-02-30T00:00:00.000Z", "0000-00-00T00:00:00.000Z"]
         {
             assert_eq!(parse_rfc3339(bad), None, "{bad}");
-        }
-    }
-
-    #[test]
-    fn a_duration_needs_its_unit() {
-        assert_eq!(parse_duration_ms("90s"), Ok(90_000));
-        assert_eq!(parse_duration_ms("7d"), Ok(604_800_000));
-        for bad in ["90", "", "s", "-1s", "1y", "99999999999999999999s", "18446744073709551615d"] {
-            assert!(parse_duration_ms(bad).is_err(), "{bad}");
         }
     }
 }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use crate::client::{Client, escape};
 use crate::output;
 use crate::output::Done;
-use ringfort_base::time;
+use ringfort_base::units;
 
 /// `ringfort bucket`.
 #[derive(Subcommand, Debug)]
@@ -142,7 +142,7 @@ fn show(buckets: &[Value], as_json: bool) {
 
 /// A lifetime in the largest unit that says it whole, as it can be typed again.
 fn shortened(ttl: &str) -> String {
-    time::parse_duration_ms(ttl).map_or_else(|_| ttl.to_owned(), time::short_duration)
+    units::parse_duration_ms(ttl).map_or_else(|_| ttl.to_owned(), units::short_duration)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::output::{Done, Failure};
 use crate::{output, prompt};
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
-use ringfort_base::user_file;
+use ringfort_base::{units, user_file};
 use ringfort_cluster::members::state_for_people;
 
 /// `ringfort members`.
@@ -178,7 +178,7 @@ pub async fn members(client: &Client, arguments: &MembersArguments, as_json: boo
         let Some(figures) = machine.get_mut("figures") else { continue };
         for name in ["disk_free", "stored"] {
             if let Some(bytes) = figures.get(name).and_then(Value::as_u64) {
-                figures[name] = output::size(bytes).into();
+                figures[name] = units::size(bytes).into();
             }
         }
     }

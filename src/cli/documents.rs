@@ -11,7 +11,7 @@ use crate::output::{Done, Failure};
 use crate::tasks::{print_table, text};
 use crate::transfer::with_query;
 use crate::{output, secret};
-use ringfort_base::compressed;
+use ringfort_base::{compressed, units};
 use ringfort_features::documents::view::{DocumentView, VersionView};
 use ringfort_net::client::full;
 use ringfort_proto::documents::routes;
@@ -269,7 +269,7 @@ async fn versions(client: &Client, path: &str, page: &Page, as_json: bool) -> Do
     let path = with_query(&format!("{path}/versions"), &[("before", page.before.as_deref())]);
     show(&client.ask(Method::GET, &path).await?, as_json, |answer| {
         let row = |it: VersionView| {
-            let size = if it.removes { "removes it".to_owned() } else { output::size(it.bytes) };
+            let size = if it.removes { "removes it".to_owned() } else { units::size(it.bytes) };
             [it.version.to_string(), it.state, it.from, it.made, it.author, size]
         };
         print_table(

@@ -13,7 +13,7 @@ use crate::tasks::{cell, print_table, read};
 use crate::{output, prompt, secret};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
-use ringfort_base::{size, time, user_file};
+use ringfort_base::{size, time, units, user_file};
 use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
@@ -62,7 +62,7 @@ pub enum FleetCommand {
         #[arg(long, value_name = "FILE", default_value = "private.pem")]
         key: PathBuf,
         /// How long the tokens are valid, such as 365d [default: for ever]
-        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_ms)]
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration_ms)]
         ttl: Option<u64>,
     },
     /// List all fleets
@@ -299,7 +299,7 @@ fn print_device(answer: &Value) -> Done {
             .present
             .iter()
             .map(|it| format!("{} is {} since {}, at {}", it.id, it.state, it.since, it.machines.join(", ")));
-        let keys = part.keys.iter().map(|it| format!("{}, {}, written {}", it.key, output::size(it.size), it.written));
+        let keys = part.keys.iter().map(|it| format!("{}, {}, written {}", it.key, units::size(it.size), it.written));
         present
             .chain(keys)
             .chain(part.more.then(|| "and more".to_owned()))

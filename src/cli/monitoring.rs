@@ -8,8 +8,8 @@ use crate::output;
 use crate::output::Done;
 use crate::tasks::{cell, print_table, text};
 use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_base::units::lasting;
 use ringfort_diagnostics::availability::OutageView;
-use ringfort_proto::diagnostics::event::lasting;
 
 pub async fn refused(client: &Client, as_json: bool) -> Done {
     let answer = client.ask(Method::GET, "/v1/refused").await?;

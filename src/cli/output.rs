@@ -78,14 +78,6 @@ pub fn warnings(answer: &serde_json::Value) {
     all.filter_map(serde_json::Value::as_str).for_each(|warning| note(format_args!("warning: {warning}")));
 }
 
-/// A size for people: `74.5 GiB`.
-#[must_use]
-pub fn size(bytes: u64) -> String {
-    let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-    let fits = units.into_iter().find(|(unit, _)| bytes >= *unit);
-    fits.map_or_else(|| format!("{bytes} B"), |(unit, name)| format!("{:.1} {name}", bytes as f64 / unit as f64))
-}
-
 /// Whether a person sees standard error.
 #[must_use]
 pub fn is_terminal() -> bool {

@@ -10,6 +10,7 @@ use crate::output::{Done, Failure};
 use crate::tasks::{print_table, read, text};
 use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
+use ringfort_base::units;
 use ringfort_features::register::{IdView, RefusedView};
 use ringfort_net::client::full;
 
@@ -178,13 +179,13 @@ fn shown(id: Option<String>, base64: Option<String>) -> String {
 fn print_ids(ids: &Value) -> Done {
     let row = |it: IdView| {
         let [holder, next] = [it.holder, it.next].map(|program| text(program.map(|it| it.name)));
-        [shown(it.id, it.id_b64), holder, text(it.since), it.fence.to_string(), next, text(it.size.map(output::size))]
+        [shown(it.id, it.id_b64), holder, text(it.since), it.fence.to_string(), next, text(it.size.map(units::size))]
     };
     print_table(Some(ids), ["ID", "HOLDER", "SINCE", "FENCE", "NEXT", "STATE"], row, "there are no such ids")
 }
 
 fn print_refused(states: &Value) -> Done {
     let row =
-        |it: RefusedView| [shown(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, output::size(it.size)];
+        |it: RefusedView| [shown(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, units::size(it.size)];
     print_table(Some(states), ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"], row, "no refused state is kept")
 }

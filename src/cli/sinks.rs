@@ -12,6 +12,7 @@ use crate::output::{Done, Failure};
 use crate::tasks::{cell, print_table, read, text};
 use crate::{output, secret};
 use ringfort_base::exit::Exit;
+use ringfort_base::units;
 use ringfort_features::sinks::view::{Affected, SinkView};
 
 mod balance;
@@ -312,7 +313,7 @@ fn print_sink(answer: &Value) -> Done {
         ("oldest", text(sink.oldest)),
         ("parked", sink.parked.to_string()),
         ("error", text(sink.last_error)),
-        ("log", format!("{} of {}", output::size(sink.log_bytes), output::size(sink.log_bytes_max))),
+        ("log", format!("{} of {}", units::size(sink.log_bytes), units::size(sink.log_bytes_max))),
         ("full in", text(sink.hours_left.map(left))),
         ("not counted", sink.silent.join(", ")),
     ];

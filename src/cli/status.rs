@@ -10,10 +10,10 @@ use crate::output;
 use crate::output::Done;
 use crate::place::RunArguments;
 use ringfort_base::listen::EVERYWHERE;
-use ringfort_base::{release, time};
+use ringfort_base::units::lasting;
+use ringfort_base::{release, time, units};
 use ringfort_cluster::members::state_for_people;
 use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::event::lasting;
 use ringfort_proto::diagnostics::logline::text;
 use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
@@ -95,7 +95,7 @@ fn table(machines: &Value, asked: Option<&Value>) -> Vec<Vec<String>> {
             format!("{} {lasts}{serving}", state_for_people(&state)),
             dash(figure("/figures/requests_per_s").map(|rate| format!("{rate}/s"))),
             dash(figure("/figures/load").map(|load| format!("{load} %"))),
-            dash(figure("/figures/disk_free").map(output::size)),
+            dash(figure("/figures/disk_free").map(units::size)),
             word(machine, "/release"),
         ]
     };

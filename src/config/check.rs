@@ -8,7 +8,7 @@ use tracing_subscriber::filter::LevelFilter;
 
 use ringfort_base::limits::NODE_WEIGHT_MAX;
 use ringfort_base::listen::Listen;
-use ringfort_base::{listen, time};
+use ringfort_base::{listen, units};
 use ringfort_proto::control::members::is_address;
 
 pub(super) fn check_peer_listen(value: &str) -> Result<(), String> {
@@ -126,7 +126,7 @@ pub(super) fn check_support_key(value: &str) -> Result<(), String> {
 
 /// A backup of the whole cluster in less time than that would be one without end.
 pub(super) fn check_backup_every(value: &str) -> Result<(), String> {
-    match time::parse_duration_ms(value) {
+    match units::parse_duration_ms(value) {
         // Machines take turns, and look for theirs once a minute.
         Ok(ms) if ms >= 600_000 => Ok(()),
         Ok(_) => Err("must be ten minutes at least".to_owned()),

@@ -13,7 +13,7 @@ use toml_edit::Document;
 
 use ringfort_base::limits::DISK_RESERVE_BYTES;
 use ringfort_base::listen::Listen;
-use ringfort_base::{file, redact, time};
+use ringfort_base::{file, redact, units};
 use ringfort_proto::kv::backup::Schedule;
 
 mod check;
@@ -413,7 +413,7 @@ impl Config {
     /// When and where backups are made.
     #[must_use]
     pub fn backups(&self) -> Option<Schedule> {
-        let every = Duration::from_millis(time::parse_duration_ms(self.value("backup_every")).ok()?);
+        let every = Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
         let keep = self.value("backup_keep").parse().ok()?;
         self.given("backup_dir").filter(|dir| !dir.is_empty()).map(|dir| Schedule { dir: dir.into(), every, keep })
     }

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::show;
+use ringfort_base::units;
 
 /// Units of the box: wide enough that a step of five seconds in fifteen minutes is several of them.
 const WIDTH: f64 = 900.0;
@@ -29,9 +29,9 @@ impl Unit {
     pub fn words(self, value: f64) -> String {
         match self {
             Self::PerSecond if value > 0.0 && value < 10.0 => format!("{value:.1}/s"),
-            Self::PerSecond => format!("{}/s", show::count(whole(value))),
-            Self::Microseconds => show::latency(whole(value)),
-            Self::Bytes => show::size(whole(value)),
+            Self::PerSecond => format!("{}/s", units::count(whole(value))),
+            Self::Microseconds => units::latency(whole(value)),
+            Self::Bytes => units::size(whole(value)),
         }
     }
 

@@ -14,7 +14,7 @@ use crate::overview::charts::Slots;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_cluster::members::{FiguresView, MemberView};
 use ringfort_cluster::ring::Copies;
 use ringfort_diagnostics::activity::Activity;
@@ -197,7 +197,7 @@ async fn view(node: &Node, range: Range) -> View {
         totals: totals(node, &activity, &rows),
         rows,
         charts: slots.charts(&activity, &names),
-        ago: format!("{} ago", show::duration(slots.span_ms() / 1000)),
+        ago: format!("{} ago", units::duration(slots.span_ms() / 1000)),
     }
 }
 
@@ -247,7 +247,7 @@ fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
     let copies = match (there == wanted, to_go) {
         (true, _) if each == 1 => "One copy of everything, on one machine".to_owned(),
         (true, _) => format!("{each} copies of everything, on different machines"),
-        (false, Some(seconds)) => format!("Being copied, about {} to go", show::duration(seconds)),
+        (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),
         (false, None) => "The rest are on machines that are down or still comparing".to_owned(),
     };
     let all: f64 = activity
@@ -261,8 +261,8 @@ fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
     Totals {
         requests: Unit::PerSecond.words(all),
         latency: if latency.is_empty() { String::new() } else { format!("99 % of {}", latency.join(", ")) },
-        keys: format!("{about}{}", show::count(keys)),
-        stored: show::size(bytes),
+        keys: format!("{about}{}", units::count(keys)),
+        stored: units::size(bytes),
         copies_percent: (there as u64 * 100).checked_div(wanted as u64).unwrap_or(100),
         copies,
         forecast: forecast(&node.sampler.history(Range::Fine).forecast),
@@ -277,7 +277,7 @@ fn row((name, class): (&'static str, &'static str), activity: &Activity, index: 
         rate += minute.per_second(operation.count.into());
         all = all.and(&operation);
     }
-    let latency = |us: Option<u32>| us.map_or_else(|| NONE.to_owned(), |us| show::latency(u64::from(us)));
+    let latency = |us: Option<u32>| us.map_or_else(|| NONE.to_owned(), |us| units::latency(u64::from(us)));
     let rate = Unit::PerSecond.words(rate);
     Row { name, class, rate, p50: latency(all.p50_us), p99: latency(all.p99_us), failed: all.failed }
 }
@@ -286,7 +286,7 @@ fn forecast(forecast: &Forecast) -> String {
     match forecast {
         Forecast::TooEarly { .. } | Forecast::Steady { .. } => String::new(),
         Forecast::In { seconds, .. } => {
-            format!("At this rate this machine's disk is full in {}.", show::duration(seconds))
+            format!("At this rate this machine's disk is full in {}.", units::duration(seconds))
         }
         Forecast::Reached => "This machine's disk is full: new data is refused.".to_owned(),
     }

@@ -8,42 +8,8 @@ use askama::filters::{Html, HtmlSafe, escape};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use ringfort_base::time;
+use ringfort_base::units::{count, duration};
 use ringfort_proto::diagnostics::logline::text;
-
-/// Units of a size, each 1024 times the one before.
-const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-
-/// `12 B`, `3.4 KiB`, `567 MiB`, `74 GiB`: two or three digits in the unit that fits.
-#[must_use]
-pub fn size(bytes: impl Borrow<u64>) -> String {
-    let bytes = *bytes.borrow();
-    let mut unit = 0;
-    let mut scale = 1_u64;
-    while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
-        (unit, scale) = (unit + 1, scale * 1024);
-    }
-    let name = UNITS.get(unit).copied().unwrap_or_default();
-    let tenths = u128::from(bytes) * 10 / u128::from(scale);
-    match (unit, tenths) {
-        (0, _) => format!("{bytes} {name}"),
-        (_, 0..1000) => format!("{}.{} {name}", tenths / 10, tenths % 10),
-        _ => format!("{} {name}", tenths / 10),
-    }
-}
-
-/// `1,234,567`.
-#[must_use]
-pub fn count(number: impl Borrow<u64>) -> String {
-    let digits = number.borrow().to_string();
-    let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at) % 3 == 0 {
-            grouped.push(',');
-        }
-        grouped.push(digit);
-    }
-    grouped
-}
 
 /// `1 machine`, `2 machines`.
 #[must_use]
@@ -90,27 +56,6 @@ fn age(at_ms: u64, now_ms: u64) -> String {
         (0..5, 0..5) => "just now".to_owned(),
         (0, seconds) => format!("in {}", duration(seconds)),
         (seconds, _) => format!("{} ago", duration(seconds)),
-    }
-}
-
-/// `40 s`, `2 min`, `3 h`, `5 days`: the largest unit that fits, rounded down.
-#[must_use]
-pub fn duration(seconds: impl Borrow<u64>) -> String {
-    match *seconds.borrow() {
-        seconds @ 0..60 => format!("{seconds} s"),
-        seconds @ 60..3600 => format!("{} min", seconds / 60),
-        seconds @ 3600..172_800 => format!("{} h", seconds / 3600),
-        seconds => format!("{} days", count(seconds / 86_400)),
-    }
-}
-
-/// `850 µs`, `4.2 ms`, `1.5 s`.
-#[must_use]
-pub fn latency(us: impl Borrow<u64>) -> String {
-    match *us.borrow() {
-        us @ 0..1000 => format!("{us} µs"),
-        us @ 1000..1_000_000 => format!("{}.{} ms", us / 1000, us / 100 % 10),
-        us => format!("{}.{} s", us / 1_000_000, us / 100_000 % 10),
     }
 }
 
@@ -174,7 +119,7 @@ impl HtmlSafe for Prose {}
 
 #[cfg(test)]
 mod tests {
-    use super::{Prose, age, count, latency, sentence, size, utc};
+    use super::{Prose, age, sentence, utc};
 
     #[test]
     fn commands_in_a_sentence_are_set_as_such_and_nothing_else_is_markup() {
@@ -182,14 +127,6 @@ mod tests {
         assert_eq!(shown, "On n2 run <code>ls &#60;dir&#62;</code>; a ` alone &#38; &#60;b&#62;");
         let shown = Prose::of("heard at 2026-11-29T18:00:00.123Z.").to_string();
         assert!(shown.starts_with("heard at <time datetime=\"2026-11-29T18:00:00.123Z\">2026-11-29 "), "{shown}");
-    }
-
-    #[test]
-    fn sizes_are_in_the_unit_that_fits() {
-        assert_eq!([12_u64, 3500, 5_767_168].map(size), ["12 B", "3.4 KiB", "5.5 MiB"]);
-        assert_eq!([76_271_u64 << 20, 234 << 20, u64::MAX].map(size), ["74.4 GiB", "234 MiB", "16777215 TiB"]);
-        assert_eq!(count(1_234_567), "1,234,567");
-        assert_eq!([850_u64, 4200, 1_500_000].map(latency), ["850 µs", "4.2 ms", "1.5 s"]);
     }
 
     #[test]

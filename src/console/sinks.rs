@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
 use ringfort_http::path;
@@ -188,7 +188,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 /// `GET /sinks/{name}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["done", "events", "gone", "from", "to", "after"])?;
-    let events = query.number::<u64>("events")?.map(|events| format!(" {}.", show::count(events)));
+    let events = query.number::<u64>("events")?.map(|events| format!(" {}.", units::count(events)));
     let done = page::done_of(&query, DONE)?.to_owned() + &events.unwrap_or_default();
     let gone = query.number("gone")?.unwrap_or_default();
     page::render(&Frame { done, gone, ..Frame::of(&node, &visit, Some(&name(&uri, 1)?), &query).await? })

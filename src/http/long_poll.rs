@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::problem::Problem;
 use crate::query::Query;
-use ringfort_base::{rng, time};
+use ringfort_base::{rng, units};
 use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -29,7 +29,7 @@ struct Later(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
 pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     let out_of_range = |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
     let wait_ms = match query.text("wait")? {
-        Some(text) => time::parse_duration_ms(text).map_err(|reason| out_of_range(&reason))?,
+        Some(text) => units::parse_duration_ms(text).map_err(|reason| out_of_range(&reason))?,
         None => preferred_s(headers).unwrap_or(0).saturating_mul(1000).min(WAIT_MS_MAX),
     };
     if wait_ms > WAIT_MS_MAX {

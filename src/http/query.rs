@@ -5,7 +5,7 @@ use axum::http::Uri;
 use crate::path;
 use crate::problem::Problem;
 use ringfort_base::limits::TTL_MS_MAX;
-use ringfort_base::time;
+use ringfort_base::units;
 
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, Vec<u8>)>);
@@ -97,7 +97,7 @@ fn decode(value: &str) -> Result<Vec<u8>, Problem> {
 pub fn ttl_ms(name: &'static str, text: &str) -> Result<u64, Problem> {
     let out_of_range =
         |reason: String| Problem::unprocessable("out_of_range", format!("{name}: {reason}; nothing was changed"));
-    match time::parse_duration_ms(text) {
+    match units::parse_duration_ms(text) {
         Ok(ms) if (1..=TTL_MS_MAX).contains(&ms) => Ok(ms),
         Ok(_) => Err(out_of_range(format!("`{text}` is not between 1ms and 3660d"))),
         Err(reason) => Err(out_of_range(reason)),

@@ -2,7 +2,7 @@
 
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
-use ringfort_base::time;
+use ringfort_base::units;
 
 /// The forms, for messages.
 pub const FORMS: &str =
@@ -47,7 +47,7 @@ impl Period {
     /// Also takes how long ago, such as `10m`.
     #[must_use]
     pub fn parse_or_ago(text: &str, now_ms: u64) -> Option<Self> {
-        let Ok(ago_ms) = time::parse_duration_ms(text.trim()) else { return Self::parse(text) };
+        let Ok(ago_ms) = units::parse_duration_ms(text.trim()) else { return Self::parse(text) };
         let at_ms = now_ms.saturating_sub(ago_ms);
         Some(Self { first_ms: at_ms, last_ms: at_ms, has_offset: true })
     }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use ringfort_base::id::NodeId;
+use ringfort_base::units::lasting;
 use ringfort_control::consensus::ProposeError;
 use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::control::Refused;
@@ -172,9 +173,9 @@ fn may_return(node: NodeId, why: MayReturn) -> String {
     match why {
         MayReturn::IsUp => format!("node {node} is up"),
         MayReturn::Restarts => format!("node {node} is restarting"),
-        MayReturn::WasThere { ago_ms } => format!("node {node} was there {} ago and may come back", minutes(ago_ms)),
+        MayReturn::WasThere { ago_ms } => format!("node {node} was there {} ago and may come back", lasting(ago_ms)),
         MayReturn::TooEarly { watched_ms } => {
-            format!("node {node} may still come back: this machine has waited for it for only {}", minutes(watched_ms))
+            format!("node {node} may still come back: this machine has waited for it for only {}", lasting(watched_ms))
         }
     }
 }
@@ -192,13 +193,6 @@ fn instead(node: NodeId, why: MayReturn) -> String {
             "start it again, or let a new machine take its place (`ringfort replace {node}`); if you know that it never \
              comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API `\"gone_for_good\": true`"
         ),
-    }
-}
-
-fn minutes(ms: u64) -> String {
-    match ms / 60_000 {
-        0 => "less than a minute".to_owned(),
-        minutes => format!("{minutes} min"),
     }
 }
 

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::support::{Reply, call, client, eventually};
+use ringfort::base::units;
 
 /// A change that cannot be made is refused within this.
 const REFUSED_WITHIN: Duration = Duration::from_secs(2);
@@ -336,7 +337,7 @@ fn told_of(history: &[Value], number: usize) -> Vec<u64> {
         let ms = ttl
             .split_once(" to ")
             .map_or_else(|| Some(format!("{}ms", ttl.split(" ms").next()?)), |(_, to)| Some(to.to_owned()));
-        ringfort_base::time::parse_duration_ms(&ms?).ok()
+        units::parse_duration_ms(&ms?).ok()
     };
     of.map(|what| ttl(what).unwrap_or_else(|| panic!("{what}")) / 1000).collect()
 }

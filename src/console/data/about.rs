@@ -3,7 +3,7 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use ringfort_base::time;
+use ringfort_base::units;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_proto::kv::bucket::Class;
@@ -83,7 +83,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin: &str, said: PageNotes) -> Answer {
     let view = node.control.bucket_here(bucket)?;
     let definition = &view.definition;
-    let ttl = definition.ttl_ms.map(time::short_duration);
+    let ttl = definition.ttl_ms.map(units::short_duration);
     let stored =
         json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl, "class": definition.class });
     let fields = said.wrong_change.as_ref().map_or_else(|| FIELDS.stored(&stored), |(_, form)| FIELDS.typed(form));

@@ -8,6 +8,7 @@ use askama::filters::HtmlSafe;
 use serde::de::IgnoredAny;
 
 use crate::data;
+use ringfort_base::units;
 
 /// Bytes of a value that it shows as a hex dump, which takes four times their number.
 const HEX_BYTES_MAX: usize = 4 * 1024;
@@ -189,7 +190,7 @@ fn shown(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Show
 }
 
 fn beginning(len: usize) -> String {
-    format!("Only the beginning of {} is shown; the download has all of it.", crate::show::size(len as u64))
+    format!("Only the beginning of {} is shown; the download has all of it.", units::size(len as u64))
 }
 
 /// Text, not bytes that happen to be UTF-8: no NUL, few other controls.

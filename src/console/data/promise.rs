@@ -1,6 +1,6 @@
 //! A bucket's definition in plain words: what an ack means, what a read may miss, what becomes of two writers at once.
 
-use crate::show;
+use ringfort_base::units;
 use ringfort_proto::kv::bucket::{Class, Definition, Kind};
 
 /// What a definition promises, a sentence for each question.
@@ -79,7 +79,7 @@ fn survives(n: u8, w: u8) -> String {
 /// `30 days`; `None` for ever.
 #[must_use]
 pub fn life(ttl_ms: Option<u64>) -> Option<String> {
-    ttl_ms.map(|ms| if ms < 1000 { format!("{ms} ms") } else { show::duration(ms / 1000) })
+    ttl_ms.map(|ms| if ms < 1000 { format!("{ms} ms") } else { units::duration(ms / 1000) })
 }
 
 /// What becomes of two writers at once, in a word or two.

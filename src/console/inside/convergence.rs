@@ -11,6 +11,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
+use ringfort_base::units;
 use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_cluster::repair::view::{Convergence, Done, PartitionConvergence};
 use ringfort_node::Node;
@@ -94,7 +95,7 @@ pub fn why(row: &NodeConvergence) -> String {
         Verdict::Behind => format!("by {} of settings", show::plural(row.behind, "change", "changes")),
         Verdict::Differs => format!("in {}", row.differs_in.iter().map(in_words).collect::<Vec<_>>().join("; ")),
         Verdict::Silent => match row.said_s {
-            Some(said_s) => format!("last heard {} ago", show::duration(said_s)),
+            Some(said_s) => format!("last heard {} ago", units::duration(said_s)),
             None => "nothing heard yet".to_owned(),
         },
     }
@@ -103,7 +104,7 @@ pub fn why(row: &NodeConvergence) -> String {
 /// Seconds as half a sentence: `14 s`, `3 min`.
 #[must_use]
 pub fn seconds(seconds: &u64) -> String {
-    show::duration(*seconds)
+    units::duration(*seconds)
 }
 
 fn view(node: &Node) -> View {
@@ -208,12 +209,12 @@ fn of_data(nodes: &[NodeConvergence]) -> Option<String> {
     }
     let heals = differing.iter().map(|row| row.heals_s).collect::<Option<Vec<u64>>>();
     let (noun, verb) = if pairs == 1 { ("pair", "differs") } else { ("pairs", "differ") };
-    let since = since.map(|since_s| format!(" for {}", show::duration(since_s))).unwrap_or_default();
+    let since = since.map(|since_s| format!(" for {}", units::duration(since_s))).unwrap_or_default();
     let ends = match heals.and_then(|heals| heals.into_iter().max()) {
-        Some(heals_s) => format!("in about {}", show::duration(heals_s)),
+        Some(heals_s) => format!("in about {}", units::duration(heals_s)),
         None => "when all machines with their data are up".to_owned(),
     };
-    Some(format!("{} {noun} of copies {verb}{since}. They will be equal {ends}.", show::count(pairs)))
+    Some(format!("{} {noun} of copies {verb}{since}. They will be equal {ends}.", units::count(pairs)))
 }
 
 /// What a live view of it shows.

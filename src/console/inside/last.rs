@@ -3,7 +3,7 @@
 
 use crate::chart::{Chart, Line, Plot, Unit};
 use crate::{chart, show};
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_diagnostics::blackbox::last_minutes::{LastView, LookView};
 use ringfort_proto::diagnostics::logline::text;
 
@@ -151,11 +151,11 @@ fn signed(value: f64, words: String) -> String {
 }
 
 fn bytes(value: f64) -> String {
-    signed(value, show::size(whole(value.abs())))
+    signed(value, units::size(whole(value.abs())))
 }
 
 fn count(value: f64) -> String {
-    show::count(whole(value))
+    units::count(whole(value))
 }
 
 fn percent(value: f64) -> String {
@@ -167,11 +167,11 @@ fn rate(value: f64) -> String {
 }
 
 fn latency(value: f64) -> String {
-    show::latency(whole(value))
+    units::latency(whole(value))
 }
 
 fn millis(value: f64) -> String {
-    show::latency(whole(value * 1000.0))
+    units::latency(whole(value * 1000.0))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::inside::last::Last;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
+use ringfort_base::units;
 use ringfort_diagnostics::blackbox::last_minutes::Around;
 use ringfort_diagnostics::inside::{Inside, TaskView};
 use ringfort_http::path;
@@ -164,11 +165,11 @@ pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
 /// Bytes, or a dash where the kernel does not tell.
 #[must_use]
 pub fn bytes(bytes: &Option<u64>) -> String {
-    bytes.map_or_else(|| "not known".to_owned(), crate::show::size)
+    bytes.map_or_else(|| "not known".to_owned(), units::size)
 }
 
 /// Milliseconds of a processor as people say it.
 #[must_use]
 pub fn cpu(ms: &u64) -> String {
-    if *ms < 10_000 { format!("{ms}\u{a0}ms") } else { crate::show::duration(ms / 1000) }
+    if *ms < 10_000 { format!("{ms}\u{a0}ms") } else { units::duration(ms / 1000) }
 }

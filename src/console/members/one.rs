@@ -12,6 +12,7 @@ use crate::members::{Light, Lines};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, members, page, show};
 use ringfort_base::id::NodeId;
+use ringfort_base::units;
 use ringfort_cluster::members::{DrainView, FiguresView, MemberView, PastView};
 use ringfort_cluster::plan::Removal;
 use ringfort_cluster::ring::{PartitionView, RingView, TransferView, is_among};
@@ -151,7 +152,7 @@ fn view(node: &Node, member: MemberView) -> View {
 }
 
 fn caution(node: &Node, why: MayReturn) -> Option<String> {
-    let ago = |ms: u64| show::duration(ms / 1000);
+    let ago = |ms: u64| units::duration(ms / 1000);
     let fact = match why {
         MayReturn::IsUp => return None,
         MayReturn::Restarts => return Some("It is restarting. Wait until it is back.".to_owned()),
@@ -376,7 +377,7 @@ mod tests {
     fn every_time_that_is_offered_is_one() {
         let offered = TIMES.iter().chain(&members::LIFETIMES).chain(&ring::PAUSES).map(|(time, _)| *time);
         for time in offered.filter(|time| !time.is_empty()) {
-            assert!(time::parse_duration_ms(time).is_ok(), "{time}");
+            assert!(units::parse_duration_ms(time).is_ok(), "{time}");
         }
     }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{Presence, Tracked};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::rows::Way;
@@ -140,7 +140,7 @@ impl Presence {
             id: id.to_owned(),
             state: if rows.iter().any(|row| self.cluster.is_up(row.node)) { "present" } else { "unknown" }.to_owned(),
             since: time::rfc3339(since_ms),
-            ttl: time::short_duration(rows.last()?.ttl_ms),
+            ttl: units::short_duration(rows.last()?.ttl_ms),
             machines,
             text: (value.is_none() && !sent.0.is_empty()).then(|| String::from_utf8_lossy(&sent.0).into_owned()),
             value,

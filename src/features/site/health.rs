@@ -10,7 +10,7 @@ use super::SiteService;
 use super::line::TEXT_CHARS_MAX;
 use super::view::{Backlog, LinkView, OpenInvite, SiteView};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 use ringfort_proto::log::sink::SITE;
@@ -212,7 +212,7 @@ impl Subsystem for SiteService {
         let contact = self.contact();
         let failing = (contact.failing_ms() > behind_ms).then(|| {
             let cause =
-                format!("The link to the second site has failed for more than {}.", time::short_duration(behind_ms));
+                format!("The link to the second site has failed for more than {}.", units::short_duration(behind_ms));
             let to_do =
                 "See why with `ringfort site show`. If the other site is gone for good, run `ringfort site rm`.";
             Finding::new(Code::SiteFailing, Subject::Cluster, cause, to_do.to_owned())

@@ -10,7 +10,7 @@ use super::line::{self, Line};
 use super::view::{InviteRequest, Invited, LinkRequest};
 use super::{SiteService, failed, invalid, unexpected};
 use ringfort_base::codec::{self, Blob};
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_kv::list::Range;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::format::Level;
@@ -35,7 +35,7 @@ const SURVEYED_KEYS_MAX: usize = 100_000;
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
-    let ms = text.map_or(Ok(default_ms), time::parse_duration_ms).map_err(|why| invalid(field, why))?;
+    let ms = text.map_or(Ok(default_ms), units::parse_duration_ms).map_err(|why| invalid(field, why))?;
     if (1000..=DURATION_MS_MAX).contains(&ms) { Ok(ms) } else { Err(invalid(field, "between 1s and 7d")) }
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskService;
-use ringfort_base::time;
+use ringfort_base::{time, units};
 use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{Row, Try};
 use ringfort_proto::tasks::program::Program;
@@ -202,7 +202,7 @@ impl TaskService {
         let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
             tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
             state: if silent_ms < life.patience_ms { "up" } else { "silent" }.to_owned(),
-            patience: time::short_duration(life.patience_ms),
+            patience: units::short_duration(life.patience_ms),
             name: life.name,
             node,
             url,

@@ -11,7 +11,7 @@ use crate::sources;
 use crate::sources::state::SourceCommand;
 use crate::tasks::definition::Definition;
 use crate::tasks::state::TaskCommand;
-use ringfort_base::time::short_duration;
+use ringfort_base::units::short_duration;
 
 type Fields = Vec<(&'static str, String)>;
 

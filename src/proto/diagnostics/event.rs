@@ -8,6 +8,7 @@ use crate::control::members::MemberState;
 use crate::diagnostics::alarm::Key;
 use crate::diagnostics::logline::stamp::Stamp;
 use ringfort_base::id::NodeId;
+use ringfort_base::units::lasting;
 
 pub mod presence;
 #[cfg(test)]
@@ -418,20 +419,7 @@ fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Ev
     events.extend(over.map(ended));
 }
 
-/// Formats a duration.
-#[must_use]
-pub fn lasting(ms: u64) -> String {
-    let seconds = ms / 1000;
-    let minutes = ms / 60_000;
-    let hours = ms / 3_600_000;
-    match (hours, minutes) {
-        (0, 0) => format!("{seconds} s"),
-        (0, _) => format!("{minutes} min {} s", seconds % 60),
-        (..48, _) => format!("{hours} h {} min", minutes % 60),
-        (_, _) => format!("{} days {} h", hours / 24, hours % 24),
-    }
-}
-
+/// An alarm as it stood at a look.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AlarmSnapshot {
     /// Wall time.

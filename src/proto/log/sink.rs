@@ -10,7 +10,7 @@ use crate::control::rejection::Reason;
 use crate::control::secret::Secret;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::BucketId;
-use ringfort_base::time;
+use ringfort_base::units;
 
 /// The `to` of a sink whose consumers fetch.
 pub const PULL: &str = "pull";
@@ -141,7 +141,7 @@ fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Ref
     match text.map(str::trim) {
         None | Some("") => Ok(default_ms),
         Some("0" | "0s") => Ok(0),
-        Some(text) => time::parse_duration_ms(text).map_err(|why| invalid(field, why)),
+        Some(text) => units::parse_duration_ms(text).map_err(|why| invalid(field, why)),
     }
 }
 
@@ -189,7 +189,7 @@ impl Sink {
     #[must_use]
     pub fn document(&self) -> Document {
         let Definition { url, single, keep_ms, behind_ms } = &self.definition;
-        let text = |ms: u64| Some(if ms == 0 { "0s".to_owned() } else { time::short_duration(ms) });
+        let text = |ms: u64| Some(if ms == 0 { "0s".to_owned() } else { units::short_duration(ms) });
         Document {
             buckets: self.feeds.keys().cloned().collect(),
             to: url.clone().unwrap_or_else(|| PULL.to_owned()),

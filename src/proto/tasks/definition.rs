@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use crate::tasks::schedule::Schedule;
 use ringfort_base::limits::{LEDGER_TTL_MS, TASK_TEXT_BYTES_MAX};
-use ringfort_base::time;
+use ringfort_base::units;
 
 /// Intervals: a takeover fits into the shortest, and the ledger keeps a row for the longest.
 const TASK_INTERVAL_MS: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
@@ -117,7 +117,7 @@ impl Definition {
     #[must_use]
     pub fn document(&self) -> Document {
         let (every, cron, zone) = match self.schedule.clone() {
-            Schedule::Every { interval_ms } => (Some(time::short_duration(interval_ms)), None, None),
+            Schedule::Every { interval_ms } => (Some(units::short_duration(interval_ms)), None, None),
             Schedule::Cron { expression, zone } => (None, Some(expression), Some(zone)),
             Schedule::Always => return Document::always(),
         };
@@ -128,10 +128,10 @@ impl Definition {
             always: false,
             on: Some(self.on),
             call: self.call.clone(),
-            late: Some(time::short_duration(self.late_ms)),
+            late: Some(units::short_duration(self.late_ms)),
             overlap: Some(self.overlap),
             tries: Some(self.tries),
-            limit: Some(time::short_duration(self.limit_ms)),
+            limit: Some(units::short_duration(self.limit_ms)),
         }
     }
 
@@ -143,11 +143,11 @@ impl Definition {
 }
 
 pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Result<u64, TaskError> {
-    let ms = time::parse_duration_ms(text).map_err(|reason| TaskError::invalid(field, reason))?;
+    let ms = units::parse_duration_ms(text).map_err(|reason| TaskError::invalid(field, reason))?;
     if range.contains(&ms) {
         return Ok(ms);
     }
-    let least = time::short_duration(*range.start());
-    let most = time::short_duration(*range.end());
+    let least = units::short_duration(*range.start());
+    let most = units::short_duration(*range.end());
     Err(TaskError::invalid(field, format!("`{text}` is not between {least} and {most}")))
 }

@@ -7,7 +7,7 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
-use ringfort_base::time;
+use ringfort_base::{time, units};
 
 /// Ticks of a cron expression that one row counts. They are computed one by one while heartbeats wait.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
@@ -91,7 +91,7 @@ impl Schedule {
 impl std::fmt::Display for Schedule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Every { interval_ms } => write!(f, "every {}", time::short_duration(*interval_ms)),
+            Self::Every { interval_ms } => write!(f, "every {}", units::short_duration(*interval_ms)),
             Self::Cron { expression, zone } => write!(f, "{expression} in {zone}"),
             Self::Always => f.write_str("always"),
         }

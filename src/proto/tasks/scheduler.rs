@@ -21,7 +21,7 @@ use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Change, Decision, Leader, Run, Task, TaskCommand, Tasks};
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{PATIENCE_MS_DEFAULT, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
-use ringfort_base::time;
+use ringfort_base::{time, units};
 
 /// Tries that start in one second; further ones wait. Each costs the control group two commands.
 const TASK_STARTS_PER_S_MAX: usize = 20;
@@ -518,5 +518,5 @@ impl Timers {
 /// The note of a try that took too long.
 #[must_use]
 pub fn over_limit(limit_ms: u64) -> String {
-    format!("it did not end within its limit of {}", time::short_duration(limit_ms))
+    format!("it did not end within its limit of {}", units::short_duration(limit_ms))
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use crate::diagnostics::logline::Record;
 use crate::diagnostics::old_quotes;
-use ringfort_base::time;
+use ringfort_base::{time, units};
 
 /// Cuts a text to `bytes_max`, including a note about the cut if that fits.
 pub fn cut(text: &mut String, bytes_max: usize) {
@@ -60,7 +60,7 @@ fn bucket_in_words(text: &str) -> Option<String> {
     let r = r.strip_prefix("r ")?;
     let w = w.strip_prefix("w ")?;
     let life = match ttl.strip_prefix("ttl ")?.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
-        Some(ms) => format!("values are deleted after {}", time::short_duration(ms)),
+        Some(ms) => format!("values are deleted after {}", units::short_duration(ms)),
         None => "values stay".to_owned(),
     };
     let writers = if *kind == "lww" { "the later of two writes stays" } else { "two writes at once are both kept" };

@@ -1,0 +1,125 @@
+//! Writes sizes, counts and durations for people, and reads the durations that they type.
+
+use std::borrow::Borrow;
+
+/// Units of a size, each 1024 times the one before.
+const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+
+/// `12 B`, `3.4 KiB`, `567 MiB`, `74 GiB`: two or three digits in the unit that fits.
+#[must_use]
+pub fn size(bytes: impl Borrow<u64>) -> String {
+    let bytes = *bytes.borrow();
+    let mut unit = 0;
+    let mut scale = 1_u64;
+    while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
+        (unit, scale) = (unit + 1, scale * 1024);
+    }
+    let name = UNITS.get(unit).copied().unwrap_or_default();
+    let tenths = u128::from(bytes) * 10 / u128::from(scale);
+    match (unit, tenths) {
+        (0, _) => format!("{bytes} {name}"),
+        (_, 0..1000) => format!("{}.{} {name}", tenths / 10, tenths % 10),
+        _ => format!("{} {name}", tenths / 10),
+    }
+}
+
+/// `1,234,567`.
+#[must_use]
+pub fn count(number: impl Borrow<u64>) -> String {
+    let digits = number.borrow().to_string();
+    let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at) % 3 == 0 {
+            grouped.push(',');
+        }
+        grouped.push(digit);
+    }
+    grouped
+}
+
+/// `40 s`, `2 min`, `3 h`, `5 days`: the largest unit that fits, rounded down.
+#[must_use]
+pub fn duration(seconds: impl Borrow<u64>) -> String {
+    match *seconds.borrow() {
+        seconds @ 0..60 => format!("{seconds} s"),
+        seconds @ 60..3600 => format!("{} min", seconds / 60),
+        seconds @ 3600..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", count(seconds / 86_400)),
+    }
+}
+
+/// `850 µs`, `4.2 ms`, `1.5 s`.
+#[must_use]
+pub fn latency(us: impl Borrow<u64>) -> String {
+    match *us.borrow() {
+        us @ 0..1000 => format!("{us} µs"),
+        us @ 1000..1_000_000 => format!("{}.{} ms", us / 1000, us / 100 % 10),
+        us => format!("{}.{} s", us / 1_000_000, us / 100_000 % 10),
+    }
+}
+
+/// `40 s`, `2 min 5 s`, `5 days 3 h`: the two largest units that fit.
+#[must_use]
+pub fn lasting(ms: u64) -> String {
+    let seconds = ms / 1000;
+    let minutes = ms / 60_000;
+    let hours = ms / 3_600_000;
+    match (hours, minutes) {
+        (0, 0) => format!("{seconds} s"),
+        (0, _) => format!("{minutes} min {} s", seconds % 60),
+        (..48, _) => format!("{hours} h {} min", minutes % 60),
+        (_, _) => format!("{} days {} h", hours / 24, hours % 24),
+    }
+}
+
+/// A duration in the largest unit that says it whole, as it can be typed again: `30d`.
+#[must_use]
+pub fn short_duration(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let whole = units.into_iter().find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
+    whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
+}
+
+/// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused: is it seconds?
+///
+/// # Errors
+/// A sentence saying what is expected.
+pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digits);
+    let factor: u64 = match unit {
+        "ms" => 1,
+        "s" => 1000,
+        "m" => 60_000,
+        "h" => 3_600_000,
+        "d" => 86_400_000,
+        "" => return Err(format!("`{text}` has no unit: write it as 500ms, 30s, 10m, 2h or 7d")),
+        _ => return Err(format!("`{text}` is not a duration: write it as 500ms, 30s, 10m, 2h or 7d")),
+    };
+    let number: u64 = number
+        .parse()
+        .map_err(|error| format!("`{text}` is not a duration ({error}): write it as 30s, 10m, 2h or 7d"))?;
+    number.checked_mul(factor).ok_or_else(|| format!("`{text}` is too long"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{count, latency, parse_duration_ms, size};
+
+    #[test]
+    fn sizes_are_in_the_unit_that_fits() {
+        assert_eq!([12_u64, 3500, 5_767_168].map(size), ["12 B", "3.4 KiB", "5.5 MiB"]);
+        assert_eq!([76_271_u64 << 20, 234 << 20, u64::MAX].map(size), ["74.4 GiB", "234 MiB", "16777215 TiB"]);
+        assert_eq!(count(1_234_567), "1,234,567");
+        assert_eq!([850_u64, 4200, 1_500_000].map(latency), ["850 µs", "4.2 ms", "1.5 s"]);
+    }
+
+    #[test]
+    fn a_duration_needs_its_unit() {
+        assert_eq!(parse_duration_ms("90s"), Ok(90_000));
+        assert_eq!(parse_duration_ms("7d"), Ok(604_800_000));
+        for bad in ["90", "", "s", "-1s", "1y", "99999999999999999999s", "18446744073709551615d"] {
+            assert!(parse_duration_ms(bad).is_err(), "{bad}");
+        }
+    }
+}
