@@ -17,6 +17,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::subsystem::Subsystems;
 use ringfort_store::partition::open::DiskStore;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -60,18 +61,26 @@ pub struct SharedState {
     configuration: Arc<Configuration>,
     control: Arc<Control>,
     store: Arc<DiskStore>,
+    subsystems: Subsystems,
     repair: Arc<Repair>,
     timeline: Arc<Timeline>,
     alarms: Arc<Alarms>,
 }
 
 impl SharedState {
-    pub fn new(runtime: &Runtime, repair: Arc<Repair>, timeline: Arc<Timeline>, alarms: Arc<Alarms>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        subsystems: Subsystems,
+        repair: Arc<Repair>,
+        timeline: Arc<Timeline>,
+        alarms: Arc<Alarms>,
+    ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
             store: runtime.store.clone(),
+            subsystems,
             repair,
             timeline,
             alarms,
@@ -81,6 +90,9 @@ impl SharedState {
     #[must_use]
     pub fn view(&self) -> SharedView {
         let state = self.control.state();
+        let mut pieces = PIECES.to_vec();
+        pieces.extend(self.subsystems.iter().filter_map(|subsystem| subsystem.shared_state()));
+        pieces.sort_by_key(|piece| piece.kind);
         let control: BTreeMap<Id, Held> = shared::held(&state).into_iter().collect();
         let piece = |piece: &shared::Piece| {
             let (entries, bytes) = match control.get(&piece.id) {
@@ -94,13 +106,13 @@ impl SharedState {
             kind,
             meaning: kind.meaning(),
             cost: kind.cost(),
-            pieces: PIECES.iter().filter(|piece| piece.kind == kind).count(),
+            pieces: pieces.iter().filter(|piece| piece.kind == kind).count(),
             now: self.how_it_is_with(kind),
         };
         SharedView {
             node: self.cluster.who.node.0,
             kinds: Kind::ALL.map(kind).into(),
-            pieces: PIECES.iter().map(piece).collect(),
+            pieces: pieces.iter().map(piece).collect(),
         }
     }
 
@@ -133,6 +145,10 @@ impl SharedState {
             | Id::Audit
             | Id::Tasks
             | Id::Documents
+            | Id::Sources
+            | Id::Sinks
+            | Id::Fleets
+            | Id::Site
             | Id::Certificates
             | Id::History
             | Id::Door => (None, None),

@@ -19,6 +19,7 @@ use ringfort_kv::Keys;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::control::fleets::Lapse;
+use ringfort_proto::diagnostics::shared;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::admission::share::{Owner, Share};
@@ -150,6 +151,18 @@ impl Subsystem for Fleets {
             let row = |it: FleetView| json!({ "name": it.name, "keys": it.fingerprints, "patterns": ([it.read, it.write].concat()), "limit": it.rate, "blocked": it.blocked });
             json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>() })
         }))
+    }
+
+    fn shared_state(&self) -> Option<shared::Piece> {
+        Some(shared::Piece {
+            id: shared::Id::Fleets,
+            name: "fleets",
+            kind: shared::Kind::Consensus,
+            what: "The keys and rights of each fleet, and its blocked devices.",
+            why: "A block must hold on every machine.",
+            stops: "Changing fleets, and blocking devices.",
+            goes_on: "Devices get in as before.",
+        })
     }
 }
 

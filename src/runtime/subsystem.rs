@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::telemetry::Gauge;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::shared::Piece;
 
 pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
 
@@ -29,7 +30,12 @@ pub trait Subsystem: Send + Sync {
         Vec::new()
     }
 
-    /// Its file in a support bundle. It must hold no customer data.
+    /// Its row of `ringfort shared`, if it keeps state in the control group.
+    fn shared_state(&self) -> Option<Piece> {
+        None
+    }
+
+    /// Its file in a support bundle. It must hold no data of the customer.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         None
     }

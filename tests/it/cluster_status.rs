@@ -189,7 +189,7 @@ async fn what_is_shared_is_listed_at_a_terminal() {
     let names: Vec<&str> =
         shared["pieces"].as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap()).collect();
     let text = cli.good(&["shared"]).out;
-    for name in ["layout", "values"] {
+    for name in ["layout", "values", "tasks", "documents", "sources", "sinks", "fleets", "site"] {
         assert!(names.contains(&name) && text.contains(name), "{name}: {names:?}\n{text}");
     }
 }

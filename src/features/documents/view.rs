@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use similar::TextDiff;
 
 use super::{DocumentService, check_read};
+use ringfort_proto::diagnostics::shared;
 use ringfort_proto::documents::{Content, Document, Version};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_runtime::caller::Caller;
@@ -185,6 +186,18 @@ impl Subsystem for DocumentService {
                 documents.unsealed().filter(|ms| *ms > now_ms).count(),
             ),
         ]
+    }
+
+    fn shared_state(&self) -> Option<shared::Piece> {
+        Some(shared::Piece {
+            id: shared::Id::Documents,
+            name: "documents",
+            kind: shared::Kind::Consensus,
+            what: "The versions of each document and of the routing table, with the bodies of current and staged ones.",
+            why: "Every node must give the same answer to what was in force at a moment.",
+            stops: "New versions, and final answers about the latest past.",
+            goes_on: "Reading documents, routing, and changing over to a staged version.",
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::shared;
 use ringfort_proto::log::entry::HOUR_MS;
 use ringfort_proto::log::request::{Backlog, SinkRequest, SinkResponse, Status};
 use ringfort_proto::log::sink::{Document, SITE, Sink};
@@ -215,5 +216,17 @@ impl Subsystem for SinkService {
             };
             json!({ "sinks": self.views(false).await.into_iter().map(sink).collect::<Vec<_>>() })
         }))
+    }
+
+    fn shared_state(&self) -> Option<shared::Piece> {
+        Some(shared::Piece {
+            id: shared::Id::Sinks,
+            name: "sinks",
+            kind: shared::Kind::Consensus,
+            what: "The definition of each sink, and the buckets whose changes it gets.",
+            why: "Every machine must log the same changes for the same sinks.",
+            stops: "Changing sinks.",
+            goes_on: "Logging changes, and delivering them.",
+        })
     }
 }

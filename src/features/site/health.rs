@@ -13,6 +13,7 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::{time, units};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::shared;
 use ringfort_proto::log::sink::SITE;
 use ringfort_proto::message::Notice;
 use ringfort_proto::site::exchange::{Compared, News, Report};
@@ -251,5 +252,17 @@ impl Subsystem for SiteService {
             });
             json!({ "link": link })
         }))
+    }
+
+    fn shared_state(&self) -> Option<shared::Piece> {
+        Some(shared::Piece {
+            id: shared::Id::Site,
+            name: "site",
+            kind: shared::Kind::Consensus,
+            what: "The link to a second site, or the invite for one.",
+            why: "All machines must agree on which buckets are linked.",
+            stops: "Linking and unlinking.",
+            goes_on: "Sending and receiving changes.",
+        })
     }
 }

@@ -9,6 +9,7 @@ use crate::sources::view::{SourceRunView, SourceView};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::shared;
 use ringfort_proto::sources::guard::Trouble;
 use ringfort_proto::sources::state::{RUNS_KEPT, Source};
 use ringfort_proto::tasks::state::Task;
@@ -75,5 +76,17 @@ impl Subsystem for Sources {
             };
             json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source).collect::<Vec<_>>() })
         }))
+    }
+
+    fn shared_state(&self) -> Option<shared::Piece> {
+        Some(shared::Piece {
+            id: shared::Id::Sources,
+            name: "sources",
+            kind: shared::Kind::Consensus,
+            what: "The definition of each source, and what its last runs found.",
+            why: "Any machine must be able to make the next run.",
+            stops: "Changing sources, and their runs.",
+            goes_on: "Reading what was imported.",
+        })
     }
 }

@@ -6,6 +6,7 @@ use super::TaskService;
 use super::view::RunView;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::shared;
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::health;
 use ringfort_proto::tasks::ledger::Outcome;
@@ -77,5 +78,17 @@ impl Subsystem for TaskService {
             }
             json!({ "tasks": tasks })
         }))
+    }
+
+    fn shared_state(&self) -> Option<shared::Piece> {
+        Some(shared::Piece {
+            id: shared::Id::Tasks,
+            name: "tasks",
+            kind: shared::Kind::Consensus,
+            what: "The definition of each task, its last tick, its fence, who runs it, and its latest runs.",
+            why: "Two nodes that disagree about who runs a task would both run it.",
+            stops: "New runs, and the commands of `ringfort alone` when their lease ends.",
+            goes_on: "Tasks that run on each machine.",
+        })
     }
 }

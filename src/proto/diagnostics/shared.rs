@@ -5,6 +5,8 @@
 use serde::Serialize;
 
 use crate::control::State;
+use crate::control::stored::Sections;
+use crate::site::Site;
 
 mod pieces;
 
@@ -92,6 +94,10 @@ pub enum Id {
     Audit,
     Tasks,
     Documents,
+    Sources,
+    Sinks,
+    Fleets,
+    Site,
     Values,
     Liveness,
     /// The nodes' reports on themselves.
@@ -165,10 +171,16 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         sections,
     } = state;
     let of_tasks = if tasks.is_used() { bytes(tasks) } else { 0 };
-    let of_documents = if sections.documents.is_used() { bytes(&sections.documents) } else { 0 };
+    let Sections { documents, sources, sinks, fleets, site, .. } = sections;
+    let of_documents = if documents.is_used() { bytes(documents) } else { 0 };
+    let of_sources = if sources.is_empty() { 0 } else { bytes(sources) };
+    let of_sinks = if sinks.last_id == 0 { 0 } else { bytes(sinks) };
+    let of_fleets = if fleets.is_empty() { 0 } else { bytes(fleets) };
+    let of_site = if **site == Site::default() { 0 } else { bytes(site) };
     // Which of these parts are stored depends on the others.
     let end = State { update: update.clone(), tasks: tasks.clone(), sections: sections.clone(), ..State::default() };
-    let of_updates = bytes(&end) - bytes(&State::default()) - of_tasks - of_documents;
+    let of_features = of_tasks + of_documents + of_sources + of_sinks + of_fleets + of_site;
+    let of_updates = bytes(&end) - bytes(&State::default()) - of_features;
     let held = |entries: usize, bytes: u64| Held { entries: entries as u64, bytes };
     vec![
         (Id::Identity, held(usize::from(birth.is_some()), bytes(&(birth, generation)))),
@@ -183,7 +195,11 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         (Id::Invites, held(invites.len(), bytes(&(invites, next_invite)))),
         (Id::Audit, held(audit.entries().count() + access_audit.entries().count(), bytes(&(audit, access_audit)))),
         (Id::Tasks, held(tasks.all.len(), of_tasks)),
-        (Id::Documents, held(sections.documents.all.len(), of_documents)),
+        (Id::Documents, held(documents.all.len(), of_documents)),
+        (Id::Sources, held(sources.len(), of_sources)),
+        (Id::Sinks, held(sinks.by_name.len(), of_sinks)),
+        (Id::Fleets, held(fleets.len(), of_fleets)),
+        (Id::Site, held(usize::from(state.site_link().is_some()), of_site)),
     ]
 }
 

@@ -2,7 +2,7 @@
 
 use crate::diagnostics::shared::{Id, Kind, Piece};
 
-/// Grouped by kind, the most expensive first.
+/// The pieces that no feature owns, by kind. A feature describes its own in `Subsystem::shared_state`.
 pub const PIECES: &[Piece] = &[
     Piece {
         id: Id::Identity,
@@ -102,24 +102,6 @@ pub const PIECES: &[Piece] = &[
         why: "An order that nodes do not agree on can be changed without being seen.",
         stops: "Changes: none is made without its entry.",
         goes_on: "Reading it on every node.",
-    },
-    Piece {
-        id: Id::Tasks,
-        name: "tasks",
-        kind: Kind::Consensus,
-        what: "The definition of each task, its last tick, its fence, who runs it, and its latest runs.",
-        why: "Two nodes that disagree about who runs a task would both run it.",
-        stops: "New runs, and the commands of `ringfort alone` when their lease ends.",
-        goes_on: "Tasks that run on each machine.",
-    },
-    Piece {
-        id: Id::Documents,
-        name: "documents",
-        kind: Kind::Consensus,
-        what: "The versions of each document and of the routing table, with the bodies of current and staged ones.",
-        why: "Every node must give the same answer to what was in force at a moment.",
-        stops: "New versions, and final answers about the latest past.",
-        goes_on: "Reading documents, routing, and changing over to a staged version.",
     },
     Piece {
         id: Id::Values,

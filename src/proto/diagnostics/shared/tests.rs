@@ -23,7 +23,8 @@ fn what_is_agreed_on_is_what_the_control_state_holds() {
     let state = State::default();
     let counted: BTreeSet<Id> = held(&state).into_iter().map(|(id, _)| id).collect();
     let listed = PIECES.iter().filter(|piece| piece.kind == Kind::Consensus).map(|piece| piece.id);
-    assert_eq!(counted, listed.collect());
+    let of_features = [Id::Tasks, Id::Documents, Id::Sources, Id::Sinks, Id::Fleets, Id::Site];
+    assert_eq!(counted, listed.chain(of_features).collect());
 }
 
 #[test]
