@@ -60,7 +60,7 @@ impl Control {
 
 /// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set them too.
 fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
-    if let Some(n) = options.n {
+    if let Some(n) = options.n.filter(|n| *n != old.n) {
         let majority = n / 2 + 1;
         old = Definition { n, r: majority, w: majority, ..old };
     }
@@ -87,5 +87,13 @@ mod tests {
             with_options(Definition::default(), &BucketOptions { n: Some(5), w: Some(4), ..BucketOptions::default() });
         assert_eq!((five.n, five.r, five.w), (5, 3, 4));
         assert!(one.check().is_ok() && five.check().is_ok());
+    }
+
+    #[test]
+    fn only_another_n_resets_the_quorums() {
+        let strict = Definition { n: 3, r: 1, w: 3, ..Definition::default() };
+        let with_n = |n| with_options(strict.clone(), &BucketOptions { n: Some(n), ..BucketOptions::default() });
+        assert_eq!(with_n(3), strict);
+        assert_eq!((with_n(5).r, with_n(5).w), (3, 3));
     }
 }
