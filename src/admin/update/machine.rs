@@ -353,7 +353,7 @@ impl Updates {
         }
         let said = String::from_utf8_lossy(&ended.stderr);
         let last = said.lines().last().unwrap_or_default();
-        let last = last.get(..REASON_BYTES_MAX).unwrap_or(last);
+        let last = last.get(..last.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or(last);
         Err(failed(&if last.is_empty() { ended.status.to_string() } else { last.to_owned() }))
     }
 }
