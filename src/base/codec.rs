@@ -17,10 +17,7 @@ pub enum DecodeError {
     #[error("the checksum does not fit: these bytes are not what was written")]
     Checksum,
     #[error("format version {found} is not known to this release (it reads {known})")]
-    Version {
-        found: u8,
-        known: u8,
-    },
+    Version { found: u8, known: u8 },
     /// The checksum and version match, but the content does not parse.
     #[error("the content does not parse")]
     Content,

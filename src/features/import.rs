@@ -100,7 +100,10 @@ pub struct ImportReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImportProgress {
-    Progress { done: u64, rows: u64 },
+    Progress {
+        done: u64,
+        rows: u64,
+    },
     Rejected {
         #[serde(flatten)]
         error: RowError,

@@ -405,10 +405,7 @@ pub enum Refused {
         "node {new} cannot take the place of node {old}: the old one has to own data, the new one must not own any yet \
          and needs a weight; nothing was changed; see `ringfort members`"
     )]
-    Unfit {
-        old: NodeId,
-        new: NodeId,
-    },
+    Unfit { old: NodeId, new: NodeId },
     #[error(
         "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and commit that",
         staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))

@@ -424,7 +424,9 @@ pub enum Notice {
     },
     /// The reply to [`Notice::IAmHere`]: the addresses that the sender knows. A node found at one must still
     /// authenticate.
-    TheyAreHere { nodes: Vec<(NodeId, Vec<String>)> },
+    TheyAreHere {
+        nodes: Vec<(NodeId, Vec<String>)>,
+    },
     /// The receiver has reported less than the sender remembers of it, so it has lost data.
     YouHad(Remembered),
     LastWords {

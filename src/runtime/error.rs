@@ -62,13 +62,9 @@ pub enum NodeError {
     IndexBuilding(String),
     /// The damaged object is neither served nor replaced.
     #[error("what is stored for this key is damaged: {detail}")]
-    Corrupt {
-        detail: String,
-    },
+    Corrupt { detail: String },
     #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
-    TooLarge {
-        len: usize,
-    },
+    TooLarge { len: usize },
     #[error("this node is stopping; nothing was changed; use another")]
     Stopping,
     /// This node left the cluster or was removed, so its copy of tokens and users is no longer updated.
@@ -131,9 +127,7 @@ pub enum NodeError {
         "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads and deletes \
          go on; remove files that are not needed, and it goes on by itself"
     )]
-    NoFiles {
-        left: u64,
-    },
+    NoFiles { left: u64 },
     #[error(
         "the files of this machine were removed or renamed while Ringfort runs; nothing was stored; use another machine; the \
          alarm `files_gone` says what to do"

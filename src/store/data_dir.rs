@@ -19,10 +19,7 @@ pub enum DataDirError {
     )]
     NotOurs { path: PathBuf, owner: u32, me: u32 },
     #[error("{path}: {source}; nothing was changed")]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 /// A data directory held by this process.

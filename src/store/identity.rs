@@ -42,10 +42,7 @@ pub enum IdentityError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} does not say who this node is: {reason}; restore it from a backup")]
-    Damaged {
-        path: PathBuf,
-        reason: String,
-    },
+    Damaged { path: PathBuf, reason: String },
     #[error(
         "this data directory is intact, but it needs release {needs} or newer, and this program is {}; nothing was changed; \
          install a newer one",

@@ -19,19 +19,13 @@ mod voice;
 pub enum IndexError {
     /// A block is damaged. Other keys may still be readable.
     #[error("a part of the index is damaged: {detail}")]
-    Corrupt {
-        detail: String,
-    },
+    Corrupt { detail: String },
     /// The disk is full. The index is intact and can be reopened once there is space.
     #[error("the index found no room: {detail}")]
-    Full {
-        detail: String,
-    },
+    Full { detail: String },
     /// Reading or writing its files failed, or an earlier write did.
     #[error("the index's files cannot be used: {detail}")]
-    Io {
-        detail: String,
-    },
+    Io { detail: String },
     #[error("the index made no progress within its time")]
     Stalled,
 }

@@ -50,10 +50,7 @@ pub enum JournalError {
     NoSpace { source: io::Error },
     /// The files differ from what was synced. Nothing was changed.
     #[error("the journal is corrupt in {place}: {reason}; nothing was changed")]
-    Corrupt {
-        place: String,
-        reason: String,
-    },
+    Corrupt { place: String, reason: String },
 }
 
 impl JournalError {

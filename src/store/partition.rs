@@ -45,15 +45,11 @@ mod tests;
 pub enum StoreError {
     /// The damaged value is neither served nor overwritten.
     #[error("what is stored for this key is damaged: {detail}")]
-    Corrupt {
-        detail: String,
-    },
+    Corrupt { detail: String },
     #[error("too many writes are under way; nothing was stored")]
     Busy,
     #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
-    TooLarge {
-        len: usize,
-    },
+    TooLarge { len: usize },
     /// The data was read below this partition's floor, so it may have been deleted and purged since.
     #[error("what came is older than what was purged here since; nothing was stored")]
     BelowFloor,

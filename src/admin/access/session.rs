@@ -40,9 +40,7 @@ pub enum SignInError {
     #[error("this code is not right, was used already or has ended; nothing was changed; ask for a new one")]
     WrongCode,
     #[error("too many attempts; nothing was checked; try again in {retry_after_s} s")]
-    TooMany {
-        retry_after_s: u32,
-    },
+    TooMany { retry_after_s: u32 },
     #[error(transparent)]
     Node(#[from] NodeError),
 }

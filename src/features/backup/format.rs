@@ -139,7 +139,9 @@ pub enum Part {
     /// Before the values of a bucket.
     Bucket(BucketHead),
     /// After the rows of a register, before its refused states.
-    Refused { register: String },
+    Refused {
+        register: String,
+    },
     /// These follow the last bucket.
     Undelivered(SavedChange),
     End(End),

@@ -57,10 +57,7 @@ pub struct Remembered {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Gap {
     /// The same journal was rolled back.
-    WentBack {
-        from: u64,
-        to: u64,
-    },
+    WentBack { from: u64, to: u64 },
     /// Peers remember another journal.
     Another {
         /// The last group that they remember.

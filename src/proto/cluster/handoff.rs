@@ -40,11 +40,7 @@ pub enum Effect<P> {
         after: Option<P>,
     },
     /// Ask for the next page of digests.
-    AskDigests {
-        from: NodeId,
-        question: u64,
-        after: Option<P>,
-    },
+    AskDigests { from: NodeId, question: u64, after: Option<P> },
     /// Ask for these objects, whose digests differ.
     AskThese {
         from: NodeId,

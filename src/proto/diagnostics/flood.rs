@@ -27,7 +27,9 @@ struct Bucket {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The line is logged. The caller reports `dropped` earlier lines.
-    Taken { dropped: u64 },
+    Taken {
+        dropped: u64,
+    },
     Dropped,
 }
 

@@ -19,9 +19,7 @@ pub enum KeyError {
     #[error("the key is empty; a key has 1 to {KEY_BYTES_MAX} bytes")]
     Empty,
     #[error("the key has {len} bytes; a key has 1 to {KEY_BYTES_MAX}")]
-    TooLong {
-        len: usize,
-    },
+    TooLong { len: usize },
     #[error(
         "a bucket's name has 1 to {BUCKET_NAME_BYTES_MAX} characters a-z 0-9 . _ - and begins with a letter or digit"
     )]

@@ -54,9 +54,7 @@ pub enum NotSubmitted {
     Busy,
     /// The record exceeds the size of a group or of a segment.
     #[error("the record has {len} bytes, more than this journal takes")]
-    TooLarge {
-        len: usize,
-    },
+    TooLarge { len: usize },
     /// Closing or poisoned.
     #[error("the journal is closed")]
     Closed,

@@ -18,15 +18,10 @@ const REMOVAL: u8 = 4;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Record<'a> {
-    Object {
-        key: &'a [u8],
-        object: &'a [u8],
-    },
+    Object { key: &'a [u8], object: &'a [u8] },
     Incarnation(Incarnation),
     Barrier,
-    Removal {
-        key: &'a [u8],
-    },
+    Removal { key: &'a [u8] },
 }
 
 impl Record<'_> {
