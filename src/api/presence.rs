@@ -11,7 +11,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::{describe, schema};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_base::{time, units};
+use ringfort_base::units;
 use ringfort_features::presence::view::{Listing, Present};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;

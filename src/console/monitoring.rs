@@ -3,8 +3,8 @@
 use askama::Template;
 use axum::extract::State;
 
+use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{page, show};
 use ringfort_admin::access::refusals::table::RefusalsView;
 use ringfort_diagnostics::availability::AvailabilityView;
 use ringfort_node::Node;

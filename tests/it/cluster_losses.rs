@@ -49,7 +49,7 @@ impl Writer {
                 let value = format!("value {number} of {name}");
                 let at = &clients[number % clients.len()];
                 let path = format!("/v1/kv/t/{key}");
-                let sent = at.send(hyper::Method::PUT, &path, &[], ringfort::cli::client::full(value.clone())).await;
+                let sent = at.send(hyper::Method::PUT, &path, &[], ringfort::net::client::full(value.clone())).await;
                 if sent.is_ok_and(|answer| answer.head.status == 200) {
                     acked.lock().unwrap().insert(key, value);
                 }
@@ -114,7 +114,7 @@ pub fn damage(how: &str, data: &Path, kept: &Path) {
 }
 
 async fn get(client: &Client, path: &str) -> Option<Value> {
-    let answer = client.send(hyper::Method::GET, path, &[], ringfort::cli::client::full("")).await.ok()?;
+    let answer = client.send(hyper::Method::GET, path, &[], ringfort::net::client::full("")).await.ok()?;
     let reply = crate::support::Reply::read(answer).await;
     (reply.status == 200).then(|| reply.json())
 }

@@ -255,7 +255,7 @@ async fn ends_by_its_disk(cluster: &Cluster, disk: &Failing) {
     let client = cluster.client(VICTIM);
     let pid = cluster.pid(VICTIM).as_raw_nonzero().get();
     eventually("it ends", async || {
-        let _fails = client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::cli::client::full("x")).await;
+        let _fails = client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::net::client::full("x")).await;
         (!wire::is_alive(pid)).then_some(())
     })
     .await;
@@ -472,7 +472,7 @@ async fn a_file_system_that_is_frozen_is_told_as_a_disk_that_does_not_answer_whi
     let frozen = disk.freeze();
     let client = cluster.client(VICTIM);
     let write = tokio::spawn(async move {
-        let _hangs = client.send(hyper::Method::PUT, "/v1/kv/t/k", &[], ringfort::cli::client::full("x")).await;
+        let _hangs = client.send(hyper::Method::PUT, "/v1/kv/t/k", &[], ringfort::net::client::full("x")).await;
     });
     let told = eventually("another one tells it", async || {
         let all = call(&cluster.client(0), "GET", "/v1/alarms", &[], "").await.json();

@@ -68,7 +68,7 @@ fn row(name: &str) -> Row {
 /// What is told of it, or what is missing.
 async fn is_told(row: &Row, client: &Client, since: &str, about: Option<u64>) -> Result<String, String> {
     let get = async |path: &str| -> Value {
-        match client.send(hyper::Method::GET, path, &[], ringfort::cli::client::full("")).await {
+        match client.send(hyper::Method::GET, path, &[], ringfort::net::client::full("")).await {
             Ok(answer) => Reply::read(answer).await.json(),
             Err(_) => Value::Null,
         }
@@ -165,7 +165,7 @@ async fn at_rest(cluster: &Cluster) {
         eventually("it is tried again", async || {
             rescue::wake(&cluster.data(node)).await;
             let client = cluster.client(node);
-            let ready = client.send(hyper::Method::GET, "/readyz", &[], ringfort::cli::client::full("")).await;
+            let ready = client.send(hyper::Method::GET, "/readyz", &[], ringfort::net::client::full("")).await;
             ready.is_ok_and(|answer| answer.head.status == 200).then_some(())
         })
         .await;
@@ -264,7 +264,7 @@ async fn processes_that_fail_are_named_with_their_cause() {
                 strace = Some(crashes::fail_syncs(pid));
                 let victim = cluster.client(VICTIM);
                 eventually("a write meets the fault", async || {
-                    let full = ringfort::cli::client::full("x");
+                    let full = ringfort::net::client::full("x");
                     victim.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], full).await.is_err().then_some(())
                 })
                 .await;
@@ -379,7 +379,7 @@ async fn a_slow_disk_is_named() {
         let mut key = 0;
         while !*stopped.borrow() {
             key += 1;
-            let full = ringfort::cli::client::full("x");
+            let full = ringfort::net::client::full("x");
             let _slow = writer.send(hyper::Method::PUT, &format!("/v1/kv/t/{key}"), &[], full).await;
         }
     });

@@ -212,7 +212,7 @@ impl Reply {
         while let Some(piece) = answer.piece().await.map_err(|failure| failure.message).unwrap() {
             body.extend_from_slice(&piece);
         }
-        Self { status: answer.head.status.as_u16(), headers: answer.head.headers, body }
+        Self { status: answer.head.status.as_u16(), headers: answer.head.headers.clone(), body }
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {

@@ -371,7 +371,6 @@ pub async fn invite(State(node): State<Node>, visit: Visit, request: Request) ->
 mod tests {
     use super::{TIMES, ranges};
     use crate::{members, ring};
-    use ringfort_base::time;
 
     #[test]
     fn every_time_that_is_offered_is_one() {

@@ -129,7 +129,7 @@ impl Device {
         if answer.header("connection") != Some("close") {
             self.connections.insert(node, connection);
         }
-        Ok(Reply { status: answer.head.status.as_u16(), headers: answer.head.headers, body })
+        Ok(Reply { status: answer.head.status.as_u16(), headers: answer.head.headers.clone(), body })
     }
 
     /// Asks once.
