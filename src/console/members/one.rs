@@ -376,7 +376,7 @@ mod tests {
     fn every_time_that_is_offered_is_one() {
         let offered = TIMES.iter().chain(&members::LIFETIMES).chain(&ring::PAUSES).map(|(time, _)| *time);
         for time in offered.filter(|time| !time.is_empty()) {
-            assert!(units::parse_duration_ms(time).is_ok(), "{time}");
+            assert!(ringfort_base::units::parse_duration_ms(time).is_ok(), "{time}");
         }
     }
 
