@@ -14,7 +14,7 @@ use ringfort_base::redact::Redacted;
 
 const VERSION: u8 = 1;
 const MAC_BYTES: usize = 16;
-/// One actor takes about 30 bytes. An object with hundreds of actors is folded long before this limit.
+/// Room for some hundreds of actors. Each start of a node that writes the key adds one, and nothing removes any.
 const TOKEN_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
