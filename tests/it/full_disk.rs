@@ -365,16 +365,17 @@ async fn without_room_for_more_files_writes_are_refused_as_without_bytes_and_the
     for key in &keys {
         assert_eq!(wire.put("k", key).await.unwrap().0, 200);
     }
-    disk.fill_with_files();
     let mut cause = String::new();
-    wire::until("the alarm is raised", async || {
+    // The alarm may first have a count from the time while the disk filled, and the node frees files of its own.
+    wire::until("the alarm says that no file is left", async || {
+        disk.fill_with_files();
         let status = node.status().await;
         let found = status["alarms"].as_array().unwrap().iter().find(|alarm| alarm["code"] == "disk_full").cloned();
         cause = found.iter().map(|alarm| alarm["cause"].as_str().unwrap()).collect();
-        found.is_some()
+        cause.contains("no room for more files (inodes): 0 are left")
     })
     .await;
-    assert!(cause.contains("no room for more files (inodes): 0 are left") && cause.contains("small files"), "{cause}");
+    assert!(cause.contains("small files"), "{cause}");
     let gone = keys.pop().unwrap();
     let removed = Command::new(BINARY).args(["kv", "rm", "k", &gone]).env("RINGFORT_DATA", &data).output().unwrap();
     assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
