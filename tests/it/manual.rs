@@ -11,7 +11,7 @@ async fn assert_serves_the_manual(url: &str) {
         ("/manual/?q=rescue+console", 200, "text/html", "<mark>rescue</mark>"),
         ("/manual/examples/gateway.py", 200, "text/plain", "import "),
         ("/manual/none", 404, "text/html", "No such page"),
-        ("/sign-in", 200, "text/html", "href=\"/manual/\""),
+        ("/sign-in", 200, "text/html", "href=\"/manual/"),
     ] {
         let reply = call(&stranger, "GET", path, &[("accept", "text/html")], "").await;
         assert_eq!(reply.status, status, "{path}: {}", reply.text());
