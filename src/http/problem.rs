@@ -15,7 +15,7 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::tasks::TaskError;
 use ringfort_runtime::error::NodeError;
 
-/// The code of [`in_rescue`](crate::rescue::in_rescue).
+/// The code with which the rescue console refuses devices.
 pub(crate) const IN_RESCUE: &str = "rescue";
 
 /// The code of [`NodeError::Busy`].
