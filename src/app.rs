@@ -15,7 +15,6 @@ use ringfort_admin::update::machine;
 use ringfort_api::routes;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{PanicRecord, Stage};
-use ringfort_base::limits::RUNTIME_BEAT;
 use ringfort_base::{allocator, exit, file_size, flight, memory, pulse, time};
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
@@ -36,6 +35,7 @@ use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 use ringfort_store::journal::writer::OnPoison;
 
+mod heartbeat;
 mod launch;
 mod preflight;
 mod reload;
@@ -190,16 +190,6 @@ fn crash_sender_process(data: &Path) -> Result<u8, Failure> {
     Ok(runtime.block_on(crash_sender::run(data)).code())
 }
 
-/// The runtime's heartbeat, for the supervisor's watchdog.
-async fn beat() {
-    let mut tick = tokio::time::interval(RUNTIME_BEAT);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tick.tick().await;
-        flight::beat_runtime();
-    }
-}
-
 /// What must be fixed about an error before a restart can help.
 fn mend_first(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
@@ -288,8 +278,7 @@ async fn serve(
     logs: &Logs,
     panics: mpsc::Receiver<PanicRecord>,
 ) -> Result<Exit, Failure> {
-    pulse::begin().map_err(|error| Failure::io("starting a thread", &error))?;
-    worker::spawn("beat", beat());
+    pulse::begin().and_then(|()| heartbeat::begin()).map_err(|error| Failure::io("starting a thread", &error))?;
     // Listen before anything is opened, so that a signal during a long replay causes a clean stop after it.
     let mut signals = Signals::listen()?;
     let options = options(place, config)?;

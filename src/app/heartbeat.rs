@@ -1,0 +1,40 @@
+//! The runtime's heartbeat, for the supervisor's watchdog.
+
+use std::{io, thread};
+
+use ringfort_base::flight;
+use ringfort_base::limits::RUNTIME_BEAT;
+
+/// A timer would not do. While the thread that last served tokio's timers and sockets is in a long poll, the idle ones
+/// sleep on, and that would look like a deadlock. A task from outside wakes one of them, which then takes over.
+pub(super) fn begin() -> io::Result<()> {
+    let runtime = tokio::runtime::Handle::current();
+    let beat = move || {
+        loop {
+            runtime.spawn(async { flight::beat_runtime() });
+            thread::park_timeout(RUNTIME_BEAT);
+        }
+    };
+    thread::Builder::new().name("beat".to_owned()).spawn(beat).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use ringfort_runtime::worker;
+    use tokio::time::sleep;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn timers_go_on_while_one_thread_is_blocked() {
+        super::begin().unwrap();
+        let (release, released) = std::sync::mpsc::sync_channel(1);
+        let blocked = worker::spawn("blocked", async move {
+            sleep(Duration::from_millis(100)).await;
+            released.recv_timeout(Duration::from_secs(30))
+        });
+        sleep(Duration::from_millis(400)).await;
+        release.send(()).unwrap();
+        blocked.await.unwrap().unwrap();
+    }
+}
