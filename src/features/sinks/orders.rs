@@ -198,7 +198,12 @@ impl SinkService {
         let add = |all: Affected, one: Affected| async move {
             Ok(Affected { events: all.events + one.events, gone: all.gone + one.gone })
         };
-        stream::iter(chosen).map(amend).buffer_unordered(AT_ONCE).try_fold(Affected::default(), add).await
+        let affected =
+            stream::iter(chosen).map(amend).buffer_unordered(AT_ONCE).try_fold(Affected::default(), add).await;
+        // This makes the senders read the order now. By themselves they do so once a second, and would still send a
+        // parked event until then.
+        self.ask_all(SinkRequest::Status).await;
+        affected
     }
 
     /// Those of these entries that the log holds. An outcome for an invented id would show in the balance.

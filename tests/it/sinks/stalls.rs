@@ -84,6 +84,19 @@ async fn an_event_that_breaks_the_receiver_holds_up_no_other_and_an_operator_par
 }
 
 #[tokio::test]
+async fn an_event_is_not_sent_just_after_an_operator_has_parked_it() {
+    let shop = Shop::start().await;
+    put_many(&shop.client, 0..2).await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    // From now on the sender has the progress of both events in memory.
+    let first = next(&shop.client, "queue", "&limit=1").await;
+    post(&shop.client, "queue/done", json!({ "batch": first["batch"] })).await;
+    let waiting = get(&shop.client, "sinks/queue/waiting").await;
+    assert_eq!(post(&shop.client, "queue/park", json!({ "ids": [id(&waiting["waiting"][0])] })).await["events"], 1);
+    assert_eq!(post(&shop.client, "queue/next?wait=0s", Value::Null).await["events"], json!([]));
+}
+
+#[tokio::test]
 async fn a_resent_event_that_is_rejected_is_parked() {
     let shop = Shop::start().await;
     put(&shop.client, "k", json!(1)).await;
