@@ -25,6 +25,7 @@ use ringfort_proto::control::part::Pause;
 use ringfort_proto::control::{Command, Refused};
 use ringfort_proto::kv::bucket::OutOfRange;
 use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Stamp;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::View;
@@ -117,6 +118,8 @@ pub struct Handoff {
     /// Bytes of objects received since the start.
     handed_off: AtomicU64,
     pace: Mutex<Pace>,
+    /// Merged partitions that are not yet in the marks, each with the version of its owner list and its purged stamp.
+    merged: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
 }
 
 impl Handoff {
@@ -131,6 +134,7 @@ impl Handoff {
             durability,
             handed_off: AtomicU64::default(),
             pace: Mutex::default(),
+            merged: Mutex::default(),
         }
     }
 

@@ -149,12 +149,17 @@ impl Transfer {
                 }
             }
         }
+        // Writing the marks takes two syncs. Other pulls go on meanwhile, and the next write notes all that have ended.
+        drop(turn);
         let partition = self.partition;
-        let since = sources.since;
         let purged = self.handoff.store.purged(partition);
+        self.handoff.merged.lock().push((partition, sources.since, purged));
+        let handoff = Arc::clone(&self.handoff);
         let noted = self.handoff.cluster.change_marks(move |marks| {
-            marks.synced.insert(partition, since);
-            marks.purged.extend(purged.map(|stamp| (partition, stamp)));
+            for (partition, since, purged) in handoff.merged.lock().drain(..) {
+                marks.synced.insert(partition, since);
+                marks.purged.extend(purged.map(|stamp| (partition, stamp)));
+            }
         });
         if let Err(error) = noted.await {
             tracing::warn!(%partition, %error, "a merged partition could not be noted; it is merged again");
