@@ -306,8 +306,9 @@ fn of_losses(documents: &Documents) -> Vec<Finding> {
         ..Finding::default()
     });
     // Damage that a machine repairs from its own second copy is not in the timeline.
-    let is_damage =
-        |line: &&Value| text(line, "/target") == "ringfort::node::open" && text(line, "/message").contains("damaged");
+    let is_damage = |line: &&Value| {
+        text(line, "/target").starts_with("ringfort::node::open") && text(line, "/message").contains("damaged")
+    };
     let mended = list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_MAX).map(|line| Finding {
         cause: format!("{} found damage on its disk: {}", text(line, "/name"), text(line, "/message")),
         since: text(line, "/at"),
