@@ -2,18 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use ringfort::cli::client::Client;
 use ringfort::net::client::full;
 use serde_json::{Value, json};
 
 use super::{definition, device, factory, set_up};
-use crate::support::{Node, call, send};
+use crate::support::{Node, PATIENCE, call, send};
 use crate::tasks::ask;
 
 const LOOPS: u64 = 150;
+/// Rounds of the others that begin after the device was first refused.
+const ROUNDS_AT_THE_LIMIT: u32 = 5;
 const MIB: u64 = 1 << 20;
 
 /// The disk cannot compress it.
@@ -64,21 +67,18 @@ fn requests(id: &str, number: u64) -> Vec<Request> {
 }
 
 /// Counts the statuses. It holds its latest streams and large answers open, and reads none of them.
-async fn loop_until(device: Client, first: u64, end: Instant) -> BTreeMap<u16, u64> {
-    let mut statuses = BTreeMap::new();
+async fn keep_asking(device: Client, first: u64, statuses: Arc<Mutex<BTreeMap<u16, u64>>>) {
     let mut unread = std::collections::VecDeque::new();
     for number in (first..).step_by(usize::try_from(LOOPS).unwrap()) {
         let mut all = requests("greedy", number);
         let (method, path, headers, body) = all.swap_remove(usize::try_from(number).unwrap() % all.len());
         let sent = device.send(method.parse().unwrap(), &path, &headers, full(body));
-        let Ok(answer) = tokio::time::timeout_at(end.into(), sent).await else { break };
         // The node may close the connection while a refused body is on its way.
-        let Ok(answer) = answer else { continue };
-        *statuses.entry(answer.head.status.as_u16()).or_default() += 1;
+        let Ok(answer) = sent.await else { continue };
+        *statuses.lock().entry(answer.head.status.as_u16()).or_default() += 1;
         unread.push_front(answer);
         unread.truncate(2);
     }
-    statuses
 }
 
 /// What an ordinary device and a gateway do. Returns the requests that did not succeed.
@@ -149,16 +149,19 @@ async fn a_device_in_a_loop_over_all_its_routes_stops_nobody() {
     let gateway = node.client("gateway", &["data"]).await;
     let pid = node.status().await["worker_pid"].take();
 
+    let greedy = device(&node, &factory, "greedy").await;
+    let statuses = Arc::default();
+    let loops: Vec<_> =
+        (0..LOOPS).map(|first| tokio::spawn(keep_asking(greedy.clone(), first, Arc::clone(&statuses)))).collect();
     let began = Instant::now();
-    let end = began + Duration::from_secs(seconds);
-    let mut loops = Vec::new();
-    for first in 0..LOOPS {
-        loops.push(tokio::spawn(loop_until(device(&node, &factory, "greedy").await, first, end)));
-    }
     let mut life = Value::Null;
     let mut samples = BTreeMap::new();
     let mut rounds = 0;
-    while Instant::now() < end {
+    let mut rounds_at_the_limit = 0;
+    while rounds_at_the_limit < ROUNDS_AT_THE_LIMIT || began.elapsed().as_secs() < seconds {
+        let was_refused = statuses.lock().contains_key(&429);
+        assert!(was_refused || began.elapsed() < PATIENCE * 2, "the device is never refused: {statuses:?}");
+        rounds_at_the_limit += u32::from(was_refused);
         rounds += 1;
         let id = format!("m{rounds}");
         assert_eq!(round(&device(&node, &factory, &id).await, &id, &gateway, &mut life).await, [""; 0]);
@@ -166,10 +169,11 @@ async fn a_device_in_a_loop_over_all_its_routes_stops_nobody() {
         samples.insert(sixth.min(5), (memory_mib(&pid), bytes_on_disk(&node.data) / MIB));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let mut statuses = BTreeMap::<u16, u64>::new();
     for one in loops {
-        one.await.unwrap().into_iter().for_each(|(status, count)| *statuses.entry(status).or_default() += count);
+        one.abort();
+        assert!(one.await.unwrap_err().is_cancelled());
     }
+    let statuses = statuses.lock();
     eprintln!(
         "{rounds} rounds of others; the device got {statuses:?}; MiB of memory and disk by sixth of the run: {samples:?}"
     );
