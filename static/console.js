@@ -265,17 +265,49 @@
   };
   document.addEventListener("click", (event) => { if (event.target.closest("#follow")) followKeys(!follow.stream); });
   document.addEventListener("htmx:pushedIntoHistory", () => { if (follow.stream) followKeys(true); });
-  // What is open stays open and what has the focus keeps it when a piece of the page is replaced under it.
+  // When a piece of the page is replaced, what is open stays open, and fields keep their input and the focus.
   const kept = new Map();
+  const edited = new WeakSet();
+  document.addEventListener("input", (event) => edited.add(event.target));
+  const fieldsOf = (root) => [...root.querySelectorAll("form :is(input, select, textarea)")];
+  // Hidden values count, so that a confirmation of one plan is not carried over to the next.
+  const identity = (field) => JSON.stringify([
+    field.form.getAttribute("action"), field.name, field.matches("[type=checkbox], [type=radio]") && field.value,
+    [...field.form.querySelectorAll("[type=hidden]")].map((hidden) => hidden.value),
+  ]);
+  const postponed = new Map();
   document.addEventListener("htmx:sseBeforeMessage", (event) => {
+    clearTimeout(postponed.get(event.target));
+    // A click is lost if its button is replaced between press and release.
+    if (event.target.matches(":active")) {
+      const { target: stream, type, data } = event.detail;
+      postponed.set(event.target, setTimeout(() => stream.dispatchEvent(new MessageEvent(type, { data })), 100));
+      event.preventDefault();
+      return;
+    }
+    const active = document.activeElement;
+    const inUse = fieldsOf(event.target).filter((field) => edited.has(field) || field === active);
+    const fields = new Map(inUse.map((field) => [identity(field), field]));
     const focus = event.target.contains(document.activeElement) ? document.activeElement.closest("[id]") : null;
     const open = [...event.target.querySelectorAll("details[open][id]")].map((details) => details.id);
-    kept.set(event.target, { open, focus: focus && focus.id, verdict: $("verdict") && $("verdict").textContent });
+    kept.set(event.target, { open, fields, active, focus: focus && focus.id, verdict: $("verdict") && $("verdict").textContent });
   });
   document.addEventListener("htmx:sseMessage", (event) => {
-    const { open, focus, verdict } = kept.get(event.target) || { open: [] };
+    const { open, fields, active, focus, verdict } = kept.get(event.target) || { open: [] };
     open.forEach((id) => { if ($(id)) $(id).open = true; });
-    if (focus && $(focus)) ($(focus).matches("details") ? $(focus).firstElementChild : $(focus)).focus();
+    if (focus && $(focus)) ($(focus).matches("details") ? $(focus).firstElementChild : $(focus)).focus({ preventScroll: true });
+    for (const fresh of fieldsOf(event.target)) {
+      const old = fields?.get(identity(fresh));
+      if (!old) continue;
+      // The old element has the caret too. A list gets the new choices.
+      if (old.options) {
+        const chosen = [...fresh.options].some((option) => option.value === old.value) ? old.value : fresh.value;
+        old.replaceChildren(...fresh.children);
+        old.value = chosen;
+      }
+      fresh.replaceWith(old);
+      if (old === active) old.focus({ preventScroll: true });
+    }
     if (verdict && $("verdict") && $("verdict").textContent !== verdict) $("announce").textContent = $("verdict").textContent;
     wake(event.target);
     tell();

@@ -204,6 +204,35 @@ async fn a_cluster_in_trouble_is_legible_with_three_and_with_nine_machines_and_e
     inspector.done("cluster");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_live_update_loses_neither_input_nor_a_click() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), "n1", None).await;
+    let browser = Browser::start().await;
+    sign_in(&browser, &node).await;
+    browser.go(&format!("{}/ring", node.url().await)).await;
+    // The last key moves the caret to the left.
+    browser.fill("#p", "17\u{e012}").await;
+    order(&node, "/v1/ring/pause", json!({ "reason": "the first update", "for": "1h" })).await;
+    browser.shows("the first update").await;
+    browser.keys("2").await;
+    assert_eq!(browser.run("return document.getElementById('p').value", &[]).await, "127");
+
+    let script = "addEventListener('htmx:sseBeforeMessage', (event) => { window.came ||= event.detail.data.includes('the second update') });\
+        const button = document.getElementById('p').form.querySelector('button');\
+        button.scrollIntoView({ block: 'center', behavior: 'instant' });\
+        const box = button.getBoundingClientRect();\
+        return [box.x + box.width / 2, box.y + box.height / 2]";
+    let at = browser.run(script, &[]).await;
+    let mouse = |kind| json!({ "type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1 });
+    browser.cdp("Input.dispatchMouseEvent", mouse("mousePressed")).await;
+    order(&node, "/v1/ring/pause", json!({ "reason": "the second update", "for": "1h" })).await;
+    browser.until("the second update", "return window.came").await;
+    browser.cdp("Input.dispatchMouseEvent", mouse("mouseReleased")).await;
+    browser.until("the click", "return location.search === '?p=127'").await;
+    assert_eq!(browser.complaints().await, Vec::<String>::new());
+}
+
 /// Types a command on a machine that is called n and its number, with a network of its own. Ports and the address for
 /// other nodes are what they are where nobody says anything.
 async fn type_on(machines: &Machines, number: usize, dir: &Path, words: &[&str]) -> Node {
