@@ -24,7 +24,7 @@ use crate::support::PATIENCE;
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// No sandbox, because tests run as root in places without user namespaces; nothing that calls home.
-const FLAGS: [&str; 11] = [
+const FLAGS: [&str; 13] = [
     "--headless=new",
     "--no-sandbox",
     "--disable-gpu",
@@ -36,6 +36,10 @@ const FLAGS: [&str; 11] = [
     "--disable-sync",
     "--disable-default-apps",
     "--hide-scrollbars",
+    // These save processor time: no emulated GPU, no pages for the browser's own toolbar, no spare or cached renderers.
+    "--disable-software-rasterizer",
+    "--disable-features=BackForwardCache,RenderDocument,SpareRendererForSitePerProcess,WebUIOmniboxPopup,\
+     WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton",
 ];
 
 /// Remembers what a page's policy stopped and what its script threw, from before its first line.
@@ -256,11 +260,15 @@ impl Browser {
     /// Clicks the middle of an element, as a person would: what covers it is a failure. See [`Self::element`].
     pub async fn click(&self, css: &str) {
         self.clicks.set(self.clicks.get() + 1);
+        self.act_on(css, "click", json!({})).await;
+    }
+
+    async fn act_on(&self, css: &str, action: &str, body: Value) {
         loop {
             let element = self.element(css).await;
-            let path = format!("/session/{}/element/{element}/click", self.session);
-            let (failed, value) = self.try_request(Method::POST, &path, &json!({})).await;
-            // A live piece was replaced in between: the same is there again, and a person would click that.
+            let path = format!("/session/{}/element/{element}/{action}", self.session);
+            let (failed, value) = self.try_request(Method::POST, &path, &body).await;
+            // A live piece was replaced in between: the same is there again, and a person would use that.
             if !failed || value["error"] != "stale element reference" {
                 assert!(!failed, "{css}: {} {}", value["error"], value["message"]);
                 return;
@@ -275,9 +283,8 @@ impl Browser {
 
     /// Replaces what is in a field.
     pub async fn fill(&self, css: &str, text: &str) {
-        let element = self.element(css).await;
-        self.post(&format!("element/{element}/clear"), json!({})).await;
-        self.post(&format!("element/{element}/value"), json!({ "text": text })).await;
+        self.act_on(css, "clear", json!({})).await;
+        self.act_on(css, "value", json!({ "text": text })).await;
     }
 
     /// Chooses a file in a field for files.
@@ -315,7 +322,8 @@ impl Browser {
 
     /// Keeps a picture of the whole page as an artefact.
     pub async fn shot(&self, name: &str) -> PathBuf {
-        let taken = self.cdp("Page.captureScreenshot", json!({ "format": "png", "captureBeyondViewport": true })).await;
+        let wish = json!({ "format": "png", "captureBeyondViewport": true, "optimizeForSpeed": true });
+        let taken = self.cdp("Page.captureScreenshot", wish).await;
         let png = codec::from_base64(taken["data"].as_str().unwrap()).unwrap();
         let path = artefacts().join(format!("{name}.png"));
         std::fs::write(&path, png).unwrap();

@@ -155,7 +155,8 @@ impl Inspector {
 
     async fn audit(&mut self, browser: &Browser, view: &str) {
         if browser.run("return typeof axe", &[]).await == "undefined" {
-            browser.run(&self.axe, &[]).await;
+            // Through WebDriver so large a script costs half as much again.
+            browser.cdp("Runtime.evaluate", serde_json::json!({ "expression": self.axe })).await;
         }
         let found = browser.run_async(AXE).await;
         for violation in found.as_array().expect("axe answers with a list") {
