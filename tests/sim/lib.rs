@@ -30,4 +30,5 @@ pub use campaign::{LOG_MUTANTS, MAP_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS};
 pub use check::Promise;
 pub use faults::Fault;
 pub use ringfort_proto::mutant::Mutant;
+pub use world::stalls::Stall;
 pub use world::{Plan, Report, run};

@@ -5,13 +5,13 @@ use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
 };
-use ringfort_sim::{MAP_MUTANTS, SITE_MUTANTS, sites};
+use ringfort_sim::{MAP_MUTANTS, SITE_MUTANTS, Stall, sites};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
-/// Caught by few of thousands of seeds, as they take a slow disk and a lagging view at the very same moment: looked for by
-/// hand (docs/internals/adr/0017-simulator.md).
-const RARE: [Mutant; 2] = [Mutant::CountWhatCameTooLate, Mutant::SyncedBeforeItIsDurable];
+/// Drawn faults hardly ever catch these, so each has a scenario.
+const RARE: [(Mutant, Stall); 2] =
+    [(Mutant::CountWhatCameTooLate, Stall::OldOwners), (Mutant::SyncedBeforeItIsDurable, Stall::NewOwners)];
 
 #[test]
 fn no_seed_breaks_a_promise() {
@@ -109,12 +109,26 @@ fn every_mutant_is_caught() {
         | Mutant::PurgeARemovedCounter
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
-    for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {
+    for mutant in ALL_MUTANTS.into_iter().filter(|mutant| RARE.iter().all(|(rare, _)| rare != mutant)) {
         let campaign = Campaign::against(0, MUTANT_SEEDS, Some(mutant), None, Some(broken(mutant)));
         let Some((seed, report)) = &campaign.violation else {
             panic!("{mutant:?} lived through {MUTANT_SEEDS} seeds");
         };
         println!("{mutant:?} is caught by seed {seed}: {}", report.in_words());
+    }
+}
+
+#[test]
+fn every_mutant_that_needs_a_stalled_journal_is_caught() {
+    for (mutant, stall) in RARE {
+        let is_caught = |seed| {
+            let shipped = stall.run(Plan { seed, ..Plan::default() });
+            assert!(shipped.violation.is_none(), "{stall:?}, seed {seed}: {}", shipped.in_words());
+            let plan = Plan { seed, mutant: Some(mutant), looks_for: Some(Promise::Durable), ..Plan::default() };
+            stall.run(plan).violation.is_some()
+        };
+        let seed = (0..MUTANT_SEEDS).position(is_caught).unwrap_or_else(|| panic!("{mutant:?} is not caught"));
+        println!("{mutant:?} is caught by seed {seed}");
     }
 }
 

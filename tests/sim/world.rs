@@ -131,6 +131,8 @@ pub struct World {
     has_sinks: bool,
     is_strong: bool,
     has_maps: bool,
+    /// Takes the place of all drawn faults.
+    stall: Option<stalls::Stall>,
     balances: balances::Balances,
     /// What each device asks of a strong key now.
     wishes: BTreeMap<usize, strong::Wish>,
@@ -143,13 +145,17 @@ mod caches;
 mod devices;
 mod rest;
 mod sinks;
+pub mod stalls;
 pub mod strong;
 mod vanish;
 
 /// Runs a world to its end.
 pub fn run(plan: &Plan) -> Report {
     Mutant::switch(plan.mutant);
-    let mut world = World::new(plan);
+    run_world(World::new(plan), plan)
+}
+
+fn run_world(mut world: World, plan: &Plan) -> Report {
     world.io.looks_for = plan.looks_for;
     world.begin();
     while !world.ended
@@ -248,6 +254,7 @@ impl World {
             has_sinks: plan.sinks,
             is_strong: plan.strong,
             has_maps: plan.maps,
+            stall: None,
             balances: balances::Balances::default(),
             wishes: BTreeMap::new(),
             last_seen: BTreeMap::new(),
@@ -434,6 +441,9 @@ impl World {
     }
 
     fn nemesis(&mut self) {
+        if let Some(stall) = self.stall {
+            return self.move_during(stall);
+        }
         if self.calm || self.io.faults.enabled().is_empty() {
             return;
         }
