@@ -142,13 +142,19 @@ async fn a_flood_of_other_changes_leaves_those_of_users_and_says_what_it_pushed_
     let mut node = start(&dir).await;
     let user = json!({ "password": "tall ships at dawn", "scopes": ["admin"] }).to_string();
     assert_eq!(call(&node.owner(), "PUT", "/v1/users/ann", &[], user).await.status, 201);
-    let mut flood = node.client("flood", &["data"]).await.open().await.map_err(|failure| failure.message).unwrap();
-    for round in 0..AUDIT_ENTRIES_MAX + 100 {
-        let definition = json!({ "w": round % 2 + 1 }).to_string();
-        let sent = flood.send(Method::PUT, "/v1/buckets/b", &[], full(definition)).await;
-        let reply = Reply::read(sent.map_err(|failure| failure.message).unwrap()).await;
-        assert!(reply.status < 300, "{reply:?}");
-    }
+    let client = node.client("flood", &["data"]).await;
+    // Changes that come together share the work that follows each one.
+    let writers = 10;
+    let change_often = async |bucket| {
+        let mut flood = client.open().await.map_err(|failure| failure.message).unwrap();
+        for round in 0..(AUDIT_ENTRIES_MAX + 100) / writers {
+            let definition = json!({ "w": round % 2 + 1 }).to_string();
+            let sent = flood.send(Method::PUT, &format!("/v1/buckets/b{bucket}"), &[], full(definition)).await;
+            let reply = Reply::read(sent.map_err(|failure| failure.message).unwrap()).await;
+            assert!(reply.status < 300, "{reply:?}");
+        }
+    };
+    futures_util::future::join_all((0..writers).map(change_often)).await;
     let pages = async |node: &Node| {
         let page = async |path| call(&node.owner(), "GET", path, &[], "").await;
         let all = page("/v1/audit").await.json();
