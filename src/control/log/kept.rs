@@ -101,6 +101,9 @@ impl LogCache {
     /// Records a group that became durable.
     pub fn group_ended(&mut self, last: Sequence, behind: Position) {
         if let Some(begins) = self.next.replace(behind) {
+            // These positions decide which segments are removed.
+            assert!(begins.group < behind.group, "groups end in their order");
+            assert!(self.groups.back().is_none_or(|(before, _)| *before <= last), "sequences never go back");
             self.groups.push_back((last, begins));
         }
     }

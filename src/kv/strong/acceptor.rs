@@ -95,7 +95,10 @@ impl Acceptor {
             Step::Prepare { ballot, known } => {
                 self.store.vote(&key, floor, |held, next| match cell::promise(held, ballot, next.above) {
                     Ok(object) => {
-                        let is_known = known == Some(cell::ballots(Some(&object)).1);
+                        let (promised, accepted) = cell::ballots(Some(&object));
+                        assert!(promised >= cell::ballots(held).0, "a promise is never taken back");
+                        assert_eq!(accepted, cell::ballots(held).1, "a promise accepts nothing");
+                        let is_known = known == Some(accepted);
                         let answer =
                             if is_known { Answer::HoldsKnown } else { Answer::Holds(Some(Box::new(object.clone()))) };
                         Decision::Store(Arc::new(object), answer)

@@ -204,7 +204,7 @@ impl<D: Disk> Log<D> {
     }
 
     pub fn give_next(&mut self, segment: Segment<D::File>) {
-        debug_assert_eq!(segment.number, self.current.number + 1);
+        assert_eq!(segment.number, self.current.number + 1, "segments are numbered without a gap");
         self.next = Some(segment);
     }
 
@@ -229,6 +229,8 @@ impl<D: Disk> Log<D> {
             self.rotate()?;
         }
         let (bytes, behind) = format::encode_group(self.superblock.tag, self.at, flags, records);
+        assert_eq!(behind.group, self.at.group + 1, "groups are numbered without a gap");
+        assert_eq!(behind.segment, self.current.number, "a position names the segment that holds its group");
         assert!(behind.offset <= self.current.size, "a group fits into an empty segment");
         // Skip trailing zeros, which are already on disk. A partial write then always lacks a nonzero byte and fails
         // its checksum, so recovery cannot take it for complete.
@@ -340,6 +342,8 @@ impl<D: Disk> Log<D> {
 
     fn write_superblock(&mut self) -> Result<(), JournalError> {
         assert!(!self.unsynced, "the superblock only speaks of what is durable");
+        assert!(self.superblock.durable_group < self.at.group, "a durable group stays durable");
+        assert!(self.superblock.proven.segment <= self.current.number, "replay starts in a segment that exists");
         self.settle_debts()?;
         self.superblock.sequence += 1;
         self.superblock.durable_group = self.at.group - 1;
