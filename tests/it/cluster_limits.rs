@@ -321,8 +321,10 @@ async fn requests_above_the_limit_wait_in_line_before_they_are_refused() {
     at_rest(&cluster, 3).await;
     bucket(&cluster, "b", json!({})).await;
     let mut wires = Vec::new();
-    for _ in 0..REQUESTS_MAX + 200 {
-        wires.push(Wire::open(&cluster.urls()[0], cluster.token()).await);
+    let url = &cluster.urls()[0];
+    while wires.len() < REQUESTS_MAX + 200 {
+        // One by one takes so long on a busy machine that the node closes the first for their silence.
+        wires.extend(futures_util::future::join_all((0..50).map(|_| Wire::open(url, cluster.token()))).await);
     }
     // Each request keeps its slot while it waits for the frozen owners.
     (1..3).for_each(|node| cluster.signal(node, Signal::STOP));

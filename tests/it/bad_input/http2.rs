@@ -336,9 +336,16 @@ pub async fn refused_uploads(bench: &Bench) {
 pub async fn pings(bench: &Bench) {
     let mut line = Line::open(bench).await;
     let mut answered = 0;
+    let mut sent = 0;
     let end = loop {
-        if line.0.write_all(&frame(PING, 0, 0, b"answer!!")).await.is_err() {
-            break None;
+        if sent == answered {
+            // The limit is for ten seconds, and on a busy machine so many round trips take longer. The last pings go
+            // alone, because a connection that is closed with unread bytes loses its GOAWAY.
+            let count = if sent + 50 < H2_CONTROL_FRAMES_MAX { 50 } else { 1 };
+            if line.0.write_all(&frame(PING, 0, 0, b"answer!!").repeat(count as usize)).await.is_err() {
+                break None;
+            }
+            sent += count;
         }
         match line.next(&[PING, GOAWAY]).await {
             Some((PING, ACK)) => answered += 1,

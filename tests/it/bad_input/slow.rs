@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -10,6 +11,8 @@ use crate::support::call;
 use crate::wire::until;
 
 const EACH: usize = 1000;
+/// If they connect one by one, a busy machine cuts the first clients before the last are there.
+const AT_ONCE: usize = 50;
 
 /// Where a client stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,10 +96,13 @@ pub async fn slow_clients(bench: &Bench) {
             let mut slow = Vec::new();
             let began = Instant::now();
             let attack = async {
-                for number in 0..EACH * Stops::ALL.len() {
+                for number in (0..EACH * Stops::ALL.len()).step_by(AT_ONCE) {
                     let stops = Stops::ALL[number / EACH];
-                    let stream = connect(bench).await;
-                    slow.push((stops, tokio::spawn(dawdle(stream, stops, stops.begins(&bench.token)))));
+                    for stream in join_all((0..AT_ONCE).map(|_| connect(bench))).await {
+                        slow.push((stops, tokio::spawn(dawdle(stream, stops, stops.begins(&bench.token)))));
+                    }
+                    // The node's timeouts begin when it accepts a client, so none may wait long in the kernel's queue.
+                    call(&bench.client, "GET", "/healthz", &[], "").await;
                 }
                 eprintln!("slow clients: {} slow clients after {:.1} s", slow.len(), began.elapsed().as_secs_f32());
                 until("they are there", async || connections(bench).await > EACH * 4).await;
