@@ -6,14 +6,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::access::hasher::Hasher;
 use crate::access::session::claim::Claim;
 use crate::access::session::guard::Guard;
 use crate::access::session::link::Links;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::{checksum, codec, schema, time};
 use ringfort_cluster::invites::Invites;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::Rights;
@@ -49,14 +50,17 @@ pub enum BadToken {
 }
 
 /// A token in a list, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenView {
     pub id: u64,
     pub name: String,
     pub scopes: Vec<Scope>,
     /// The data that it reaches, such as `readings/site-7/`; empty for all.
+    #[serde(default)]
     pub only: Vec<String>,
+    #[schemars(transform = schema::time)]
     pub made: String,
+    #[schemars(transform = schema::time)]
     pub expires: Option<String>,
 }
 

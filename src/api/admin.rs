@@ -6,15 +6,19 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
-use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use ringfort_base::limits::SIGN_IN_LINK_TTL;
+use crate::parameter::{self, Form};
+use ringfort_admin::access::TokenView;
+use ringfort_admin::access::users::UserView;
+use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, SIGN_IN_LINK_TTL, TOKEN_AREAS_MAX};
 use ringfort_base::redact::Redacted;
-use ringfort_base::{listen, time};
+use ringfort_base::{listen, schema, time};
 use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -24,16 +28,19 @@ use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_runtime::caller::Caller;
 
+/// A bucket, a bucket with a prefix of keys, `document:NAME` or `sink:NAME`.
+const AREA: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
+
 /// The longest that may be asked for.
 const SIGN_IN_LINK_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/v1/tokens", Need::Admin, "All tokens, without their secrets", || {
                 routing::get(list_tokens)
             }),
-            || describe::plain(vec![(200, "All tokens, oldest first", Content::Json("Tokens"))]),
+            || describe::ok::<Tokens>("All tokens, oldest first"),
         ),
         Endpoint::new(
             Route::new("POST", "/v1/tokens", Need::Admin, "Make a token; its secret is shown once", || {
@@ -41,9 +48,7 @@ pub(crate) static ROUTES: Routes = Routes {
             }),
             || {
                 let request = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
-                let mut token = describe::made("TokenWish", "TokenMade", request);
-                token.responses.retain(|(status, ..)| *status != 200);
-                token
+                describe::made::<TokenDocument, TokenMade>(request).without(&[200])
             },
         ),
         Endpoint::new(
@@ -53,16 +58,14 @@ pub(crate) static ROUTES: Routes = Routes {
             describe::removed,
         ),
         Endpoint::new(Route::new("GET", "/v1/users", Need::Admin, "All users", || routing::get(list_users)), || {
-            describe::plain(vec![(200, "All users by name", Content::Json("Users"))])
+            describe::ok::<Users>("All users by name")
         }),
         Endpoint::new(
             Route::new("PUT", "/v1/users/{name}", Need::Admin, "Add a user or change its password", || {
                 routing::put(put_user)
             }),
             || {
-                describe::made(
-                    "UserWish",
-                    "UserMade",
+                describe::made::<UserDocument, UserMade>(
                     json!({ "password": "correct horse battery", "scopes": ["admin"] }),
                 )
             },
@@ -85,30 +88,78 @@ pub(crate) static ROUTES: Routes = Routes {
             Route::new("POST", "/v1/sign-in-links", Need::Admin, "A one-time link that signs a user in", || {
                 routing::post(make_link)
             }),
-            || {
-                let mut link = describe::made("LinkWish", "LinkMade", json!({ "user": "ann", "ttl": "10m" }));
-                link.responses.retain(|(status, ..)| *status != 200);
-                link
-            },
+            || describe::made::<LinkDocument, LinkMade>(json!({ "user": "ann", "ttl": "10m" })).without(&[200]),
         ),
         Endpoint::new(
             Route::new("GET", "/v1/claim-code", Need::Owner, "The code that makes the first user, or null", || {
                 routing::get(claim_code)
             }),
-            || describe::plain(vec![(200, "The code; null once there is a user", Content::Json("Claim"))]),
+            || describe::ok::<Claim>("The code; null once there is a user"),
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[
+        parameter::path("id", "The number or the name", Form::Text, "7"),
+        parameter::path("name", "The user", Form::NAME, "alice"),
+    ],
 };
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TokenDocument {
-    name: String,
-    scopes: Vec<Scope>,
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Tokens {
+    pub tokens: Vec<TokenView>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct TokenMade {
+    pub id: u64,
+    pub name: String,
+    pub scopes: Vec<Scope>,
     #[serde(default)]
-    only: Vec<String>,
-    ttl: Option<String>,
+    pub only: Vec<String>,
+    pub token: String,
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Users {
+    pub users: Vec<UserView>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct UserMade {
+    pub name: String,
+    pub scopes: Vec<Scope>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct LinkMade {
+    #[serde(default)]
+    pub url: String,
+    pub path: String,
+    #[schemars(transform = schema::time)]
+    pub expires: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Claim {
+    pub code: Option<String>,
+    #[serde(default)]
+    pub url: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "TokenWish")]
+pub struct TokenDocument {
+    #[schemars(transform = schema::name, extend("not" = { "pattern": "^[0-9]*$" }))]
+    pub name: String,
+    #[schemars(length(min = 1))]
+    pub scopes: Vec<Scope>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = TOKEN_AREAS_MAX), inner(pattern(AREA)))]
+    pub only: Vec<String>,
+    #[schemars(transform = schema::duration)]
+    pub ttl: Option<String>,
 }
 
 impl TokenDocument {
@@ -118,12 +169,16 @@ impl TokenDocument {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct UserDocument {
-    password: Option<String>,
-    #[serde(default, deserialize_with = "given")]
-    scopes: Option<Vec<Scope>>,
+#[schemars(rename = "UserWish")]
+pub struct UserDocument {
+    #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
+    pub password: Option<String>,
+    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<Scope>")]
+    #[schemars(length(min = 1))]
+    pub scopes: Option<Vec<Scope>>,
 }
 
 /// A member that may be missing, but is no `null`.
@@ -131,18 +186,23 @@ fn given<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Scope>>, D::Er
     Vec::deserialize(from).map(Some)
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct PasswordDocument {
-    current: String,
-    new: String,
+#[schemars(rename = "PasswordWish")]
+pub struct PasswordDocument {
+    pub current: String,
+    #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
+    pub new: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct LinkDocument {
-    user: String,
-    ttl: Option<String>,
+#[schemars(rename = "LinkWish")]
+pub struct LinkDocument {
+    #[schemars(transform = schema::name)]
+    pub user: String,
+    #[schemars(transform = schema::duration)]
+    pub ttl: Option<String>,
 }
 
 fn check_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
@@ -169,17 +229,15 @@ pub fn read_documents(bytes: &[u8]) -> Result<(), Problem> {
     token.rights().map(|_rights| ()).and(user.map(|_scopes| ()))
 }
 
-/// `GET /v1/tokens`.
-pub async fn list_tokens(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "tokens": node.access.tokens() }))).await
+pub async fn list_tokens(State(node): State<Node>) -> Json<Tokens> {
+    Json(Tokens { tokens: node.access.tokens() })
 }
 
-/// `POST /v1/tokens`.
 pub async fn add_token(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<(StatusCode, Json<Value>), Problem> {
+) -> Result<(StatusCode, Json<TokenMade>), Problem> {
     let (parts, body) = request.into_parts();
     let document: TokenDocument = body::document(&node, &parts.headers, body).await?;
     let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
@@ -188,11 +246,10 @@ pub async fn add_token(
     let only = rights.only.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (id, secret) = node.access.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
     let warnings = node.control.state().warnings_of_token(&rights);
-    let answer = json!({ "id": id, "name": document.name, "scopes": scopes, "only": only, "token": secret.reveal(), "warnings": warnings });
+    let answer = TokenMade { id, name: document.name, scopes, only, token: secret.reveal().clone(), warnings };
     Ok((StatusCode::CREATED, Json(answer)))
 }
 
-/// `DELETE /v1/tokens/{id}`.
 pub async fn remove_token(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -202,9 +259,8 @@ pub async fn remove_token(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `GET /v1/users`.
-pub async fn list_users(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "users": node.access.users() }))).await
+pub async fn list_users(State(node): State<Node>) -> Json<Users> {
+    Json(Users { users: node.access.users() })
 }
 
 /// `PUT /v1/users/{name}`. Without a password the one there is stays; a new user then signs in with links only. Without
@@ -213,7 +269,7 @@ pub async fn put_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<(StatusCode, Json<Value>), Problem> {
+) -> Result<(StatusCode, Json<UserMade>), Problem> {
     let (parts, body) = request.into_parts();
     let name = path::segment(parts.uri.path(), 2)?;
     let document: UserDocument = body::document(&node, &parts.headers, body).await?;
@@ -232,10 +288,9 @@ pub async fn put_user(
     };
     let scopes = node.control.state().users.get(&name).map(|user| user.scopes.clone()).unwrap_or_default();
     let status = if made { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(json!({ "name": name, "scopes": scopes }))))
+    Ok((status, Json(UserMade { name, scopes })))
 }
 
-/// `DELETE /v1/users/{name}`.
 pub async fn remove_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -261,12 +316,11 @@ pub async fn change_own_password(
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())
 }
 
-/// `POST /v1/sign-in-links`.
 pub async fn make_link(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<(StatusCode, Json<Value>), Problem> {
+) -> Result<(StatusCode, Json<LinkMade>), Problem> {
     let (parts, body) = request.into_parts();
     let document: LinkDocument = body::document(&node, &parts.headers, body).await?;
     let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
@@ -282,38 +336,21 @@ pub async fn make_link(
     // Whoever asks on this machine sends the link to somebody on another one.
     let better = node.addresses.first_to_open().filter(|url| listen::is_loopback(&asked) && !listen::is_loopback(url));
     let url = better.unwrap_or(asked) + &path;
-    let made = json!({ "url": url, "path": path, "expires": time::rfc3339(link.expires_ms) });
+    let made = LinkMade { url, path, expires: time::rfc3339(link.expires_ms) };
     Ok((StatusCode::CREATED, Json(made)))
 }
 
-/// `GET /v1/claim-code`.
-pub async fn claim_code(State(node): State<Node>) -> Result<Json<Value>, Problem> {
+pub async fn claim_code(State(node): State<Node>) -> Result<Json<Claim>, Problem> {
     let code = node.access.claim_code()?;
     let url = node.addresses.first_to_open().unwrap_or_default() + "/";
-    std::future::ready(Ok(Json(json!({ "code": code.as_ref().map(Redacted::reveal), "url": url })))).await
+    Ok(Json(Claim { code: code.as_ref().map(Redacted::reveal).cloned(), url }))
 }
 
 fn describe_own_password() -> Described {
     let example = json!({ "current": "correct horse battery", "new": "tall ships at dawn" });
-    let mut changed = describe::made("PasswordWish", "", example);
-    changed.responses.retain(|(status, ..)| ![200, 201, 404, 409].contains(status));
-    changed.responses.extend([
+    describe::named_change().document::<PasswordDocument>(example).without(&[404, 409]).with(&[
         (204, "Changed; all sessions have ended but a new one, whose cookie comes with this answer", Content::Nothing),
         (403, "The current password is not right, or this was not sent by a page of this node", Content::Problem),
         (429, "Too many wrong passwords; nothing was checked", Content::Problem),
-    ]);
-    changed
+    ])
 }
-
-const SCHEMAS: &str = r"
-Claim = { code: text | null, url: text }
-LinkMade = { url: text, path: text, expires: time }
-LinkWish = { user: name, ttl?: duration }
-PasswordWish = { current: text, new: password }
-TokenMade = { id: count, name: name, scopes: scopes, only: only, token: text, warnings: [text] }
-TokenWish = { name: token_name, scopes: scopes, only?: only, ttl?: duration }
-Tokens = { tokens: [{ id: count, name: name, scopes: scopes, only: only, made: time, expires: time | null }] }
-UserMade = { name: name, scopes: scopes }
-UserWish = { password?: password, scopes?: scopes }
-Users = { users: [{ name: name, scopes: scopes, made: time, password: flag, sessions: count }] }
-";

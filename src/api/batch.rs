@@ -8,25 +8,25 @@ use axum::http::StatusCode;
 use axum::{Extension, Json, routing};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use ringfort_http::{gate, refusals};
+use ringfort_http::{body, gate, query, refusals};
+use schemars::JsonSchema;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
+use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::{describe, schema};
-use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
+use ringfort_base::{codec, schema};
 use ringfort_features::fleets;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, query};
-use ringfort_kv::requests::{ReadOptions, WriteOptions};
+use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
@@ -44,7 +44,7 @@ const BATCH_ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Operations of one batch.
 pub(crate) const BATCH_OPS_MAX: usize = 1000;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
         Route::new("POST", "/v1/batch", Need::AnyValues, "Many reads and writes, each with its own answer", || {
             routing::post(batch)
@@ -53,13 +53,14 @@ pub(crate) static ROUTES: Routes = Routes {
         .touching(Touches::Each),
         describe_batch,
     )],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Batch<'a> {
     #[serde(borrow)]
+    #[schemars(with = "Vec<Op>", length(max = BATCH_OPS_MAX))]
     ops: Ops<'a>,
 }
 
@@ -111,25 +112,30 @@ impl<'de> Visitor<'de> for OpsVisitor {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "BatchOp")]
 struct Op<'a> {
     op: Kind,
     bucket: String,
     key: Option<String>,
+    #[schemars(transform = schema::base64)]
     key_b64: Option<String>,
     /// Stored byte for byte as `application/json`.
     #[serde(borrow)]
     value: Option<&'a RawValue>,
+    #[schemars(transform = schema::base64)]
     value_b64: Option<String>,
     content_type: Option<String>,
     content_encoding: Option<String>,
     context: Option<String>,
+    #[schemars(transform = schema::duration)]
     ttl: Option<String>,
 }
 
-#[derive(Deserialize, Clone, Copy, PartialEq, Eq)]
+#[derive(Deserialize, Clone, Copy, PartialEq, Eq, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "BatchOpKind")]
 enum Kind {
     Get,
     Put,
@@ -138,39 +144,61 @@ enum Kind {
 }
 
 /// The answers in the order of the operations.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "BatchAnswers")]
 pub struct Answers {
     results: Vec<Answer>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
+#[schemars(rename = "BatchAnswer")]
 enum Answer {
-    Read(Reading),
-    Several { status: u16, siblings: Vec<Reading>, context: String },
-    Other(Value),
+    Read {
+        status: u16,
+        #[serde(flatten)]
+        value: Reading,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        unavailable_fields: Vec<String>,
+    },
+    Several {
+        status: u16,
+        siblings: Vec<Reading>,
+        context: String,
+    },
+    Written {
+        status: u16,
+        receipt: Receipt,
+    },
+    Refused {
+        status: u16,
+        code: &'static str,
+        detail: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(transform = schema::one_of(&["failed", "unknown"]))]
+        outcome: Option<&'static str>,
+    },
 }
 
 /// A value; JSON byte for byte as it is stored.
-#[derive(Serialize, Default)]
-pub(crate) struct Reading {
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "ListedValue")]
+pub struct Reading {
     #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<u16>,
+    pub value: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Box<RawValue>>,
+    #[schemars(transform = schema::base64)]
+    pub value_b64: Option<String>,
+    pub content_type: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value_b64: Option<String>,
-    content_type: String,
+    pub content_encoding: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    content_encoding: Option<String>,
+    pub text: Option<String>,
+    /// Only for the single value of a batch's read.
     #[serde(skip_serializing_if = "Option::is_none")]
-    context: Option<String>,
+    pub context: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    etag: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    text: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    unavailable_fields: Vec<String>,
+    pub etag: Option<String>,
 }
 
 impl Reading {
@@ -183,7 +211,9 @@ impl Reading {
             value,
             content_type: content_type.to_owned(),
             content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
-            ..Self::default()
+            text: None,
+            context: None,
+            etag: None,
         })
     }
 
@@ -197,7 +227,6 @@ impl Reading {
     }
 }
 
-/// `POST /v1/batch`.
 pub async fn batch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -233,19 +262,12 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, ro
             let _turn = reads.acquire().await;
             read(node, caller, op, room).await
         }
-        Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await.map(Answer::Other),
+        Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await,
     };
     done.unwrap_or_else(|problem| {
         refusals::count_operation(node, caller, &op.bucket, &problem);
-        let mut answer = json!({
-            "status": problem.status.as_u16(),
-            "code": problem.code,
-            "detail": problem.detail,
-        });
-        if let (Some(outcome), Value::Object(answer)) = (problem.outcome, &mut answer) {
-            answer.insert("outcome".to_owned(), outcome.into());
-        }
-        Answer::Other(answer)
+        let Problem { status, code, detail, outcome, .. } = problem;
+        Answer::Refused { status: status.as_u16(), code, detail, outcome }
     })
 }
 
@@ -282,11 +304,9 @@ async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &Mutex<Room>) -> 
     let value = |sibling| Reading::of(sibling, found.now_ms, |content_type| content_type == "application/json");
     let values: Vec<Reading> = found.object.live(found.now_ms).filter_map(value).collect();
     match <[Reading; 1]>::try_from(values) {
-        Ok([only]) => {
-            let etag = Some(found.object.etag(found.now_ms));
-            let context = Some(found.context);
-            let unavailable_fields = found.unavailable;
-            Ok(Answer::Read(Reading { status: Some(200), context, etag, unavailable_fields, ..only }))
+        Ok([value]) => {
+            let value = Reading { context: Some(found.context), etag: Some(found.object.etag(found.now_ms)), ..value };
+            Ok(Answer::Read { status: 200, value, unavailable_fields: found.unavailable })
         }
         Err(none) if none.is_empty() => Err(absent()),
         Err(siblings) => Ok(Answer::Several { status: 300, siblings, context: found.context }),
@@ -315,7 +335,7 @@ impl Room {
     }
 }
 
-async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Value, Problem> {
+async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Answer, Problem> {
     let key = allowed(caller, Need::WriteValues, op)?;
     let action = action(op)?;
     caller.check_bounds(&action, &op.bucket, &key)?;
@@ -326,7 +346,7 @@ async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Value, Probl
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let options = WriteOptions { context: op.context.clone(), ttl_ms, ..WriteOptions::default() };
     let receipt = node.keys.put(&op.bucket, key, action, options).await?;
-    Ok(json!({ "status": 200, "receipt": receipt }))
+    Ok(Answer::Written { status: 200, receipt })
 }
 
 fn action(op: &Op<'_>) -> Result<Action, Problem> {
@@ -360,25 +380,14 @@ fn put(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Proble
 
 fn describe_batch() -> Described {
     let example = json!({ "ops": [{ "op": "put", "bucket": "airports", "key": "EDDF", "value": { "iata": "FRA" } }] });
-    let responses = vec![
-        (200, "An answer for each operation, in their order", Content::Json("BatchAnswers")),
-        (400, "Not JSON", Content::Problem),
-        (408, "The body came too slowly", Content::Problem),
+    let responses = [
+        (200, "An answer for each operation, in their order", Content::json::<Answers>()),
         (413, "The document is larger than 8 MiB", Content::Problem),
         (422, "A field is unknown or of a wrong type, or there are too many operations", Content::Problem),
     ];
-    let body = describe::body(true, &[("application/json", schema::reference("Batch"), example)]);
-    Described { parameters: Vec::new(), body, responses }
-}
 
-const SCHEMAS: &str = r#"
-Batch = { ops: [{ op: "get" | "put" | "delete" | "patch", bucket: text, content_type?: text, context?: text, key?: text,
-    key_b64?: base64, ttl?: duration, value?: any, value_b64?: base64 }; ..1000] }
-BatchAnswers = { results: [{ status: 200, unavailable_fields?: [text], content_type: text, context?: text, etag?: text, value?: any,
-    value_b64?: base64 } | { status: 300, siblings: [{ content_type: text, context?: text, etag?: text, value?: any,
-    value_b64?: base64 }], context: text } | { status: 200, receipt: Receipt } | { status: refusal, code: text,
-    detail: text, outcome?: "failed" | "unknown" }] }
-"#;
+    describe::plain(&responses).document::<Batch>(example)
+}
 
 #[cfg(test)]
 mod tests {

@@ -5,12 +5,16 @@ use std::collections::BTreeMap;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json, routing};
-use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form};
+use ringfort_base::limits::REPLICAS_MAX;
+use ringfort_base::schema;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
@@ -22,33 +26,27 @@ use ringfort_proto::kv::bucket::{Class, Kind};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::buckets::BucketOptions;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/v1/buckets", Need::ReadData, "All buckets", || routing::get(list))
                 .touching(Touches::Each),
-            || {
-                describe::plain(vec![(
-                    200,
-                    "All buckets by name; for a limited token, those that it reaches",
-                    Content::Json("Buckets"),
-                )])
-            },
+            || describe::ok::<Buckets>("All buckets by name; for a limited token, those that it reaches"),
         ),
         Endpoint::new(
             Route::new("GET", "/v1/buckets/{name}", Need::ReadData, "One bucket's definition", || routing::get(show))
                 .touching(Touches::Definition),
             || {
-                describe::plain(vec![
-                    (200, "The bucket's definition", Content::Json("Bucket")),
-                    (400, "The name is not one", Content::Problem),
+                describe::plain(&[
+                    (200, "The bucket's definition", Content::json::<BucketView>()),
+                    (400, "The name is invalid", Content::Problem),
                     (404, "There is no such bucket", Content::Problem),
                 ])
             },
         ),
         Endpoint::new(
             Route::new("PUT", "/v1/buckets/{name}", Need::Data, "Make or change a bucket", || routing::put(make)),
-            || describe::made("BucketWish", "Bucket", json!({ "kind": "lww", "n": 3, "ttl": "30d" })),
+            || describe::made::<BucketDocument, BucketView>(json!({ "kind": "lww", "n": 3, "ttl": "30d" })).optional(),
         ),
         Endpoint::new(
             Route::new("DELETE", "/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", || {
@@ -57,28 +55,57 @@ pub(crate) static ROUTES: Routes = Routes {
             describe::removed,
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
 };
 
-#[derive(Deserialize, PartialEq, Eq)]
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Bucket")]
+pub struct BucketView {
+    pub name: String,
+    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register"]))]
+    pub kind: String,
+    pub n: u8,
+    pub r: u8,
+    pub w: u8,
+    pub ttl: Option<String>,
+    pub class: Class,
+    pub weak: bool,
+    pub columns: Vec<String>,
+    #[serde(default)]
+    pub fields: BTreeMap<String, Consistency>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Buckets<Row = BucketView> {
+    pub buckets: Vec<Row>,
+}
+
+#[derive(PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-enum Consistency {
+pub enum Consistency {
     Strong,
     Merged,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Document {
-    kind: Option<String>,
-    n: Option<u8>,
-    r: Option<u8>,
-    w: Option<u8>,
+#[schemars(rename = "BucketWish")]
+pub struct BucketDocument {
+    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register"]))]
+    pub kind: Option<String>,
+    #[schemars(range(min = 1, max = REPLICAS_MAX))]
+    pub n: Option<u8>,
+    #[schemars(range(min = 1, max = REPLICAS_MAX))]
+    pub r: Option<u8>,
+    #[schemars(range(min = 1, max = REPLICAS_MAX))]
+    pub w: Option<u8>,
     /// Missing: as it is. Null: none.
-    #[serde(default, deserialize_with = "given")]
-    ttl: Option<Option<String>>,
-    class: Option<Class>,
-    fields: Option<BTreeMap<String, Consistency>>,
+    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::duration)]
+    pub ttl: Option<Option<String>>,
+    pub class: Option<Class>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fields: Option<BTreeMap<String, Consistency>>,
 }
 
 /// Tells a field that is null from one that is missing.
@@ -86,45 +113,42 @@ fn given<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, 
     Option::deserialize(field).map(Some)
 }
 
-fn view(node: &Node, name: &str, bucket: &Bucket) -> Value {
+fn view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
     let state = node.control.state();
-    let fields: BTreeMap<_, _> = state.schema(bucket.id).strong.iter().map(|name| (name, "strong")).collect();
     let definition = &bucket.definition;
-    json!({
-        "name": name,
-        "kind": definition.kind,
-        "n": definition.n,
-        "r": definition.r,
-        "w": definition.w,
-        "ttl": definition.ttl_ms.map(|ms| format!("{ms}ms")),
-        "class": definition.class,
-        "weak": definition.is_weak(),
-        "columns": bucket.columns,
-        "fields": fields,
-    })
+    BucketView {
+        name: name.to_owned(),
+        kind: definition.kind.name().to_owned(),
+        n: definition.n,
+        r: definition.r,
+        w: definition.w,
+        ttl: definition.ttl_ms.map(|ms| format!("{ms}ms")),
+        class: definition.class,
+        weak: definition.is_weak(),
+        columns: bucket.columns.clone(),
+        fields: state.schema(bucket.id).strong.iter().map(|name| (name.clone(), Consistency::Strong)).collect(),
+    }
 }
 
 /// `GET /v1/buckets`: those that the caller reaches.
-pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
+pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Buckets> {
     let buckets = node.control.buckets();
     let reached = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
     let all: Vec<_> = reached.map(|(name, bucket)| view(&node, name, bucket)).collect();
-    std::future::ready(Json(json!({ "buckets": all }))).await
+    Json(Buckets { buckets: all })
 }
 
-/// `GET /v1/buckets/{name}`.
-pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
+pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<BucketView>, Problem> {
     let name = path::segment(uri.path(), 2)?;
     let bucket = node.control.bucket_view(&name).await?;
-    std::future::ready(Ok(Json(view(&node, &name, &bucket)))).await
+    Ok(Json(view(&node, &name, &bucket)))
 }
 
-/// `PUT /v1/buckets/{name}`.
 pub async fn make(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<(StatusCode, Json<Value>), Problem> {
+) -> Result<(StatusCode, Json<BucketView>), Problem> {
     let (parts, body) = request.into_parts();
     let name = path::segment(parts.uri.path(), 2)?;
     let options = options(body::document(&node, &parts.headers, body).await?)?;
@@ -141,7 +165,7 @@ pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
     options(body::from_json(bytes)?).map(|_wish| ())
 }
 
-fn options(document: Document) -> Result<BucketOptions, Problem> {
+fn options(document: BucketDocument) -> Result<BucketOptions, Problem> {
     let kind = document.kind.as_deref().map(parse_kind).transpose()?;
     let ttl_ms = match document.ttl {
         None => None,
@@ -185,7 +209,6 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
     }
 }
 
-/// `DELETE /v1/buckets/{name}`.
 pub async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -194,11 +217,3 @@ pub async fn remove(
     node.keys.remove_bucket(&caller, &path::segment(uri.path(), 2)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
-
-const SCHEMAS: &str = r#"
-Bucket = { name: bucket_name, kind: "siblings" | "lww" | "map" | "strong" | "register", n: replicas, r: replicas, w: replicas, ttl: text | null,
-    class: "losable" | "normal" | "critical", weak: flag, columns: [text], fields: { *: "strong" } }
-BucketWish = { class?: "losable" | "normal" | "critical", kind?: "siblings" | "lww" | "map" | "strong" | "register", n?: replicas, r?: replicas,
-    ttl?: duration | null, w?: replicas, fields?: { *: "strong" | "merged" } }
-Buckets = { buckets: [Bucket] }
-"#;

@@ -7,11 +7,12 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::{describe, kv, schema};
+use crate::parameter::{self, Form, Parameter};
+use crate::{describe, kv};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_features::cache::{Found, Lookup};
@@ -34,7 +35,7 @@ const ONE: &str = "/v1/cache/{bucket}/{*id}";
 /// Long enough to outlast a caller that died with its ticket.
 const WAIT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new(
@@ -57,17 +58,21 @@ pub(crate) static ROUTES: Routes = Routes {
                 routing::delete(remove)
             })
             .touching(Touches::Key),
-            || described(vec![ticket_header()], &[(204, "Done", Content::Nothing), UNKNOWN]),
+            || described(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), UNKNOWN]),
         ),
     ],
-    schemas: "",
+    in_path: &[parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
 };
 
 const UNKNOWN: describe::Answer = (504, "Whether it took effect is unknown", Content::Problem);
 
 /// Every method takes the parameters of all, so that a client needs only one URL.
 fn query(uri: &Uri) -> Result<Query, Problem> {
-    Query::parse_with_list(uri, &["of", "wait", "ttl"], "of")
+    Query::parse_with_list(
+        uri,
+        READ_PARAMETERS.iter().chain([&TTL]).filter(|it| it.is_in_query()).map(|it| it.name),
+        "of",
+    )
 }
 
 fn source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
@@ -179,13 +184,13 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn ticket_header() -> Value {
-    describe::header("Ringfort-Ticket", "From the GET that missed", describe::text(12 * 1024), "AQEG")
-}
+const TICKET_HEADER: Parameter =
+    parameter::header("Ringfort-Ticket", "From the GET that missed", Form::TextUpTo(12 * 1024), "AQEG");
+const TTL: Parameter = parameter::query("ttl", "Time to live [default: the bucket's]", Form::DURATION, "1h");
 
-fn described(parameters: Vec<Value>, responses: &[describe::Answer]) -> Described {
+fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
     let refusals = [
-        (400, "The id, a parameter or a header is not one", Content::Problem),
+        (400, "The id, a parameter or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "An update is not finished", Content::Problem),
         (414, "The id is longer than 1 KiB", Content::Problem),
@@ -195,26 +200,33 @@ fn described(parameters: Vec<Value>, responses: &[describe::Answer]) -> Describe
             Content::Problem,
         ),
     ];
-    Described { parameters, body: None, responses: [&refusals, responses].concat() }
+    describe::plain(&refusals).with(responses).taking(parameters)
 }
 
+const READ_PARAMETERS: &[Parameter] = &[
+    parameter::query(
+        "of",
+        "A source as BUCKET/KEY; repeat it for each",
+        Form::Other(
+            || json!({ "type": "array", "maxItems": SOURCES_MAX, "items": { "type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}/.+$" } }),
+        ),
+        "[\"airports/EDDM\"]",
+    ),
+    parameter::query(
+        "wait",
+        "How long to wait for another caller's result, up to 5m [default: 45s]",
+        Form::DURATION,
+        "1s",
+    ),
+    parameter::header(
+        "If-None-Match",
+        "The ETag that the client has",
+        Form::TextUpTo(4096),
+        "\"5d41402abc4b2a76b9719d911017c592\"",
+    ),
+];
+
 fn describe_read() -> Described {
-    let sources = json!({ "type": "array", "maxItems": SOURCES_MAX, "items": { "type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}/.+$" } });
-    let parameters = vec![
-        describe::query("of", "A source as BUCKET/KEY; repeat it for each", sources, json!(["airports/EDDM"])),
-        describe::query(
-            "wait",
-            "How long to wait for another caller's result, up to 5m [default: 45s]",
-            schema::of("duration"),
-            "1s",
-        ),
-        describe::header(
-            "If-None-Match",
-            "The ETag that the client has",
-            describe::text(4096),
-            "\"5d41402abc4b2a76b9719d911017c592\"",
-        ),
-    ];
     let responses = [
         (200, "The result; its sources are unchanged", Content::Stored),
         (304, "The result is still the one with this ETag", Content::Nothing),
@@ -225,13 +237,12 @@ fn describe_read() -> Described {
         ),
         (503, "`still_computing`: the wait is over; or the node cannot answer now", Content::Problem),
     ];
-    described(parameters, &responses)
+    described(READ_PARAMETERS, &responses)
 }
 
 fn describe_write() -> Described {
-    let ttl = describe::query("ttl", "Time to live [default: the bucket's]", schema::of("duration"), "1h");
     let responses = [
-        (200, "On disk", Content::Json("Receipt")),
+        (200, "On disk", Content::json::<Receipt>()),
         (408, "The body came too slowly", Content::Problem),
         (409, "`sources_changed`: nothing was stored", Content::Problem),
         (413, "The result is larger than 1 MiB", Content::Problem),
@@ -239,7 +250,5 @@ fn describe_write() -> Described {
         UNKNOWN,
         (507, "The disk is full; nothing was stored", Content::Problem),
     ];
-    let result = json!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
-    let body = describe::body(false, &[("application/octet-stream", result, json!("hello"))]);
-    Described { body, ..described(vec![ticket_header(), ttl], &responses) }
+    described(&[TICKET_HEADER, TTL], &responses).value()
 }

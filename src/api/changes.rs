@@ -6,15 +6,14 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, routing};
-use serde_json::json;
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
 use crate::{describe, kv};
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{change_stream, long_poll, path};
@@ -24,7 +23,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
         Route::new(
             "GET",
@@ -36,7 +35,7 @@ pub(crate) static ROUTES: Routes = Routes {
         .touching(Touches::Keys),
         describe_changes,
     )],
-    schemas: "",
+    in_path: &[],
 };
 
 async fn changes(
@@ -46,7 +45,7 @@ async fn changes(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let bucket = path::segment(uri.path(), 2)?;
-    let query = Query::parse(&uri, &["prefix", "values"])?;
+    let query = parameter::parse(&uri, CHANGES_PARAMETERS)?;
     let with_values = query.flag("values")?;
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
     if prefix.len() > KEY_BYTES_MAX {
@@ -96,29 +95,29 @@ pub(crate) async fn poll(
     }))
 }
 
+const CHANGES_PARAMETERS: &[Parameter] = &[
+    parameter::query("prefix", "Only keys that begin so", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query(
+        "values",
+        "Add each value up to 64 KiB, as `value`, `text` or `value_b64`",
+        Form::TRUE_OR_FALSE,
+        "true",
+    ),
+    parameter::header(
+        "Last-Event-ID",
+        "Go on behind this event, if this node still can",
+        Form::TextUpTo(64),
+        "3f9c-42",
+    ),
+];
+
 fn describe_changes() -> Described {
     let events = "`change` has a document with `key` (or `key_b64`), `etag`, `deleted`, `size` and perhaps `expires` and `siblings`. `reset` \
         comes first, and whenever a change may have been missed. `beat` comes every 5 s. `end` is the last one, with its `reason`";
-    let parameters = vec![
-        describe::query("prefix", "Only keys that begin so", describe::text(KEY_BYTES_MAX), "ED"),
-        describe::query(
-            "values",
-            "Add each value up to 64 KiB, as `value`, `text` or `value_b64`",
-            json!({ "enum": ["true", "false"] }),
-            "true",
-        ),
-        describe::header(
-            "Last-Event-ID",
-            "Go on behind this event, if this node still can",
-            describe::text(64),
-            "3f9c-42",
-        ),
-    ];
-    let responses = vec![
+    let responses = [
         (200, events, Content::Events),
-        (400, "A parameter is not one", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "An update is not finished, or too many buckets are watched", Content::Problem),
     ];
-    Described { parameters, body: None, responses }
+    describe::plain(&responses).taking(CHANGES_PARAMETERS)
 }

@@ -4,7 +4,8 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::describe;
 use crate::describe::Content;
@@ -14,15 +15,16 @@ use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::settings::Reloaded;
+use ringfort_runtime::certificate::CertificateView;
+use ringfort_runtime::settings::{ConfigEntry, Reloaded};
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/v1/config", Need::Observe, "The configuration, and where each value came from", || {
                 routing::get(show)
             }),
-            || describe::plain(vec![(200, "Every key, and what HTTPS shows", Content::Json("Configuration"))]),
+            || describe::ok::<Configuration>("Every key, and what HTTPS shows"),
         ),
         Endpoint::new(
             Route::new(
@@ -33,8 +35,8 @@ pub(crate) static ROUTES: Routes = Routes {
                 || routing::post(reload),
             ),
             || {
-                describe::plain(vec![
-                    (200, "What changed", Content::Json("Reloaded")),
+                describe::plain(&[
+                    (200, "What changed", Content::json::<Reloaded>()),
                     (422, "The configuration or certificate is wrong; everything stays as it was", Content::Problem),
                 ])
             },
@@ -44,24 +46,34 @@ pub(crate) static ROUTES: Routes = Routes {
             Route::new("GET", "/v1/ca", Need::Nothing, "The certificate of the cluster's authority", || {
                 routing::get(authority)
             }),
-            || describe::plain(vec![(200, "The certificate in PEM", Content::Pem)]),
+            || describe::plain(&[(200, "The certificate in PEM", Content::Pem)]),
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
 
-/// `GET /v1/config`.
-pub async fn show(State(node): State<Node>) -> Json<Value> {
-    let settings = node.configuration.now();
-    let answer = json!({
-        "config": settings.config,
-        "certificate": settings.certificate,
-        "authority": { "fingerprint": node.authority.fingerprint },
-    });
-    std::future::ready(Json(answer)).await
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Configuration {
+    pub config: Vec<ConfigEntry>,
+    pub certificate: Option<CertificateView>,
+    pub authority: AuthorityView,
 }
 
-/// `POST /v1/config/reload`.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct AuthorityView {
+    pub fingerprint: String,
+}
+
+pub async fn show(State(node): State<Node>) -> Json<Configuration> {
+    let settings = node.configuration.now();
+    let answer = Configuration {
+        config: settings.config.clone(),
+        certificate: settings.certificate.clone(),
+        authority: AuthorityView { fingerprint: node.authority.fingerprint.clone() },
+    };
+    Json(answer)
+}
+
 pub async fn reload(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Reloaded>, Problem> {
     Ok(Json(node.reloads.reload(&caller).await?))
 }
@@ -69,12 +81,5 @@ pub async fn reload(State(node): State<Node>, Extension(caller): Extension<Calle
 /// `GET /v1/ca`: the authority's certificate, for whoever wants to trust it.
 pub async fn authority(State(node): State<Node>) -> Response {
     let pem = node.authority.pem.clone();
-    std::future::ready(([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()).await
+    ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
-
-const SCHEMAS: &str = r#"
-Configuration = { config: [{ key: text, value: text, source: text, pending: text | null, live: flag, help: text }],
-    certificate: { origin: "own" | "file" | "uploaded", names: [text], issuer: text, not_before_ms: count, not_after_ms: count,
-  fingerprint: text } | null, authority: { fingerprint: text } }
-Reloaded = { changed: [text], needs_restart: [text], certificate_changed: flag, warnings: [text] }
-"#;

@@ -5,14 +5,18 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::kv::header_value;
-use crate::{describe, kv, schema};
+use crate::parameter::{self, Form, Parameter};
+use crate::{describe, kv};
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_features::documents::view::VersionsView;
+use ringfort_base::schema;
+use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView};
 use ringfort_features::documents::{InForce, Terms, content};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -33,7 +37,7 @@ const FINAL: HeaderName = HeaderName::from_static("ringfort-final");
 const ONE: &str = "/v1/documents/{name}";
 const VERSION: &str = "/v1/documents/{name}/versions/{number}";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new(
@@ -43,7 +47,7 @@ pub(crate) static ROUTES: Routes = Routes {
                 "All documents, with their current and staged versions",
                 || routing::get(list),
             ),
-            || describe::plain(vec![(200, "All documents by name", Content::Json("Documents"))]),
+            || describe::ok::<Documents>("All documents by name"),
         ),
         Endpoint::new(
             Route::new("GET", ONE, Need::ReadValues, "The version in force now, or at another time", || {
@@ -57,7 +61,7 @@ pub(crate) static ROUTES: Routes = Routes {
                 routing::put(write)
             })
             .touching(Touches::Document),
-            || describe_write(&[("*/*", json!({}), json!({ "cents_per_kwh": 31 }))]),
+            || describe_write().body("*/*", describe::ANY, json!({ "cents_per_kwh": 31 })),
         ),
         Endpoint::new(
             Route::new("DELETE", ONE, Need::Data, "Remove a document; its history stays", || routing::delete(remove))
@@ -97,7 +101,7 @@ pub(crate) static ROUTES: Routes = Routes {
                 || routing::post(reset_seal),
             ),
             || {
-                describe::plain(vec![
+                describe::plain(&[
                     (204, "Done", Content::Nothing),
                     (409, "An update is not finished", Content::Problem),
                     (504, "Whether it took effect is unknown", Content::Problem),
@@ -106,15 +110,26 @@ pub(crate) static ROUTES: Routes = Routes {
         )
         .without_body(),
     ],
-    schemas: r#"
-Documents = { documents: [TimedDocument] }
-TimedDocument = { name: bucket_name, current: DocumentVersion | null, staged: [DocumentVersion], versions: positive }
-DocumentVersion = { version: positive, state: "past" | "current" | "staged" | "cancelled", from: time, made: time, author: text,
-  removes: flag, content_type: text | null, bytes: count, sha256: text | null }
-DocumentVersions = { versions: [DocumentVersion; ..1000], next: positive | null }
-DocumentReceipt = { name: bucket_name, version: positive, from: time, staged: [DocumentVersion], notes: [text] }
-"#,
+    in_path: &[
+        parameter::path("name", "The document", Form::BUCKET_NAME, "tariff"),
+        parameter::path("number", "The version", Form::AtLeast(1), "43"),
+    ],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Documents {
+    pub documents: Vec<DocumentView>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct DocumentReceipt {
+    pub name: String,
+    pub version: u64,
+    #[schemars(transform = schema::time)]
+    pub from: String,
+    pub staged: Vec<VersionView>,
+    pub notes: Vec<String>,
+}
 
 fn name(uri: &Uri) -> Result<String, Problem> {
     if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { path::segment(uri.path(), 2) }
@@ -133,8 +148,8 @@ fn etag_of(number: u64) -> String {
     format!("\"{number}\"")
 }
 
-async fn list(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "documents": node.documents.views() }))).await
+async fn list(State(node): State<Node>) -> Json<Documents> {
+    Json(Documents { documents: node.documents.views() })
 }
 
 pub(crate) async fn read(
@@ -144,7 +159,7 @@ pub(crate) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let name = name(&uri)?;
-    let query = Query::parse(&uri, &["at", "wait"])?;
+    let query = parameter::parse(&uri, READ_PARAMETERS)?;
     let at_ms = time_of(&query, "at")?;
     let wait = long_poll::wanted(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
@@ -233,7 +248,7 @@ pub(crate) async fn write(
     body: Body,
 ) -> Result<Response, Problem> {
     let name = name(&uri)?;
-    let query = Query::parse(&uri, &["from", "empty"])?;
+    let query = parameter::parse(&uri, &[FROM_TIME, EMPTY])?;
     caller.check(ringfort_features::documents::need_to_change(&name))?;
     if kv::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
         return Err(Problem::bad_request(
@@ -259,8 +274,7 @@ pub(crate) async fn write(
     notes.extend(
         later.map(|other| format!("version {} is staged, and replaces this one at {}", other.version, other.from)),
     );
-    let receipt =
-        json!({ "name": name, "version": number, "from": tick_text(from_ms), "staged": staged, "notes": notes });
+    let receipt = DocumentReceipt { name, version: number, from: tick_text(from_ms), staged, notes };
     let status = if is_new && number == 1 { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, [(header::ETAG, etag_of(number))], Json(receipt)).into_response())
 }
@@ -271,7 +285,7 @@ pub(crate) async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.documents.put(&caller, &name(&uri)?, None, terms(&Query::parse(&uri, &["from"])?, &headers)?).await?;
+    node.documents.put(&caller, &name(&uri)?, None, terms(&parameter::parse(&uri, &[FROM_TIME])?, &headers)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -280,7 +294,7 @@ pub(crate) async fn versions(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<VersionsView>, Problem> {
-    let query = Query::parse(&uri, &["before", "limit"])?;
+    let query = parameter::parse(&uri, VERSIONS_PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(100);
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
@@ -302,7 +316,7 @@ pub(crate) async fn diff(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<String, Problem> {
-    let query = Query::parse(&uri, &["old", "new"])?;
+    let query = parameter::parse(&uri, DIFF_PARAMETERS)?;
     Ok(node.documents.diff(&caller, &name(&uri)?, query.number("old")?, query.number("new")?).await?)
 }
 
@@ -311,105 +325,86 @@ async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Calle
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn reading(parameters: Vec<Value>, responses: &[describe::Answer]) -> Described {
+fn reading(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
     let refusals = [
-        (400, "A parameter is not one", Content::Problem),
+        (400, "A parameter is invalid", Content::Problem),
         (404, "There is no such document or version", Content::Problem),
         (422, "A time has no zone, or a parameter is out of range", Content::Problem),
     ];
-    Described { parameters, body: None, responses: [&refusals, responses].concat() }
+    describe::plain(&refusals).with(responses).taking(parameters)
 }
 
+const READ_PARAMETERS: &[Parameter] = &[
+    parameter::query(
+        "at",
+        "What held then. `Ringfort-Final` says whether that answer can still change",
+        Form::TIME,
+        "2026-12-18T14:05:00Z",
+    ),
+    parameter::query("wait", "Wait up to 5m for another version than that of `If-None-Match`", Form::DURATION, "1s"),
+    parameter::header("If-None-Match", "The ETag that the client has", Form::TextUpTo(64), "\"42\""),
+];
+
 pub(crate) fn describe_read() -> Described {
-    let parameters = vec![
-        describe::query(
-            "at",
-            "What held then. `Ringfort-Final` says whether that answer can still change",
-            schema::of("time"),
-            "2026-12-18T14:05:00Z",
-        ),
-        describe::query(
-            "wait",
-            "Wait up to 5m for another version than that of `If-None-Match`",
-            schema::of("duration"),
-            "1s",
-        ),
-        describe::header("If-None-Match", "The ETag that the client has", describe::text(64), "\"42\""),
-    ];
     let found = (
         200,
         "The body. `ETag` is its version, `Ringfort-From` its time, `Ringfort-Next` what is staged",
         Content::Stored,
     );
-    reading(parameters, &[found, (304, "That version is still in force", Content::Nothing)])
+    reading(READ_PARAMETERS, &[found, (304, "That version is still in force", Content::Nothing)])
 }
 
 pub(crate) fn describe_version() -> Described {
-    reading(Vec::new(), &[(200, "The body", Content::Stored)])
+    reading(&[], &[(200, "The body", Content::Stored)])
 }
+
+const VERSIONS_PARAMETERS: &[Parameter] = &[
+    parameter::query("before", "`next` of the page before", Form::AtLeast(1), "42"),
+    parameter::query("limit", "Versions of a page", Form::UpTo(LIST_PAGE_MAX), "100"),
+];
 
 pub(crate) fn describe_versions() -> Described {
-    let limit = json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX });
-    let parameters = vec![
-        describe::query("before", "`next` of the page before", schema::of("positive"), 42),
-        describe::query("limit", "Versions of a page", limit, 100),
-    ];
-    reading(parameters, &[(200, "The highest number first", Content::Json("DocumentVersions"))])
+    reading(VERSIONS_PARAMETERS, &[(200, "The highest number first", Content::json::<VersionsView>())])
 }
 
+const DIFF_PARAMETERS: &[Parameter] = &[
+    parameter::query("old", "A version [default: the one that `new` replaces]", Form::AtLeast(1), "42"),
+    parameter::query("new", "A version [default: the highest that is not cancelled]", Form::AtLeast(1), "43"),
+];
+
 pub(crate) fn describe_diff() -> Described {
-    let parameters = vec![
-        describe::query("old", "A version [default: the one that `new` replaces]", schema::of("positive"), 42),
-        describe::query("new", "A version [default: the highest that is not cancelled]", schema::of("positive"), 43),
-    ];
-    reading(parameters, &[(200, "A unified diff; empty where both are equal", Content::Text)])
+    reading(DIFF_PARAMETERS, &[(200, "A unified diff; empty where both are equal", Content::Text)])
 }
 
 pub(crate) fn describe_cancel() -> Described {
-    let mut described = describe::removed();
-    described.responses.push((409, "Its time has come", Content::Problem));
-    described
+    describe::removed().with(&[(409, "Its time has come", Content::Problem)])
 }
 
+const FROM_TIME: Parameter =
+    parameter::query("from", "When the change takes effect [default: at once]", Form::TIME, "2036-12-20T01:00:00Z");
+const IF_MATCH: Parameter = parameter::header(
+    "If-Match",
+    "The version in force, or the latest staged one. Needed while one is staged",
+    Form::TextUpTo(64),
+    "\"42\"",
+);
+const EMPTY: Parameter =
+    parameter::query("empty", "Confirms an empty body, or a table without rules", Form::OneOf(&["yes"]), "yes");
+
 pub(crate) fn describe_remove() -> Described {
-    let mut described = describe::removed();
-    described.parameters = vec![
-        describe::query(
-            "from",
-            "When the change takes effect [default: at once]",
-            schema::of("time"),
-            "2036-12-20T01:00:00Z",
-        ),
-        describe::header(
-            "If-Match",
-            "The version in force, or the latest staged one. Needed while one is staged",
-            describe::text(64),
-            "\"42\"",
-        ),
-    ];
-    described.responses.extend([
+    describe::removed().taking(&[FROM_TIME, IF_MATCH]).with(&[
         (409, "A limit is reached, an update is not finished, or the seal lies in the future", Content::Problem),
         (412, "`If-Match` names another version", Content::Problem),
         (422, "The name, the time or the body is not valid", Content::Problem),
         (428, "A version is staged, so `If-Match` is needed", Content::Problem),
-    ]);
-    described
+    ])
 }
 
-pub(crate) fn describe_write(contents: &[(&str, Value, Value)]) -> Described {
-    let mut described = Described { body: describe::body(true, contents), ..describe_remove() };
-    described.parameters.push(describe::query(
-        "empty",
-        "Confirms an empty body, or a table without rules",
-        schema::of("\"yes\""),
-        "yes",
-    ));
-    described.responses.retain(|(status, ..)| *status != 204);
-    described.responses.extend([
-        (200, "The new version, or the one that has this body already", Content::Json("DocumentReceipt")),
-        (201, "The first version", Content::Json("DocumentReceipt")),
+pub(crate) fn describe_write() -> Described {
+    describe_remove().taking(&[EMPTY]).without(&[204]).with(&[
+        (200, "The new version, or the one that has this body already", Content::json::<DocumentReceipt>()),
+        (201, "The first version", Content::json::<DocumentReceipt>()),
         (408, "The body came too slowly", Content::Problem),
         (413, "The body is too large", Content::Problem),
-    ]);
-    described
+    ])
 }

@@ -1,20 +1,20 @@
-//! What a file of handlers declares: each route's row with its OpenAPI text, and the schemas of its documents.
+//! What a file of handlers declares: each route's row with its OpenAPI text.
 
 use crate::describe::Described;
+use crate::parameter::Parameter;
 use ringfort_http::route::Route;
 
 /// The routes of one file. [`crate::routes`] lists these.
 pub(crate) struct Routes {
     pub(crate) endpoints: &'static [Endpoint],
-    /// `Name = …` in the notation of [`crate::schema`]. Any route may refer to any name.
-    pub(crate) schemas: &'static str,
+    /// What the names in braces mean in these routes, beside [`crate::parameter::IN_ANY_PATH`].
+    pub(crate) in_path: &'static [Parameter],
 }
 
 pub(crate) struct Endpoint {
     pub(crate) route: Route,
     pub(crate) describe: fn() -> Described,
     /// A `PUT` or `POST` must describe a body, unless this is false.
-    #[cfg_attr(not(test), expect(dead_code, reason = "the test of the document reads it"))]
     takes_body: bool,
 }
 
@@ -27,7 +27,6 @@ impl Endpoint {
         Self { takes_body: false, ..self }
     }
 
-    #[cfg(test)]
     pub(crate) fn needs_body(&self) -> bool {
         self.takes_body && ["PUT", "POST"].contains(&self.route.method)
     }

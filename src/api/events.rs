@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
 use ringfort_diagnostics::events::{EventId, Following};
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::sse;
 use ringfort_node::Node;
@@ -25,7 +25,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
         Route::new(
             "GET",
@@ -36,7 +36,7 @@ pub(crate) static ROUTES: Routes = Routes {
         ),
         describe_events,
     )],
-    schemas: "",
+    in_path: &[],
 };
 
 /// How long a client waits before it connects again, in milliseconds.
@@ -54,14 +54,13 @@ struct Stream {
     _place: Permit,
 }
 
-/// `GET /v1/events?follow=`.
 pub async fn events(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(&uri, &["follow"])?;
+    let query = parameter::parse(&uri, EVENTS_PARAMETERS)?;
     let follows = match query.text("follow")? {
         None | Some("true") => true,
         Some("false") => false,
@@ -78,7 +77,7 @@ pub async fn events(
         let piece = stream.next().await?;
         Some((Ok::<Bytes, Infallible>(piece.into()), stream))
     });
-    std::future::ready(Ok(sse::answer(Body::from_stream(pieces)))).await
+    Ok(sse::answer(Body::from_stream(pieces)))
 }
 
 impl Stream {
@@ -121,6 +120,16 @@ fn write(following: &Following, piece: &mut String) {
     }
 }
 
+const EVENTS_PARAMETERS: &[Parameter] = &[
+    parameter::query("follow", "false: end behind what is kept", Form::TRUE_OR_FALSE, "false"),
+    parameter::header(
+        "Last-Event-ID",
+        "Only events behind this one [default: all that are kept]",
+        Form::TextUpTo(64),
+        "1.3.42",
+    ),
+];
+
 fn describe_events() -> Described {
     let told = "Each event with an `id`, its kind as `event`, and as `data` a document with `id`, `kind`, `at`, `node` (null where \
                 it is about none), `code` (of an alarm) and `text`. Kinds: node_started, member_joined, member_moved, member_up, \
@@ -128,19 +137,9 @@ fn describe_events() -> Described {
                 member_undrained, plan_staged, plan_cleared, layout_committed, layout_phase, layout_at_rest, crash, \
                 alarm_raised, alarm_cleared; more may come. `missed` has no id: there was more than what follows. A comment every few \
                 seconds is a sign of life";
-    let parameters = vec![
-        describe::query("follow", "false: end behind what is kept", json!({ "enum": ["true", "false"] }), "false"),
-        describe::header(
-            "Last-Event-ID",
-            "Only events behind this one [default: all that are kept]",
-            describe::text(64),
-            "1.3.42",
-        ),
-    ];
-    let responses = vec![
+    let responses = [
         (200, told, Content::Events),
-        (400, "A parameter is not one", Content::Problem),
         (503, "As many streams as may be are open, or the node is stopping", Content::Problem),
     ];
-    Described { parameters, body: None, responses }
+    describe::plain(&responses).taking(EVENTS_PARAMETERS)
 }

@@ -4,14 +4,15 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json, routing};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use ringfort_features::fleets::manage::{DeviceView, FleetView};
+use crate::parameter::{self, Form, Parameter};
+use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
@@ -21,15 +22,17 @@ use ringfort_proto::control::fleets::IDS_AT_ONCE;
 use ringfort_runtime::caller::Caller;
 
 const ONE: &str = "/v1/fleets/{name}";
+const AFTER: Parameter =
+    parameter::query("after", "The `next` of the page before", Form::TextUpTo(ID_BYTES_MAX), "meter-7");
 const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(Route::new("GET", "/v1/fleets", Need::Admin, "All fleets", || routing::get(list)), || {
-            describe::plain(vec![(200, "By name", Content::Json("Fleets"))])
+            describe::ok::<Fleets>("By name")
         }),
         Endpoint::new(Route::new("GET", ONE, Need::Admin, "One fleet", || routing::get(show)), || {
-            describe_read("Its keys and patterns", "Fleet")
+            describe_read::<FleetView>("Its keys and patterns")
         }),
         Endpoint::new(
             Route::new(
@@ -40,9 +43,7 @@ pub(crate) static ROUTES: Routes = Routes {
                 || routing::put(define),
             ),
             || {
-                describe::made(
-                    "FleetWish",
-                    "Fleet",
+                describe::made::<Document, FleetView>(
                     json!({ "keys": [EXAMPLE_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
                 )
             },
@@ -63,15 +64,7 @@ pub(crate) static ROUTES: Routes = Routes {
         ),
         Endpoint::new(
             Route::new("GET", "/v1/fleets/{name}/blocked", Need::Admin, "The blocked ids", || routing::get(blocked)),
-            || Described {
-                parameters: vec![describe::query(
-                    "after",
-                    "The `next` of the page before",
-                    describe::text(ID_BYTES_MAX),
-                    "meter-7",
-                )],
-                ..describe_read("Up to 1,000, in order", "BlockedDevices")
-            },
+            || describe_read::<BlockedDevices>("Up to 1,000, in order").taking(&[AFTER]),
         ),
         Endpoint::new(
             Route::new(
@@ -82,27 +75,44 @@ pub(crate) static ROUTES: Routes = Routes {
                 || routing::get(device),
             ),
             || {
-                let mut described = describe_read("Any valid id is a device", "FleetDevice");
-                described.responses.push((422, "The id breaks its rule", Content::Problem));
-                described
+                describe_read::<DeviceView>("Any valid id is a device").with(&[(
+                    422,
+                    "The id breaks its rule",
+                    Content::Problem,
+                )])
             },
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[
+        parameter::path("name", "The fleet", Form::BUCKET_NAME, "meters"),
+        parameter::path("id", "The device", Form::Text, "meter-7"),
+    ],
 };
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Fleets {
+    pub fleets: Vec<FleetView>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct BlockedDevices {
+    pub ids: Vec<String>,
+    pub next: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Ids {
-    ids: Vec<String>,
+pub struct DeviceIds {
+    #[schemars(length(max = 1000))]
+    pub ids: Vec<String>,
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
     path::segment(uri.path(), 2)
 }
 
-async fn list(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "fleets": node.fleets.views() }))).await
+async fn list(State(node): State<Node>) -> Json<Fleets> {
+    Json(Fleets { fleets: node.fleets.views() })
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<FleetView>, Problem> {
@@ -136,42 +146,29 @@ async fn block(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<FleetView>, Problem> {
-    let Ids { ids } = body::document(&node, &headers, body).await?;
+    let DeviceIds { ids } = body::document(&node, &headers, body).await?;
     node.fleets.set_blocked(&caller, &name(&uri)?, ids, uri.path().ends_with("/block")).await?;
     show(State(node), uri).await
 }
 
-async fn blocked(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
-    let query = Query::parse(&uri, &["after"])?;
+async fn blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevices>, Problem> {
+    let query = parameter::parse(&uri, &[AFTER])?;
     let (ids, more) = node.fleets.blocked(&name(&uri)?, query.text("after")?.unwrap_or_default(), IDS_AT_ONCE).await?;
-    Ok(Json(json!({ "next": ids.last().filter(|_| more), "ids": ids })))
+    Ok(Json(BlockedDevices { next: ids.last().filter(|_| more).cloned(), ids }))
 }
 
 async fn device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, Problem> {
     Ok(Json(node.fleets.device(&name(&uri)?, &path::segment(uri.path(), 4)?).await?))
 }
 
-fn describe_read(meaning: &'static str, schema: &'static str) -> Described {
-    describe::plain(vec![
-        (200, meaning, Content::Json(schema)),
+fn describe_read<T: JsonSchema>(meaning: &'static str) -> Described {
+    describe::plain(&[
+        (200, meaning, Content::json::<T>()),
         (400, "A name or a parameter is not understood", Content::Problem),
         (404, "There is no such fleet", Content::Problem),
     ])
 }
 
 fn describe_block() -> Described {
-    let mut described = describe::made("DeviceIds", "Fleet", json!({ "ids": ["meter-7"] }));
-    described.responses.retain(|(status, ..)| *status != 201);
-    described
+    describe::made::<DeviceIds, FleetView>(json!({ "ids": ["meter-7"] })).without(&[201])
 }
-
-const SCHEMAS: &str = r"
-BlockedDevices = { ids: [text; ..1000], next: text | null }
-DeviceIds = { ids: [text; ..1000] }
-Fleet = { name: text, keys: [text], fingerprints: [text], read: [text], write: [text], rate: positive, volume: count,
-  blocked: count, warnings: [text] }
-FleetDevice = { fleet: text, id: text, blocked: flag, parts: [{ bucket: text, prefix: text, is_one_key: flag, read: flag, write: flag,
-  keys: [{ key: text, size: count, written: time }], more: flag, present: [Present], error: text | null }] }
-FleetWish = { keys: [text; ..8], read?: [text; ..16], write?: [text; ..16], rate?: positive | null, volume?: count | null }
-Fleets = { fleets: [Fleet] }
-";

@@ -12,46 +12,58 @@ use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form};
+use ringfort_proto::kv::index::Definition;
 
 const ALL: &str = "/v1/buckets/{name}/indexes";
 const ONE: &str = "/v1/buckets/{name}/indexes/{index}";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", ALL, Need::ReadData, "The indexes of a bucket", || routing::get(list))
                 .touching(Touches::Definition),
-            || describe_read("Indexes"),
+            describe_read::<Indexes>,
         ),
         Endpoint::new(
             Route::new("GET", ONE, Need::ReadData, "One index, and how far it is built", || routing::get(show))
                 .touching(Touches::Definition),
-            || describe_read("Index"),
+            describe_read::<IndexView>,
         ),
         Endpoint::new(
             Route::new("PUT", ONE, Need::Data, "Make or replace an index; it is built in the background", || {
                 routing::put(define)
             }),
-            || describe::made("IndexDefinition", "Index", json!({ "field": "/country", "type": "text" })),
+            || describe::made::<Definition, IndexView>(json!({ "field": "/country", "type": "text" })),
         ),
         Endpoint::new(
             Route::new("DELETE", ONE, Need::Data, "Remove an index; the values stay", || routing::delete(remove)),
             describe::removed,
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[
+        parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
+        parameter::path("index", "The index", Form::Text, "country"),
+    ],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Indexes {
+    pub indexes: Vec<IndexView>,
+}
 
 fn names(uri: &Uri) -> Result<(String, String), Problem> {
     Ok((path::segment(uri.path(), 2)?, path::segment(uri.path(), 4)?))
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
-    Ok(Json(json!({ "indexes": node.indexes.views(&path::segment(uri.path(), 2)?).await? })))
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Indexes>, Problem> {
+    Ok(Json(Indexes { indexes: node.indexes.views(&path::segment(uri.path(), 2)?).await? }))
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Problem> {
@@ -83,17 +95,10 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn describe_read(schema: &'static str) -> Described {
-    describe::plain(vec![
-        (200, "With the progress of each machine", Content::Json(schema)),
+fn describe_read<T: JsonSchema>() -> Described {
+    describe::plain(&[
+        (200, "With the progress of each machine", Content::json::<T>()),
         (400, "A name is not understood", Content::Problem),
         (404, "There is no such bucket or index", Content::Problem),
     ])
 }
-
-const SCHEMAS: &str = r#"
-Index = { name: text, field: text, type: "text" | "number" | "number_with_comma", state: "ready" | "building", percent: count,
-    machines: [{ name: text, percent: count | null, error: text | null }], warnings?: [text] }
-IndexDefinition = { field: text, type?: "text" | "number" | "number_with_comma" }
-Indexes = { indexes: [Index; ..8] }
-"#;

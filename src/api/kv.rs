@@ -6,14 +6,17 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, routing};
 use futures_util::FutureExt;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::{changes, describe, schema};
+use crate::parameter::{self, Form, Parameter};
+use crate::{changes, describe};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{LIST_PAGE_MAX, VALUE_BYTES_MAX};
-use ringfort_base::{codec, time};
+use ringfort_base::{codec, schema, time};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -34,14 +37,12 @@ use ringfort_runtime::telemetry::Operation;
 /// Bytes in an `Idempotency-Key`: two UUIDs and a prefix.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 
-pub(crate) const WRITE_PARAMETERS: [&str; 2] = ["w", "ttl"];
-
 /// A value's path, as axum matches it.
 pub(crate) const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
 /// The same with nothing behind the slash: an empty key.
 pub(crate) const KV_EMPTY: &str = "/v1/kv/{bucket}/";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", KV_KEY, Need::ReadValues, "Read a value", || routing::get(read))
@@ -87,8 +88,27 @@ pub(crate) static ROUTES: Routes = Routes {
             Described::default,
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Siblings {
+    pub siblings: Vec<SiblingView>,
+    pub context: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct SiblingView {
+    pub sibling: usize,
+    pub content_type: String,
+    pub size: usize,
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    #[schemars(transform = schema::base64)]
+    pub value_b64: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content_encoding: Option<String>,
+}
 
 /// The causal context of a read, for the write that is based on it.
 pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
@@ -104,10 +124,9 @@ const UNAVAILABLE_FIELDS: HeaderName = HeaderName::from_static("ringfort-unavail
 /// Names an operation over retries.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// `GET`, `HEAD`.
 pub async fn read(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (bucket, key) = path::bucket_and_key(request.uri().path())?;
-    let query = Query::parse(request.uri(), &["r", "consistency", "sibling", "wait"])?;
+    let query = parameter::parse(request.uri(), READ_PARAMETERS)?;
     let consistency = match query.text("consistency")? {
         None | Some("quorum") => Consistency::Quorum,
         Some("all") => Consistency::All,
@@ -187,24 +206,21 @@ pub(crate) fn all(value: &Value, request: &HeaderMap) -> Result<Response, Proble
 }
 
 /// The concurrent values and the context that replaces them all.
-fn siblings(value: &Value) -> serde_json::Value {
+fn siblings(value: &Value) -> Siblings {
     let one = |(number, sibling): (usize, &Sibling)| {
         let (content_type, body) =
             sibling.live(value.now_ms).unwrap_or_else(|| unreachable!("only live ones are listed"));
-        let mut one = serde_json::Map::from_iter([
-            ("sibling".to_owned(), number.into()),
-            ("content_type".to_owned(), content_type.into()),
-            ("size".to_owned(), body.0.len().into()),
-            ("at".to_owned(), time::rfc3339(sibling.at_ms()).into()),
-            ("value_b64".to_owned(), codec::base64(&body.0).into()),
-        ]);
-        if !sibling.coding().is_empty() {
-            one.insert("content_encoding".to_owned(), sibling.coding().into());
+        SiblingView {
+            sibling: number,
+            content_type: content_type.to_owned(),
+            size: body.0.len(),
+            at: time::rfc3339(sibling.at_ms()),
+            value_b64: codec::base64(&body.0),
+            content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
         }
-        serde_json::Value::Object(one)
     };
-    let list: Vec<_> = value.object.live(value.now_ms).enumerate().map(one).collect();
-    json!({ "siblings": list, "context": value.context })
+    let siblings = value.object.live(value.now_ms).enumerate().map(one).collect();
+    Siblings { siblings, context: value.context.clone() }
 }
 
 /// A value as it was stored, in a form that no browser executes.
@@ -264,11 +280,10 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))
 }
 
-/// `PUT`.
 pub async fn write(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
-    let options = options(&Query::parse(&parts.uri, &WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+    let options = options(&parameter::parse(&parts.uri, WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let content_type = content_type(&parts.headers)?;
     check_whole(&parts.headers)?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
@@ -305,19 +320,16 @@ fn may_read(caller: &Caller, bucket: &str, key: &Key) -> bool {
 
 /// A refusal with what the writer has to merge. Where that cannot be read now, the refusal alone.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
-    let members = match node.keys.get(bucket, key, ReadOptions::default()).await {
-        Ok(Some(value)) => siblings(&value),
-        Ok(None) | Err(_) => return problem,
-    };
-    let serde_json::Value::Object(members) = members else { return problem };
-    Problem { members, ..problem }
+    match node.keys.get(bucket, key, ReadOptions::default()).await {
+        Ok(Some(value)) => problem.with_members(json!(siblings(&value))),
+        Ok(None) | Err(_) => problem,
+    }
 }
 
-/// `DELETE`.
 pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (bucket, key) = path::bucket_and_key(request.uri().path())?;
     let options =
-        options(&Query::parse(request.uri(), &WRITE_PARAMETERS)?, request.headers(), request.extensions().get())?;
+        options(&parameter::parse(request.uri(), WRITE_PARAMETERS)?, request.headers(), request.extensions().get())?;
     Ok(Json(node.keys.put(&bucket, key, Action::Delete, options).await?))
 }
 
@@ -340,8 +352,8 @@ pub(crate) fn options(query: &Query, headers: &HeaderMap, caller: Option<&Caller
 
 /// Reads what a request says beside its key and body, without a node.
 pub fn read_request(uri: &Uri, headers: &HeaderMap) {
-    let _options =
-        Query::parse(uri, &WRITE_PARAMETERS).and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));
+    let _options = parameter::parse(uri, WRITE_PARAMETERS)
+        .and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));
     let _known = etag::is_known(headers, b"\"\"");
     if let Ok(content_type) = content_type(headers) {
         let _served = (is_executable(&content_type), header_value(&content_type));
@@ -392,115 +404,105 @@ pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
     limit.ok_or_else(|| Problem::bad_request("bad_parameter", format!("limit is 1 to {max}")))
 }
 
-/// A page of a list with its rows under `name`, and the key where it goes on.
-pub(crate) fn page(name: &str, rows: serde_json::Value, next: Option<Vec<u8>>) -> serde_json::Value {
-    match next.map(String::from_utf8).transpose() {
-        Ok(next) => json!({ name: rows, "next": next }),
-        Err(bytes) => json!({ name: rows, "next": null, "next_b64": codec::base64(bytes.as_bytes()) }),
-    }
-}
+const READ_PARAMETERS: &[Parameter] = &[
+    parameter::query(
+        "r",
+        "Replicas that must agree; may only raise the bucket's number. A strong bucket ignores it",
+        Form::REPLICAS,
+        "2",
+    ),
+    parameter::query(
+        "consistency",
+        "Who must agree; local is this node alone. A strong bucket ignores it: every read is linearizable",
+        Form::OneOf(&["local", "quorum", "all"]),
+        "quorum",
+    ),
+    parameter::query("sibling", "Which of several concurrent values, from 0", Form::AtLeast(0), "0"),
+    parameter::query(
+        "wait",
+        "Wait up to 5m for another value than that of `If-None-Match`; without it, for any value",
+        Form::DURATION,
+        "1s",
+    ),
+    parameter::header(
+        "If-None-Match",
+        "ETags: 304 where one still fits",
+        Form::TextUpTo(4096),
+        "\"5d41402abc4b2a76b9719d911017c592\"",
+    ),
+];
 
 fn describe_read() -> Described {
-    let consistency = json!({ "enum": ["local", "quorum", "all"] });
-    let parameters = vec![
-        describe::query(
-            "r",
-            "Replicas that must agree; may only raise the bucket's number. A strong bucket ignores it",
-            schema::of("replicas"),
-            2,
-        ),
-        describe::query(
-            "consistency",
-            "Who must agree; local is this node alone. A strong bucket ignores it: every read is linearizable",
-            consistency,
-            "quorum",
-        ),
-        describe::query(
-            "sibling",
-            "Which of several concurrent values, from 0",
-            json!({ "type": "integer", "minimum": 0 }),
-            0,
-        ),
-        describe::query(
-            "wait",
-            "Wait up to 5m for another value than that of `If-None-Match`; without it, for any value",
-            schema::of("duration"),
-            "1s",
-        ),
-        describe::header(
-            "If-None-Match",
-            "ETags: 304 where one still fits",
-            describe::text(4096),
-            "\"5d41402abc4b2a76b9719d911017c592\"",
-        ),
-    ];
-    let responses = vec![
+    let responses = [
         (
             200,
             "The value. `Ringfort-Expires-In-Ms` says when its TTL ends. `Ringfort-Unavailable-Fields` names the strong fields \
              of a record that it lacks",
             Content::Stored,
         ),
-        (300, "Several concurrent values; `sibling` picks one", Content::Json("Siblings")),
+        (300, "Several concurrent values; `sibling` picks one", Content::json::<Siblings>()),
         (304, "The value is still the one with this ETag", Content::Nothing),
-        (400, "The key or a parameter is not one", Content::Problem),
+        (400, "The key or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket or value", Content::Problem),
         (409, "With `wait`: an update is not finished, or too many buckets are watched", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
         (422, "A parameter is out of range", Content::Problem),
         (500, "What is stored for this key is damaged", Content::Problem),
     ];
-    Described { parameters, body: None, responses }
+    describe::plain(&responses).taking(READ_PARAMETERS)
 }
 
 pub(crate) fn describe_write() -> Described {
-    let value = json!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
-    let body = describe::body(false, &[("application/octet-stream", value, json!("hello"))]);
-    Described { parameters: write_parameters(), body, responses: written() }
+    written().taking(WRITE_PARAMETERS).value()
 }
 
 fn describe_delete() -> Described {
-    let mut responses = written();
-    responses.retain(|(status, ..)| *status != 408);
-    Described { parameters: write_parameters(), body: None, responses }
+    written().taking(WRITE_PARAMETERS).without(&[408])
 }
 
-pub(crate) fn write_parameters() -> Vec<serde_json::Value> {
-    let key = json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX });
-    vec![
-        describe::query(
-            "w",
-            "Replicas that must be on disk; may only raise the bucket's number, and not that of a strong bucket",
-            schema::of("replicas"),
-            2,
-        ),
-        describe::query("ttl", "Time to live, from 1ms to 3660d; not in a strong bucket", schema::of("duration"), "1h"),
-        describe::header(
-            "Ringfort-Context",
-            "The context of the read that this is based on. A strong bucket ignores it",
-            describe::text(12 * 1024),
-            "AQEB",
-        ),
-        describe::header("Idempotency-Key", "The same for every retry of one operation", key, "order-1"),
-        describe::header(
-            "If-Match",
-            "Only where one of these ETags fits. Only a strong bucket makes this a compare-and-set across all nodes",
-            describe::text(4096),
-            "\"5d41402abc4b2a76b9719d911017c592\"",
-        ),
-        describe::header(
-            "If-None-Match",
-            "`*`: only where no value is. Only a strong bucket ensures one winner across all nodes",
-            describe::text(16),
-            "*",
-        ),
-    ]
-}
+pub(crate) const W: Parameter = parameter::query(
+    "w",
+    "Replicas that must be on disk; may only raise the bucket's number, and not that of a strong bucket",
+    Form::REPLICAS,
+    "2",
+);
+pub(crate) const TTL: Parameter =
+    parameter::query("ttl", "Time to live, from 1ms to 3660d; not in a strong bucket", Form::DURATION, "1h");
+pub(crate) const BASED_ON: Parameter = parameter::header(
+    "Ringfort-Context",
+    "The context of the read that this is based on. A strong bucket ignores it",
+    Form::TextUpTo(12 * 1024),
+    "AQEB",
+);
+pub(crate) const ONCE: Parameter = parameter::header(
+    "Idempotency-Key",
+    "The same for every retry of one operation",
+    Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX })),
+    "order-1",
+);
+const WRITE_PARAMETERS: &[Parameter] = &[
+    W,
+    TTL,
+    BASED_ON,
+    ONCE,
+    parameter::header(
+        "If-Match",
+        "Only where one of these ETags fits. Only a strong bucket makes this a compare-and-set across all nodes",
+        Form::TextUpTo(4096),
+        "\"5d41402abc4b2a76b9719d911017c592\"",
+    ),
+    parameter::header(
+        "If-None-Match",
+        "`*`: only where no value is. Only a strong bucket ensures one winner across all nodes",
+        Form::TextUpTo(16),
+        "*",
+    ),
+];
 
-pub(crate) fn written() -> Vec<describe::Answer> {
-    vec![
-        (200, "On disk. In a strong bucket, the answer to a PUT has the new `ETag`", Content::Json("Receipt")),
-        (400, "The key, the context or a header is not one", Content::Problem),
+pub(crate) fn written() -> Described {
+    describe::plain(&[
+        (200, "On disk. In a strong bucket, the answer to a PUT has the new `ETag`", Content::json::<Receipt>()),
+        (400, "The key, the context or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (408, "The body came too slowly", Content::Problem),
         (409, "The idempotency key was used for another request, or there are too many siblings", Content::Problem),
@@ -517,33 +519,19 @@ pub(crate) fn written() -> Vec<describe::Answer> {
         (500, "What is stored for this key is damaged", Content::Problem),
         (504, "Whether the write is stored is unknown; it may still take effect later", Content::Problem),
         (507, "The disk is full; nothing was stored", Content::Problem),
-    ]
+    ])
 }
 
-pub(crate) fn describe_list() -> Described {
-    let limit = json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX });
-    let base64 = json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" });
-    let parameters = vec![
-        describe::query("prefix", "Only keys that begin so", describe::text(1024), "ED"),
-        describe::query("after", "Only keys behind this one, in byte order", describe::text(1024), "EDDF"),
-        describe::query("after_b64", "The same as base64, for keys that are not UTF-8; not both", base64, "RURE"),
-        describe::query("limit", "Keys of a page", limit, 100),
-    ];
-    let responses = vec![
-        (200, "A page, in byte order", Content::Json("ListPage")),
-        (400, "A parameter is not one", Content::Problem),
-        (404, "There is no such bucket", Content::Problem),
-        (500, "What is stored is damaged", Content::Problem),
-    ];
-    Described { parameters, body: None, responses }
-}
-
-const SCHEMAS: &str = r#"
-Receipt = { outcome: "ok", context: text, acked_by: [count], owners: [count], synced: true, at: time,
-    siblings?: count, weak?: flag, etag?: text }
-Siblings = { siblings: [{ sibling: count, content_type: text, size: count, at: time, value_b64: base64,
-    content_encoding?: text }], context: text }
-"#;
+pub(crate) const PREFIX: Parameter = parameter::query("prefix", "Only keys that begin so", Form::TextUpTo(1024), "ED");
+pub(crate) const AFTER: Parameter =
+    parameter::query("after", "Only keys behind this one, in byte order", Form::TextUpTo(1024), "EDDF");
+pub(crate) const AFTER_B64: Parameter = parameter::query(
+    "after_b64",
+    "The same as base64, for keys that are not UTF-8; not both",
+    Form::Other(|| json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" })),
+    "RURE",
+);
+pub(crate) const LIMIT: Parameter = parameter::query("limit", "Keys of a page", Form::UpTo(LIST_PAGE_MAX), "100");
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::{Json, routing};
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX};
-use ringfort_base::{codec, time};
+use ringfort_base::{codec, schema, time};
 use ringfort_features::indexes::query;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
@@ -19,15 +19,16 @@ use ringfort_proto::kv::index::POSITION_BYTES_MAX;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::telemetry::Operation;
-use serde::Serialize;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::batch::Reading;
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
+use crate::parameter::{self, Form, Parameter};
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
         Route::new(
             "GET",
@@ -40,46 +41,48 @@ pub(crate) static ROUTES: Routes = Routes {
         .touching(Touches::Keys),
         describe_list,
     )],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
 
-const PARAMETERS: [&str; 11] =
-    ["prefix", "after", "after_b64", "limit", "from", "before", "reverse", "values", "index", "equals", "starts"];
-
-#[derive(Serialize)]
-struct Page {
-    keys: Vec<Row>,
-    next: Option<String>,
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ListPage<Row = ListRow> {
+    pub keys: Vec<Row>,
+    pub next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    next_b64: Option<String>,
+    #[schemars(transform = schema::base64)]
+    pub next_b64: Option<String>,
 }
 
-#[derive(Serialize)]
-struct Row {
+/// A key, and with `values=true` its value.
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct ListRow {
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
+    pub key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_b64: Option<String>,
-    size: u64,
-    at: String,
+    #[schemars(transform = schema::base64)]
+    pub key_b64: Option<String>,
+    pub size: u64,
+    #[schemars(transform = schema::time)]
+    pub at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    etag: Option<String>,
+    pub etag: Option<String>,
     /// With values: when the first of their TTLs ends.
     #[serde(skip_serializing_if = "Option::is_none")]
-    expires_in_ms: Option<u64>,
-    #[serde(flatten)]
-    value: Option<Reading>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    siblings: Vec<Reading>,
+    pub expires_in_ms: Option<u64>,
+    // Serde cannot read raw JSON through `flatten`, so a reader parses the row as a `Reading` too.
+    #[serde(flatten, skip_deserializing)]
+    pub value: Option<Reading>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub siblings: Vec<Reading>,
 }
 
 /// As text, or else as base64.
-fn spelled(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
+pub(crate) fn spelled(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
     String::from_utf8(bytes)
         .map_or_else(|bytes| (None, Some(codec::base64(bytes.as_bytes()))), |text| (Some(text), None))
 }
 
-fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> Row {
+fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> ListRow {
     let mut siblings: Vec<Reading> =
         object.iter().flat_map(|it| &it.siblings).filter_map(|it| Reading::listed(it, now_ms)).collect();
     let (key, key_b64) = spelled(key);
@@ -87,12 +90,12 @@ fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64
     let etag = object.map(|it| it.etag(now_ms));
     let expires_ms = object.and_then(|it| it.live(now_ms).filter_map(|sibling| sibling.expires_ms).min());
     let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
-    Row { key, key_b64, size, at: time::rfc3339(at_ms), etag, expires_in_ms, value, siblings }
+    ListRow { key, key_b64, size, at: time::rfc3339(at_ms), etag, expires_in_ms, value, siblings }
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Page>, Problem> {
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<ListPage>, Problem> {
     let bucket = path::bucket(uri.path())?;
-    let query = Query::parse(&uri, &PARAMETERS)?;
+    let query = parameter::parse(&uri, PARAMETERS)?;
     // Before the read, so that no value ends between the read and its row.
     let now_ms = time::wall_ms();
     let (found, (next, next_b64)) = if let Some(index) = query.text("index")? {
@@ -105,7 +108,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Page>, Problem>
         (found, next)
     };
     let keys = found.rows.into_iter().map(|(listed, object)| row(listed, object.as_deref(), now_ms)).collect();
-    Ok(Json(Page { keys, next, next_b64 }))
+    Ok(Json(ListPage { keys, next, next_b64 }))
 }
 
 async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
@@ -152,35 +155,39 @@ fn by_index(index: &str, query: &Query) -> Result<query::Query, Problem> {
     })
 }
 
+const PARAMETERS: &[Parameter] = &[
+    kv::PREFIX,
+    kv::AFTER,
+    kv::AFTER_B64,
+    kv::LIMIT,
+    parameter::query("from", "Only keys from this one on; with `index`, values", Form::TextUpTo(KEY_BYTES_MAX), "EDDA"),
+    parameter::query(
+        "before",
+        "Only keys before this one; with `index`, values",
+        Form::TextUpTo(KEY_BYTES_MAX),
+        "EDDZ",
+    ),
+    parameter::query("reverse", "Begin with the last", Form::TRUE_OR_FALSE, "false"),
+    parameter::query("values", "Add the values; a page then ends after 4 MiB of them", Form::TRUE_OR_FALSE, "true"),
+    parameter::query(
+        "index",
+        "Find keys by this index, in the order of its values. `after` is then a `next`",
+        Form::TextUpTo(KEY_BYTES_MAX),
+        "country",
+    ),
+    parameter::query("equals", "With `index`: only this value", Form::TextUpTo(KEY_BYTES_MAX), "DE"),
+    parameter::query(
+        "starts",
+        "With an `index` of texts: only values that begin so",
+        Form::TextUpTo(KEY_BYTES_MAX),
+        "D",
+    ),
+];
+
 fn describe_list() -> Described {
-    let mut described = kv::describe_list();
-    let text = || describe::text(KEY_BYTES_MAX);
-    let flag = || json!({ "enum": ["true", "false"] });
-    described.parameters.extend([
-        describe::query("from", "Only keys from this one on; with `index`, values", text(), "EDDA"),
-        describe::query("before", "Only keys before this one; with `index`, values", text(), "EDDZ"),
-        describe::query("reverse", "Begin with the last", flag(), "false"),
-        describe::query("values", "Add the values; a page then ends after 4 MiB of them", flag(), "true"),
-        describe::query(
-            "index",
-            "Find keys by this index, in the order of its values. `after` is then a `next`",
-            text(),
-            "country",
-        ),
-        describe::query("equals", "With `index`: only this value", text(), "DE"),
-        describe::query("starts", "With an `index` of texts: only values that begin so", text(), "D"),
-    ]);
-    described.responses.retain(|(status, ..)| *status != 404);
-    described.responses.extend([
+    describe::ok::<ListPage>("A page, in byte order").taking(PARAMETERS).with(&[
         (404, "There is no such bucket or index", Content::Problem),
         (422, "The index holds numbers, and a condition is none", Content::Problem),
-    ]);
-    described
+        (500, "What is stored is damaged", Content::Problem),
+    ])
 }
-
-const SCHEMAS: &str = r"
-ListPage = { keys: [{ size: count, at: time, key?: text, key_b64?: base64, etag?: text, expires_in_ms?: count, content_type?: text,
-    content_encoding?: text, value?: any, text?: text, value_b64?: base64, siblings?: [ListedValue] }; ..1000],
-    next: text | null, next_b64?: base64 }
-ListedValue = { content_type: text, content_encoding?: text, value?: any, text?: text, value_b64?: base64 }
-";

@@ -10,16 +10,19 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
 use futures_util::stream;
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::{describe, schema};
-use ringfort_base::limits::{LOG_PAGE_LINES, LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
-use ringfort_diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery};
+use crate::parameter::{self, Form, Parameter};
+use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
+use ringfort_base::schema;
+use ringfort_diagnostics::crashes::view::SilentNode;
+use ringfort_diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery, SilentView};
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, logs, query, sse};
 use ringfort_node::Node;
@@ -32,7 +35,7 @@ use ringfort_runtime::caller::Caller;
 /// Between two looks at the other nodes for who follows their log.
 const LOG_FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new(
@@ -54,32 +57,47 @@ pub(crate) static ROUTES: Routes = Routes {
             ),
             || {
                 let example = json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
-                let responses = vec![
-                    (200, "Changed; nodes on which it is not are named", Content::Json("LevelChanged")),
-                    (400, "Not JSON, or the node is not one", Content::Problem),
-                    (408, "The body came too slowly", Content::Problem),
-                    (413, "The body is too long", Content::Problem),
+                let responses = [
+                    (200, "Changed; nodes on which it is not are named", Content::json::<LevelChanged>()),
+                    (400, "Not JSON, or the node is invalid", Content::Problem),
                     (422, "The target, the level or the time is out of range", Content::Problem),
                 ];
-                let body = describe::body(true, &[("application/json", schema::reference("LevelWish"), example)]);
-                Described { parameters: Vec::new(), body, responses }
+
+                describe::plain(&responses).document::<LevelDocument>(example)
             },
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct LevelChanged {
+    pub target: String,
+    pub level: Level,
+    pub for_ms: u64,
+    pub refused: Vec<SilentNode>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct SilentEvent {
+    pub silent: Vec<SilentView>,
+}
 
 /// How long a client waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct LevelDocument {
-    target: String,
-    level: String,
+#[schemars(rename = "LevelWish")]
+pub struct LevelDocument {
+    pub target: String,
+    #[schemars(with = "Level")]
+    pub level: String,
     #[serde(rename = "for")]
-    lasts: String,
-    node: Option<Value>,
+    #[schemars(transform = schema::duration)]
+    pub lasts: String,
+    #[schemars(extend("type" = ["integer", "string", "null"]))]
+    pub node: Option<Value>,
 }
 
 struct Stream {
@@ -87,7 +105,7 @@ struct Stream {
     caller: Caller,
     follower: Follower,
     begun: bool,
-    silent: Value,
+    silent: Vec<SilentView>,
     _place: Permit,
 }
 
@@ -96,20 +114,16 @@ fn refused(error: SearchError) -> Problem {
     Problem::bad_request("bad_parameter", error.to_string())
 }
 
-/// `GET /v1/logs?node=&level=&target=&text=&regex=&since=&until=&after=&before=&limit=&follow=`.
 pub async fn show(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let known: Vec<&str> = logs::PARAMETERS.into_iter().chain(["limit", "follow"]).collect();
-    let parsed = Query::parse(&uri, &known)?;
+    let parsed = parameter::parse(&uri, SHOW_PARAMETERS)?;
     let asked = logs::read(&node, &parsed)?;
-    match parsed.text("follow")? {
-        None | Some("false") => {}
-        Some("true") => return follow(node, caller, &headers, asked),
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "`follow` is true or false")),
+    if parsed.flag("follow")? {
+        return follow(node, caller, &headers, asked);
     }
     let page = node.log_search.page(&asked).await.map_err(refused)?;
     Ok(Json(page).into_response())
@@ -120,7 +134,7 @@ fn follow(node: Node, caller: Caller, headers: &HeaderMap, asked: LogQuery) -> R
     let last = headers.get("last-event-id").and_then(|id| Key::parse(id.to_str().ok()?));
     let place = node.permits.enter_events(&caller)?;
     let follower = Follower::new(LogQuery { after: last.or(asked.after), before: None, ..asked });
-    let stream = Stream { node, caller, follower, begun: false, silent: Value::Null, _place: place };
+    let stream = Stream { node, caller, follower, begun: false, silent: Vec::new(), _place: place };
     let pieces = stream::unfold(stream, |mut stream| async {
         let piece = stream.next().await?;
         Some((Ok::<Bytes, Infallible>(piece.into()), stream))
@@ -148,11 +162,11 @@ impl Stream {
     }
 
     fn write(&mut self, page: &LogPage, piece: &mut String) {
-        let silent = json!(page.silent);
-        if silent != self.silent && (self.silent != Value::Null || !page.silent.is_empty()) {
-            piece.push_str(&format!("event: silent\ndata: {}\n\n", json!({ "silent": silent })));
+        if page.silent != self.silent {
+            self.silent.clone_from(&page.silent);
+            let data = json!(SilentEvent { silent: page.silent.clone() });
+            piece.push_str(&format!("event: silent\ndata: {data}\n\n"));
         }
-        self.silent = silent;
         for line in &page.lines {
             let data = serde_json::to_string(line).unwrap_or_default();
             piece.push_str(&format!("id: {}\nevent: line\ndata: {data}\n\n", line.record.key()));
@@ -160,12 +174,11 @@ impl Stream {
     }
 }
 
-/// `POST /v1/log-level`.
 pub async fn set_level(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<Value>, Problem> {
+) -> Result<Json<LevelChanged>, Problem> {
     let (parts, body) = request.into_parts();
     let document: LevelDocument = body::document(&node, &parts.headers, body).await?;
     let level = Level::parse(&document.level).ok_or_else(|| {
@@ -184,66 +197,69 @@ pub async fn set_level(
         LevelOrderError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
         LevelOrderError::Node(error) => error.into(),
     })?;
-    let refused: Vec<Value> =
-        refused.into_iter().map(|(node, reason)| json!({ "node": node, "reason": reason })).collect();
-    Ok(Json(json!({ "target": document.target, "level": level, "for_ms": for_ms, "refused": refused })))
+    let refused = refused.into_iter().map(|(node, reason)| SilentNode { node, reason }).collect();
+    Ok(Json(LevelChanged { target: document.target, level, for_ms, refused }))
 }
 
+const SHOW_PARAMETERS: &[Parameter] = &[
+    parameter::query("node", "Of this node, by number or name [default: all]", Form::TextUpTo(64), "2"),
+    parameter::query(
+        "level",
+        "This level and more important ones",
+        Form::Other(|| json!({ "enum": Level::ALL })),
+        "warn",
+    ),
+    parameter::query(
+        "target",
+        "This part of the program and all under it",
+        Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
+        "ringfort::store",
+    ),
+    parameter::query(
+        "text",
+        "Lines with this text in the message, a field or a span",
+        Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
+        "lease",
+    ),
+    parameter::query(
+        "regex",
+        "Lines in which this expression fits the message, a field or a span",
+        Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
+        "no (lease|leader)",
+    ),
+    parameter::query("since", "From then on: an instant, or how long ago", Form::TextUpTo(32), "10m"),
+    parameter::query("until", "Up to then", Form::TextUpTo(32), "2026-11-20T15:36:30Z"),
+    parameter::query(
+        "after",
+        "Lines behind this one, the oldest first: `next` or `newest` of a page",
+        Form::TextUpTo(64),
+        "019ac2d56b000001.3.17",
+    ),
+    parameter::query(
+        "before",
+        "Lines before this one, the newest of them: `next` of a page",
+        Form::TextUpTo(64),
+        "019ac2d56b000001.3.17",
+    ),
+    parameter::query("limit", "Lines at most", Form::UpTo(LOG_PAGE_LINES_MAX), "100"),
+    parameter::query("follow", "true: go on with new lines as server-sent events", Form::TRUE_OR_FALSE, "false"),
+    parameter::header(
+        "Last-Event-ID",
+        "With follow: only lines behind this one",
+        Form::TextUpTo(64),
+        "019ac2d56b000001.3.17",
+    ),
+];
+
 fn describe_logs() -> Described {
-    let searched = || describe::text(LOG_SEARCH_BYTES_MAX);
-    let limit = json!({ "type": "integer", "minimum": 1, "maximum": LOG_PAGE_LINES_MAX });
-    let cursor = "019ac2d56b000001.3.17";
-    let parameters = vec![
-        describe::query("node", "Of this node, by number or name [default: all]", describe::text(64), "2"),
-        describe::query("level", "This level and more important ones", schema::of("level"), "warn"),
-        describe::query("target", "This part of the program and all under it", searched(), "ringfort::store"),
-        describe::query("text", "Lines with this text in the message, a field or a span", searched(), "lease"),
-        describe::query(
-            "regex",
-            "Lines in which this expression fits the message, a field or a span",
-            searched(),
-            "no (lease|leader)",
-        ),
-        describe::query("since", "From then on: an instant, or how long ago", describe::text(32), "10m"),
-        describe::query("until", "Up to then", describe::text(32), "2026-11-20T15:36:30Z"),
-        describe::query(
-            "after",
-            "Lines behind this one, the oldest first: `next` or `newest` of a page",
-            describe::text(64),
-            cursor,
-        ),
-        describe::query(
-            "before",
-            "Lines before this one, the newest of them: `next` of a page",
-            describe::text(64),
-            cursor,
-        ),
-        describe::query("limit", "Lines at most", limit, LOG_PAGE_LINES),
-        describe::query(
-            "follow",
-            "true: go on with new lines as server-sent events",
-            json!({ "enum": ["true", "false"] }),
-            "false",
-        ),
-        describe::header("Last-Event-ID", "With follow: only lines behind this one", describe::text(64), cursor),
-    ];
-    let responses = vec![
+    let responses = [
         (
             200,
             "Lines of all nodes, the earliest first; nodes that did not answer are named, with who has their last lines. \
              Followed: each line as an event `line` with an id, and `silent` when other nodes do not answer",
-            Content::JsonOrEvents("LogPage"),
+            Content::JsonOrEvents(describe::schema::<LogPage>()),
         ),
-        (400, "A parameter is not one", Content::Problem),
         (503, "As many streams as may be are open, or the node is stopping", Content::Problem),
     ];
-    Described { parameters, body: None, responses }
+    describe::plain(&responses).taking(SHOW_PARAMETERS)
 }
-
-const SCHEMAS: &str = r"
-LevelChanged = { target: text, level: text, for_ms: count, refused: [{ node: count, reason: text }] }
-LevelWish = { target: text, level: level, for: duration, node?: integer | text | null }
-LogPage = { lines: [LogLine], next: text | null, newest: text | null, silent: [{ node: count, name: text,
-    reason: text, from_box_on: integer | null, from_box_on_name: text | null, box_until: text | null }],
-    damaged: count }
-";

@@ -4,21 +4,24 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json, routing};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::describe::{self, Content};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::certificate::CertificateView;
 
 const CERTIFICATE: &str = "/v1/certificate";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new(
@@ -30,9 +33,7 @@ pub(crate) static ROUTES: Routes = Routes {
             ),
             || {
                 let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
-                let mut upload = describe::made("CertificateWish", "Certificate", example);
-                upload.responses.retain(|(status, ..)| ![201, 404].contains(status));
-                upload
+                describe::made::<CertificateDocument, CertificateView>(example).without(&[201, 404])
             },
         ),
         Endpoint::new(
@@ -50,7 +51,7 @@ pub(crate) static ROUTES: Routes = Routes {
                 || routing::post(restart),
             ),
             || {
-                describe::plain(vec![
+                describe::plain(&[
                     (204, "It has begun to restart", Content::Nothing),
                     (400, "The name is not understood", Content::Problem),
                     (404, "There is no such machine", Content::Problem),
@@ -65,15 +66,16 @@ pub(crate) static ROUTES: Routes = Routes {
         )
         .without_body(),
     ],
-    schemas: SCHEMAS,
+    in_path: &[parameter::path("id", "The number or the name", Form::Text, "7")],
 };
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Document {
-    certificate: String,
+#[schemars(rename = "CertificateWish")]
+pub struct CertificateDocument {
+    pub certificate: String,
     #[serde(default)]
-    key: String,
+    pub key: String,
 }
 
 async fn upload(
@@ -81,9 +83,9 @@ async fn upload(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<Value>, Problem> {
-    let Document { certificate, key } = body::document(&node, &headers, body).await?;
-    Ok(Json(json!(node.uploads.put(&caller, certificate.as_bytes(), key.as_bytes()).await?)))
+) -> Result<Json<CertificateView>, Problem> {
+    let CertificateDocument { certificate, key } = body::document(&node, &headers, body).await?;
+    Ok(Json(node.uploads.put(&caller, certificate.as_bytes(), key.as_bytes()).await?))
 }
 
 async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
@@ -99,9 +101,3 @@ async fn restart(
     node.restarts.order(&caller, node.control.node_named(&path::segment(uri.path(), 2)?)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
-
-const SCHEMAS: &str = r#"
-Certificate = { origin: "own" | "file" | "uploaded", names: [text], issuer: text, not_before_ms: count, not_after_ms: count,
-  fingerprint: text }
-CertificateWish = { certificate: text, key?: text }
-"#;

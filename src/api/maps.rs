@@ -1,5 +1,7 @@
 //! `PATCH /v1/kv/{bucket}/{key}`: changes fields of a record in a `map` bucket.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -7,7 +9,6 @@ use axum::{Json, routing};
 use futures_util::FutureExt;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
@@ -19,16 +20,18 @@ use ringfort_proto::kv::object::Action;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde_json::{Map, Value, json};
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::kv::{self, KV_EMPTY, KV_KEY, WRITE_PARAMETERS};
-use crate::schema;
+use crate::kv::{self, KV_EMPTY, KV_KEY};
+use crate::parameter::{self, Parameter};
 
+const PARAMETERS: &[Parameter] = &[kv::W, kv::TTL, kv::BASED_ON, kv::ONCE];
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("PATCH", KV_KEY, Need::WriteValues, "Change fields of a record in a map bucket", || {
@@ -46,7 +49,7 @@ pub(crate) static ROUTES: Routes = Routes {
             Described::default,
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
 
 /// Any other type means operations, because curl's `-d` names a form.
@@ -64,7 +67,7 @@ pub(crate) fn action(content_type: &str, body: &[u8]) -> Result<Action, Problem>
 async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
-    let options = kv::options(&Query::parse(&parts.uri, &WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+    let options = kv::options(&parameter::parse(&parts.uri, PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = action(kv::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
     parts.extensions.get().map_or(Ok(()), |caller: &Caller| caller.check_bounds(&action, &bucket, &key))?;
@@ -73,16 +76,8 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
 
 fn describe_patch() -> Described {
     let operations = json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
-    let contents = [
-        ("application/json", schema::reference("RecordPatch"), operations),
-        (MERGE_PATCH, schema::of("{ *: any }"), json!({ "name": "Ann", "nickname": null })),
-    ];
-    let mut parameters = kv::write_parameters();
-    let mut responses = kv::written();
-    parameters.retain(|parameter| !parameter["name"].as_str().is_some_and(|name| name.starts_with("If-")));
-    responses.retain(|(status, ..)| ![200, 409, 412, 422, 428, 429].contains(status));
-    responses.extend([
-        (200, "On disk", Content::Json("Receipt")),
+    let described = kv::written().taking(PARAMETERS).without(&[412, 428, 429]).with(&[
+        (200, "On disk", Content::json::<Receipt>()),
         (
             409,
             "A strong field would pass `least` or `most`, or the idempotency key was used for another request",
@@ -94,11 +89,31 @@ fn describe_patch() -> Described {
             Content::Problem,
         ),
     ]);
-    Described { parameters, body: describe::body(true, &contents), responses }
+    let merge_patch = json!({ "name": "Ann", "nickname": null });
+    described.document::<RecordPatch>(operations).body(
+        MERGE_PATCH,
+        describe::schema::<Map<String, Value>>(),
+        merge_patch,
+    )
 }
 
-const SCHEMAS: &str = r"
-RecordPatch = { *: FieldOperation }
-FieldOperation = { add?: integer, least?: integer, most?: integer, put?: [any; ..1000], remove?: [any; ..1000] | true, set?: any,
-    *: FieldOperation }
-";
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "`Patch::of_operations` reads this form, and names the field of each mistake")]
+struct RecordPatch(BTreeMap<String, FieldOperation>);
+
+#[derive(Default, JsonSchema)]
+#[serde(default)]
+#[expect(dead_code, reason = "as for `RecordPatch`")]
+struct FieldOperation {
+    add: i64,
+    least: i64,
+    most: i64,
+    #[schemars(length(max = 1000))]
+    put: Vec<Value>,
+    /// Members of a set, or `true` for the whole field.
+    #[schemars(extend("oneOf" = [{ "type": "array", "items": {}, "maxItems": 1000 }, { "const": true }]))]
+    remove: Value,
+    set: Value,
+    #[serde(flatten)]
+    children: BTreeMap<String, FieldOperation>,
+}

@@ -6,16 +6,19 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, routing};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
+use ringfort_cluster::redirect::DeviceNode;
 use ringfort_http::etag;
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
@@ -25,7 +28,7 @@ use ringfort_runtime::caller::Caller;
 /// How long a device may keep the list of nodes: nodes come and go in minutes, and a cache in front should help.
 const NODES_FRESH: Duration = Duration::from_secs(5);
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
         Route::new(
             "GET",
@@ -37,8 +40,13 @@ pub(crate) static ROUTES: Routes = Routes {
         .touching(Touches::Nothing),
         describe_nodes,
     )],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Nodes {
+    pub nodes: Vec<DeviceNode>,
+}
 
 /// `GET /v1/nodes`: it differs by device, so that only the device itself may keep it.
 pub async fn nodes(
@@ -47,8 +55,8 @@ pub async fn nodes(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(&uri, &["zone"])?;
-    let body = json!({ "nodes": node.membership.nodes_for(caller.from, query.text("zone")?) }).to_string();
+    let query = parameter::parse(&uri, NODES_PARAMETERS)?;
+    let body = json!(Nodes { nodes: node.membership.nodes_for(caller.from, query.text("zone")?) }).to_string();
     let etag = format!("\"{}\"", codec::hex(&checksum::sha256_16(&[body.as_bytes()])));
     let mut response = if etag::is_known(&headers, etag.as_bytes()) {
         StatusCode::NOT_MODIFIED.into_response()
@@ -60,37 +68,30 @@ pub async fn nodes(
     {
         response.headers_mut().extend(HeaderValue::try_from(value).ok().map(|value| (name, value)));
     }
-    std::future::ready(Ok(response)).await
+    Ok(response)
 }
 
+const NODES_PARAMETERS: &[Parameter] = &[
+    parameter::query(
+        "zone",
+        "Where the device is [default: where the node is that is asked]",
+        Form::TextUpTo(NAME_BYTES_MAX),
+        "west",
+    ),
+    parameter::header(
+        "If-None-Match",
+        "ETags: 304 where one still fits",
+        Form::TextUpTo(4096),
+        "\"5d41402abc4b2a76b9719d911017c592\"",
+    ),
+];
+
 fn describe_nodes() -> Described {
-    let parameters = vec![
-        describe::query(
-            "zone",
-            "Where the device is [default: where the node is that is asked]",
-            describe::text(NAME_BYTES_MAX),
-            "west",
-        ),
-        describe::header(
-            "If-None-Match",
-            "ETags: 304 where one still fits",
-            describe::text(4096),
-            "\"5d41402abc4b2a76b9719d911017c592\"",
-        ),
-    ];
     let listed = "Nodes that serve: those of the zone first, of these the less busy; each device has an order of its own \
                   among equals. It may be kept for `Cache-Control: max-age` and asked for again by its `ETag`. While a node \
                   is drained or stops, its answers to devices carry `Ringfort-Nodes`, up to four URLs separated by commas, \
                   the best first, and end their connection: the next request goes to the first that answers";
-    let responses = vec![
-        (200, listed, Content::Json("Nodes")),
-        (304, "The list is still the one with this ETag", Content::Nothing),
-        (400, "A parameter is not one", Content::Problem),
-    ];
-    Described { parameters, body: None, responses }
+    let responses =
+        [(200, listed, Content::json::<Nodes>()), (304, "The list is still the one with this ETag", Content::Nothing)];
+    describe::plain(&responses).taking(NODES_PARAMETERS)
 }
-
-const SCHEMAS: &str = r"
-DeviceNode = { id: count, url: text, zone: text, near: flag, load: count }
-Nodes = { nodes: [DeviceNode] }
-";

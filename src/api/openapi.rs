@@ -1,72 +1,127 @@
 //! Builds the OpenAPI 3.1 document from the routes. What holds for all routes of a [`Need`] is added here.
 
+use std::collections::BTreeMap;
+
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes, is_empty_key};
-use crate::schema;
+use crate::parameter::{IN_ANY_PATH, Parameter};
 use ringfort_base::release;
+use ringfort_http::problem::ProblemDocument;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_proto::access::scope;
 use ringfort_proto::access::scope::Need;
 
-/// Every refusal has this form.
-const SCHEMAS: &str = r#"
-Problem = { type: problem_type, title: text, status: refusal, code: problem_code, detail: text, request_id: digest,
-    outcome?: "failed" | "unknown", .. }
-"#;
-
-/// The whole document.
-pub(crate) fn build(files: &[&Routes]) -> Value {
-    let mut paths = Map::new();
-    let endpoints = files.iter().flat_map(|file| file.endpoints);
-    for Endpoint { route, describe, .. } in endpoints.filter(|endpoint| !is_empty_key(endpoint.route.path)) {
-        let path = route.path.replace("{*", "{");
-        let entry = paths.entry(path.clone()).or_insert_with(|| json!({}));
-        if let Value::Object(methods) = entry {
-            methods.insert(route.method.to_ascii_lowercase(), operation(route, &path, describe()));
-        }
-    }
-    json!({
-        "openapi": "3.1.0",
-        "info": {
-            "title": "Ringfort",
-            "version": release::own(),
-            "description": "A store for devices. An answer to a write comes when it is on disk. A refusal is a problem document (RFC 9457) with a stable code and says whether anything was changed.",
-            "license": { "name": "Apache-2.0 OR MIT" },
-        },
-        "servers": [{ "url": "/" }],
-        "paths": paths,
-        "components": { "securitySchemes": schema::security(), "schemas": schema::all(files.iter().map(|file| file.schemas).chain([SCHEMAS])) },
-    })
+#[derive(Serialize, JsonSchema)]
+pub struct Document {
+    openapi: &'static str,
+    info: Value,
+    servers: Value,
+    paths: BTreeMap<String, Map<String, Value>>,
+    components: Value,
 }
 
-fn operation(route: &Route, path: &str, described: Described) -> Value {
-    let mut parameters: Vec<Value> = path
-        .split('/')
-        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
-        .map(|name| schema::path_parameter(route.path, name))
-        .collect();
-    parameters.extend(described.parameters);
-    let mut responses = Map::new();
-    if parameters.iter().any(|parameter| parameter.get("in").is_some_and(|place| place == "query")) {
-        responses.insert("400".to_owned(), response("A parameter is unknown, wrong or given twice", Content::Problem));
+/// An `Option` may be missing in a request, and is always in an answer. So each direction has a generator.
+struct Schemas {
+    requests: SchemaGenerator,
+    answers: SchemaGenerator,
+}
+
+impl Schemas {
+    fn new() -> Self {
+        let mut settings = SchemaSettings::draft2020_12().with_transform(RecursiveTransform(simplify));
+        settings.definitions_path = "/components/schemas".into();
+        Self { requests: settings.clone().for_deserialize().into(), answers: settings.for_serialize().into() }
     }
-    // What an operation says itself of a status counts.
-    for (status, text, content) in refusals(route.need).into_iter().chain(described.responses) {
-        responses.insert(status.to_string(), response(text, content));
+
+    /// A type of both directions gets the schema of its request, which its answers fit too.
+    fn by_name(mut self) -> Map<String, Value> {
+        let mut all = self.answers.take_definitions(true);
+        all.extend(self.requests.take_definitions(true));
+        all
+    }
+}
+
+/// Rewrites what generators of clients do not know: `true` as a schema, unsigned formats, an enum as `oneOf`.
+fn simplify(schema: &mut Schema) {
+    if schema.as_bool() == Some(true) {
+        *schema = json_schema!({});
+    }
+    // A generated client would send the default, which is not always the same as leaving the field out.
+    schema.remove("default");
+    if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
+        schema.remove("format");
+    }
+    let words =
+        |one: &Value| one.get("const").map(|word| vec![word.clone()]).or_else(|| one.get("enum")?.as_array().cloned());
+    if let Some(words) =
+        schema.get("oneOf").and_then(|all| all.as_array()?.iter().map(words).collect::<Option<Vec<_>>>())
+    {
+        *schema = json_schema!({ "type": "string", "enum": words.concat() });
+    }
+}
+
+pub(crate) fn build(files: &[&Routes]) -> Document {
+    let mut schemas = Schemas::new();
+    let mut paths = BTreeMap::<_, Map<_, _>>::new();
+    for file in files {
+        for endpoint in file.endpoints.iter().filter(|it| !is_empty_key(it.route.path)) {
+            let Endpoint { route, describe, .. } = endpoint;
+            let path = route.path.replace("{*", "{");
+            let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+            let in_path = names.filter_map(|name| file.in_path.iter().chain(IN_ANY_PATH).find(|it| it.name == name));
+            let mut described = describe();
+            debug_assert!(!endpoint.needs_body() || !described.bodies.is_empty(), "{path} describes no body");
+            described.parameters.splice(..0, in_path.copied());
+            let operation = operation(&mut schemas, route, &path, described);
+            paths.entry(path).or_default().insert(route.method.to_ascii_lowercase(), operation);
+        }
+    }
+    let info = json!({
+        "title": "Ringfort",
+        "version": release::own(),
+        "description": "A store for devices. An answer to a write comes when it is on disk. A refusal is a problem document (RFC 9457) with a stable code and says whether anything was changed.",
+        "license": { "name": "Apache-2.0 OR MIT" },
+    });
+    let session =
+        "Of a sign-in at the console; over plain HTTP on loopback the cookie is `ringfort-` and the cluster's id";
+    let schemes = json!({
+        "bearer": { "type": "http", "scheme": "bearer", "description": "A token of `ringfort token create`, or the JWT of a device in a fleet" },
+        "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort", "description": session },
+    });
+    let components = json!({ "securitySchemes": schemes, "schemas": schemas.by_name() });
+    Document { openapi: "3.1.0", info, servers: json!([{ "url": "/" }]), paths, components }
+}
+
+fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: Described) -> Value {
+    let has_query = described.parameters.iter().any(Parameter::is_in_query);
+    let bad_query = has_query.then_some((400, "A parameter is unknown, wrong or given twice", Content::Problem));
+    let mut responses = Map::new();
+    // The operation's own answers come last, so they win.
+    for (status, text, content) in bad_query.into_iter().chain(refusals(route.need)).chain(described.responses) {
+        responses.insert(status.to_string(), response(&mut schemas.answers, text, content));
     }
     let mut operation = json!({
         "operationId": operation_id(route.method, path),
         "summary": route.summary,
         "description": format!("Needs: {}.{}", need_in_words(route.need), limits_in_words(route)),
-        "parameters": parameters,
+        "parameters": described.parameters.iter().map(Parameter::document).collect::<Value>(),
         "security": security(route.need),
         "responses": responses,
     });
-    if let (Some(body), Value::Object(operation)) = (described.body, &mut operation) {
-        operation.insert("requestBody".to_owned(), body);
+    let mut content = Map::new();
+    for (media, schema, example) in described.bodies {
+        content.insert(media.to_owned(), json!({ "schema": schema(&mut schemas.requests), "example": example }));
+    }
+    if let Some(members) = operation.as_object_mut().filter(|_| !content.is_empty()) {
+        members
+            .insert("requestBody".to_owned(), json!({ "required": !described.is_body_optional, "content": content }));
     }
     operation
 }
@@ -77,16 +132,18 @@ fn operation_id(method: &str, path: &str) -> String {
     words.fold(method.to_ascii_lowercase(), |id, word| id + "_" + word)
 }
 
-fn response(text: &str, content: Content) -> Value {
+fn response(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Value {
     let content = match content {
         Content::Nothing => return json!({ "description": text }),
-        Content::Problem => json!({ "application/problem+json": { "schema": schema::reference("Problem") } }),
-        Content::Json(schema) => json!({ "application/json": { "schema": schema::reference(schema) } }),
+        Content::Problem => {
+            json!({ "application/problem+json": { "schema": schemas.subschema_for::<ProblemDocument>() } })
+        }
+        Content::Json(schema) => json!({ "application/json": { "schema": schema(schemas) } }),
         Content::Pem => json!({ "application/x-pem-file": { "schema": { "type": "string" } } }),
         Content::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
         Content::Events => json!({ "text/event-stream": { "schema": event() } }),
         Content::JsonOrEvents(schema) => json!({
-            "application/json": { "schema": schema::reference(schema) },
+            "application/json": { "schema": schema(schemas) },
             "text/event-stream": { "schema": event() },
         }),
         Content::Rows => json!({

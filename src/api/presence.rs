@@ -4,11 +4,14 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json, routing};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
+use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::{describe, schema};
+use crate::parameter::{self, Form, Parameter};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::units;
@@ -25,7 +28,7 @@ use ringfort_runtime::caller::Caller;
 
 const ONE: &str = "/v1/presence/{bucket}/{*id}";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("PUT", ONE, Need::WriteValues, "Arrive, or stay for another TTL", || routing::put(renew))
@@ -37,16 +40,16 @@ pub(crate) static ROUTES: Routes = Routes {
             Route::new("DELETE", ONE, Need::WriteValues, "Depart at once", || routing::delete(sign_off))
                 .storing_nothing()
                 .touching(Touches::Key),
-            || described(Vec::new(), &[(204, "It is not present any more", Content::Nothing), UNKNOWN]),
+            || described(&[], &[(204, "It is not present any more", Content::Nothing), UNKNOWN]),
         ),
         Endpoint::new(
             Route::new("GET", ONE, Need::ReadValues, "Whether an id is present, and where", || routing::get(show))
                 .touching(Touches::Key),
             || {
                 described(
-                    Vec::new(),
+                    &[],
                     &[
-                        (200, "It has not departed", Content::Json("Present")),
+                        (200, "It has not departed", Content::json::<Present>()),
                         (404, "It is not present, or there is no such bucket", Content::Problem),
                     ],
                 )
@@ -60,12 +63,16 @@ pub(crate) static ROUTES: Routes = Routes {
             describe_list,
         ),
     ],
-    schemas: r#"
-Present = { id: text, state: "present" | "unknown", since: time, ttl: text, machines: [text], value?: any, text?: text }
-PresentIds = { count: count, unknown: count, machines: [{ name: text, count: count }], ids: [Present; ..1000], next: text | null }
-PresenceReceipt = { id: text, ttl: text, machine: text, written: flag }
-"#,
+    in_path: &[parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct PresenceReceipt {
+    pub id: String,
+    pub ttl: String,
+    pub machine: String,
+    pub written: bool,
+}
 
 const UNKNOWN: describe::Answer = (504, "Whether it took effect is unknown", Content::Problem);
 
@@ -86,9 +93,9 @@ async fn renew(
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<Value>, Problem> {
+) -> Result<Json<PresenceReceipt>, Problem> {
     let (bucket, id) = bucket_and_id(&uri)?;
-    let ttl_ms = Query::parse(&uri, &["ttl"])?.ttl_ms("ttl")?.unwrap_or(TTL_MS_DEFAULT);
+    let ttl_ms = parameter::parse(&uri, RENEW_PARAMETERS)?.ttl_ms("ttl")?.unwrap_or(TTL_MS_DEFAULT);
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     if std::str::from_utf8(&sent.bytes).is_err() {
         return Err(Problem::unprocessable(
@@ -97,9 +104,12 @@ async fn renew(
         ));
     }
     let written = node.presence.renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone())).await?;
-    Ok(Json(
-        json!({ "id": id, "ttl": units::short_duration(ttl_ms), "machine": node.cluster.who.name, "written": written }),
-    ))
+    Ok(Json(PresenceReceipt {
+        id,
+        ttl: units::short_duration(ttl_ms),
+        machine: node.cluster.who.name.clone(),
+        written,
+    }))
 }
 
 async fn sign_off(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
@@ -118,11 +128,8 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Probl
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Problem> {
     let bucket = path::segment(uri.path(), 2)?;
-    let query = Query::parse(&uri, &["prefix", "after", "limit", "count"])?;
-    let limit = query.number("limit")?.unwrap_or(LIST_PAGE_MAX);
-    if !(1..=LIST_PAGE_MAX).contains(&limit) {
-        return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
-    }
+    let query = parameter::parse(&uri, LIST_PARAMETERS)?;
+    let limit = crate::kv::limit(&query, LIST_PAGE_MAX)?;
     let limit = match query.text("count")? {
         None | Some("false") => limit,
         Some("true" | "") => 0,
@@ -133,27 +140,28 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Probl
     Ok(Json(node.presence.list(&bucket, prefix, after, limit).await?))
 }
 
-fn described(parameters: Vec<Value>, responses: &[describe::Answer]) -> Described {
+fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
     let refusals = [
-        (400, "The id or a parameter is not one", Content::Problem),
+        (400, "The id or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (414, "The id is far too long", Content::Problem),
     ];
-    Described { parameters, body: None, responses: [&refusals, responses].concat() }
+    describe::plain(&refusals).with(responses).taking(parameters)
 }
 
+const RENEW_PARAMETERS: &[Parameter] = &[parameter::query(
+    "ttl",
+    "How long it stays without a renewal, from 1s to 24h [default: 90s]",
+    Form::DURATION,
+    "90s",
+)];
+
 fn describe_renew() -> Described {
-    let ttl = describe::query(
-        "ttl",
-        "How long it stays without a renewal, from 1s to 24h [default: 90s]",
-        schema::of("duration"),
-        "90s",
-    );
     let responses = [
         (
             200,
             "It is present. `written` is false for a renewal, which touches no disk",
-            Content::Json("PresenceReceipt"),
+            Content::json::<PresenceReceipt>(),
         ),
         (408, "The body came too slowly", Content::Problem),
         (409, "A limit is reached, or an update is not finished", Content::Problem),
@@ -162,21 +170,21 @@ fn describe_renew() -> Described {
         UNKNOWN,
         (507, "The disk is full", Content::Problem),
     ];
-    let body = describe::body(false, &[("application/json", json!({}), json!({ "firmware": "2.1" }))]);
-    Described { body, ..described(vec![ttl], &responses) }
+    described(RENEW_PARAMETERS, &responses)
+        .body("application/json", describe::ANY, json!({ "firmware": "2.1" }))
+        .optional()
 }
 
+const LIST_PARAMETERS: &[Parameter] = &[
+    parameter::query("prefix", "Only ids that begin so", Form::TextUpTo(ID_BYTES_MAX), "site-7/"),
+    parameter::query("after", "`next` of the page before", Form::TextUpTo(ID_BYTES_MAX), "site-7/meter-1"),
+    parameter::query("limit", "Ids of a page", Form::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query("count", "Only count, and list no ids", Form::TRUE_OR_FALSE, "true"),
+];
+
 fn describe_list() -> Described {
-    let parameters = vec![
-        describe::query("prefix", "Only ids that begin so", describe::text(ID_BYTES_MAX), "site-7/"),
-        describe::query("after", "`next` of the page before", describe::text(ID_BYTES_MAX), "site-7/meter-1"),
-        describe::query(
-            "limit",
-            "Ids of a page",
-            json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX }),
-            100,
-        ),
-        describe::query("count", "Only count, and list no ids", json!({ "enum": ["true", "false"] }), "true"),
-    ];
-    described(parameters, &[(200, "The count for the prefix, and a page in byte order", Content::Json("PresentIds"))])
+    described(
+        LIST_PARAMETERS,
+        &[(200, "The count for the prefix, and a page in byte order", Content::json::<Listing>())],
+    )
 }

@@ -6,13 +6,17 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
 use futures_util::FutureExt;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::endpoint::{Endpoint, Routes};
-use crate::kv;
+use crate::parameter::{self, Form};
+use crate::{kv, lists};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
-use ringfort_features::register::{Filter, IdView, Release, Save, Stored, Take};
+use ringfort_base::schema;
+use ringfort_features::register::{Filter, IdView, RefusedView, Release, Save, Stored, Take};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -35,7 +39,7 @@ const REFUSED_PAGE_MAX: usize = 100;
 const ONE: &str = "/v1/register/{bucket}/{id}";
 const KEPT: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", ONE, Need::ReadValues, "Who holds an id, and who is next", || routing::get(look_up))
@@ -137,8 +141,35 @@ pub(crate) static ROUTES: Routes = Routes {
         )
         .without_body(),
     ],
-    schemas: described::SCHEMAS,
+    in_path: &[
+        parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
+        parameter::path("id", "One percent-encoded path segment of any bytes, a slash as %2F", Form::KEY, "dev-4711"),
+        parameter::path("kept", "The `name` of the refused state", Form::Text, "0000000000000001-5d41402abc4b2a76"),
+    ],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct RegisterIds {
+    pub ids: Vec<IdView>,
+    pub next: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::base64)]
+    pub next_b64: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct RegisterReceipt {
+    #[schemars(transform = schema::one_of(&["ok"]))]
+    pub outcome: String,
+    pub fence: u64,
+    pub etag: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct RefusedStates {
+    pub refused: Vec<RefusedView>,
+    pub next: Option<String>,
+}
 
 /// The register and the id of a request that takes no parameters.
 fn subject(uri: &Uri) -> Result<(String, Key), Problem> {
@@ -153,11 +184,6 @@ fn fence_of(headers: &HeaderMap) -> Result<u64, Problem> {
     };
     let bad = || Problem::bad_request("bad_header", "Ringfort-Fence is a whole number from 1; nothing was changed");
     text.parse().ok().filter(|fence| *fence > 0).ok_or_else(bad)
-}
-
-fn with_members(problem: Problem, members: Value) -> Problem {
-    let Value::Object(members) = members else { return problem };
-    Problem { members, ..problem }
 }
 
 /// A state as it was saved; an empty body without a type if there is none.
@@ -177,14 +203,14 @@ fn held(view: IdView) -> Response {
     let place = view.holder.as_ref().map(|it| kv::header_value(it.url.as_ref().unwrap_or(&it.name)));
     let silent_ms = view.holder.as_ref().and_then(|it| it.silent_ms);
     let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
-    let mut response = with_members(Problem::new(StatusCode::CONFLICT, "held", detail), members).into_response();
+    let mut response = Problem::new(StatusCode::CONFLICT, "held", detail).with_members(members).into_response();
     response.headers_mut().extend(place.map(|place| (HOLDER, place)));
     response
 }
 
 async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
-    let life = Life::parse("as", Query::parse(&uri, &["as"])?.text("as")?.unwrap_or_default())?;
+    let life = Life::parse("as", parameter::parse(&uri, described::TAKE_PARAMETERS)?.text("as")?.unwrap_or_default())?;
     // The answer is the state.
     caller.check(Need::ReadValues)?;
     if !caller.may_at(Need::ReadValues, &name, &id) {
@@ -216,20 +242,18 @@ async fn save(
     let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
     let (etag, mut response) = match node.registers.save(&caller, &name, &id, fence, &etags, state).await? {
         Save::Saved { etag } => {
-            (kv::header_value(&etag), Json(json!({ "outcome": "ok", "fence": fence, "etag": etag })).into_response())
+            (kv::header_value(&etag), Json(RegisterReceipt { outcome: "ok".to_owned(), fence, etag }).into_response())
         }
         Save::Changed { etag } => {
             let detail = "another save under this fence came first; nothing was changed";
             let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", detail);
-            (kv::header_value(&etag), with_members(problem, json!({ "etag": etag })).into_response())
+            (kv::header_value(&etag), problem.with_members(json!({ "etag": etag })).into_response())
         }
         Save::Fenced { fence, kept } => {
             let detail =
                 "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
-            return Err(with_members(
-                Problem::new(StatusCode::CONFLICT, "fenced", detail),
-                json!({ "fence": fence, "kept": kept }),
-            ));
+            return Err(Problem::new(StatusCode::CONFLICT, "fenced", detail)
+                .with_members(json!({ "fence": fence, "kept": kept })));
         }
     };
     response.headers_mut().insert(header::ETAG, etag);
@@ -238,7 +262,7 @@ async fn save(
 
 async fn let_go(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Result<StatusCode, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
-    let drops_state = match Query::parse(&uri, &["state"])?.text("state")? {
+    let drops_state = match parameter::parse(&uri, described::LET_GO_PARAMETERS)?.text("state")? {
         None | Some("keep") => false,
         Some("drop") => true,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`state` is keep or drop; nothing was changed")),
@@ -247,7 +271,7 @@ async fn let_go(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Resul
         Release::Done => Ok(StatusCode::NO_CONTENT),
         Release::Fenced { fence } => {
             let detail = "this fence no longer holds the id; nothing was changed";
-            Err(with_members(Problem::new(StatusCode::CONFLICT, "fenced", detail), json!({ "fence": fence })))
+            Err(Problem::new(StatusCode::CONFLICT, "fenced", detail).with_members(json!({ "fence": fence })))
         }
     }
 }
@@ -264,23 +288,24 @@ async fn state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> 
     Ok(served(Some(&state), view.fence, view.etag.as_deref()))
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
-    let query = Query::parse(&uri, &["prefix", "by", "after", "after_b64", "limit"])?;
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, Problem> {
+    let query = parameter::parse(&uri, described::LIST_PARAMETERS)?;
     let (range, limit) = kv::range(&query)?;
     let filter = Filter { prefix: range.prefix, after: range.after, by: query.text("by")?.map(str::to_owned), limit };
     let (ids, next) = node.registers.list(&path::segment(uri.path(), 2)?, filter).await?;
-    Ok(Json(kv::page("ids", json!(ids), next)))
+    let (next, next_b64) = next.map(lists::spelled).unwrap_or_default();
+    Ok(Json(RegisterIds { ids, next, next_b64 }))
 }
 
 /// Serves both lists: of one id, and of the whole register.
-async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
+async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedStates>, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    let query = Query::parse(&uri, &["after", "limit"])?;
+    let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
     let id = uri.path().starts_with(path::REGISTER).then(|| path::register_and_id(uri.path())).transpose()?;
     let after = query.text("after")?.unwrap_or_default();
     let limit = kv::limit(&query, REFUSED_PAGE_MAX)?;
     let (states, next) = node.registers.refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
-    Ok(Json(json!({ "refused": states, "next": next })))
+    Ok(Json(RefusedStates { refused: states, next }))
 }
 
 async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
@@ -306,7 +331,7 @@ async fn restore(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
-    let query = Query::parse(&uri, &["kept"])?;
+    let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
     let missing = || Problem::bad_request("bad_parameter", "`kept` names the refused state; nothing was changed");
     let if_match = kv::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
     node.registers.restore(&caller, &name, &id, query.text("kept")?.ok_or_else(missing)?, if_match).await?;

@@ -7,8 +7,9 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
-use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
 use crate::{bundle, describe};
 use ringfort_base::release;
@@ -25,30 +26,35 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::crash::Report;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
         Route::new("GET", "/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", || get(well)),
         || {
-            describe::plain(vec![(
-                200,
+            describe::ok::<RescueView>(
                 "The node runs; where it had to be rescued its rescue console answers with more, through the control socket and for \
              operators who signed in to it",
-                Content::Json("Rescue"),
-            )])
+            )
         },
     )],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
 
-/// `GET /v1/rescue` of a node that runs.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+#[schemars(rename = "Rescue")]
+pub enum RescueView {
+    Rescued(Box<Overview>),
+    Well(Well),
+}
+
 pub async fn well(State(node): State<Node>) -> Json<Well> {
     let who = &node.cluster.who;
     let release = release::own();
-    std::future::ready(Json(Well { state: How::Well, node: who.node, name: who.name.clone(), release })).await
+    Json(Well { state: How::Well, node: who.node, name: who.name.clone(), release: release.to_owned() })
 }
 
 /// What a rescue console serves to programs.
-static RESCUE_ROUTES: &[Route<Rescue>] = &[
+const RESCUE_ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || get(healthz)),
     Route::new("GET", "/readyz", Need::Nothing, "It takes no requests: always 503", || get(readyz)),
     Route::new("GET", "/v1/rescue", Need::Observe, "Everything in one view", || get(overview)),
@@ -70,12 +76,11 @@ pub fn route_set() -> RouteSet {
 
 /// `GET /healthz`: the process answers. Whoever would restart it for another word would only disturb it.
 async fn healthz() -> &'static str {
-    std::future::ready("rescue: this process answers, the node does not serve\n").await
+    "rescue: this process answers, the node does not serve\n"
 }
 
-/// `GET /readyz`.
 async fn readyz() -> Response {
-    std::future::ready(rescue::in_rescue().into_response()).await
+    rescue::in_rescue().into_response()
 }
 
 async fn overview(State(rescue): State<Rescue>) -> Result<Json<Overview>, Problem> {
@@ -108,13 +113,5 @@ async fn make_bundle(State(rescue): State<Rescue>, body: Bytes) -> Result<(Statu
 
 async fn fetch_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response, Problem> {
     let found = rescue.bundle(&path::segment(uri.path(), 3)?)?;
-    std::future::ready(bundle::answer(&found, &uri)).await
+    bundle::answer(&found, &uri)
 }
-
-const SCHEMAS: &str = r#"
-Rescue = { state: "well" | "rescue" | "stopped", node: count | null, name: text, release: text, build?: text,
-    checks?: [{ name: text, verdict: "ok" | "warn" | "fail", detail: text }], crashes?: [{ id: any, node: any,
-    at: any, kind: any, reason: any, fingerprint: any, .. }], ends?: count, last?: { id: text | null,
-    kind: crash_kind, reason: text, at: time } | null, log?: [text], means?: text, next_try?: time | null,
-    operators?: count | null, since?: time | null, steps?: [{ words: text, command: text }] }
-"#;

@@ -5,14 +5,17 @@ use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
 use ringfort_proto::access::fleet;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::{describe, documents, kv, schema};
+use crate::kv::Siblings;
+use crate::parameter::{self, Form, Parameter};
+use crate::{describe, documents, kv};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_kv::requests::ReadOptions;
@@ -32,7 +35,7 @@ const AS_DOCUMENT: &str = "/v1/documents/routes";
 const DEVICE_PATH: &str = "/d/{*path}";
 const ONE_VERSION: &str = "/v1/routes/versions/{number}";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new(
@@ -125,12 +128,28 @@ pub(crate) static ROUTES: Routes = Routes {
             documents::describe_remove,
         ),
     ],
-    schemas: r"
-RoutingTable = { rules: [{ path: text, to: text }] }
-RouteTrial = { path: text, version: positive | null, rule: { number: positive, path: text, to: text } | null,
-  location: text | null, bucket: text | null, key: text | null }
-",
+    in_path: &[
+        parameter::path("number", "The version", Form::AtLeast(1), "43"),
+        parameter::path("path", "What the rules of the routing table are matched against", Form::Text, "stations/EDDF"),
+    ],
 };
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct RouteTrial {
+    pub path: String,
+    pub version: Option<u64>,
+    pub rule: Option<MatchedRule>,
+    pub location: Option<String>,
+    pub bucket: Option<String>,
+    pub key: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct MatchedRule {
+    pub number: usize,
+    pub path: String,
+    pub to: String,
+}
 
 async fn follow(
     State(node): State<Node>,
@@ -182,8 +201,8 @@ async fn try_path(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<Value>, Problem> {
-    let query = Query::parse(&uri, &["path", "at"])?;
+) -> Result<Json<RouteTrial>, Problem> {
+    let query = parameter::parse(&uri, TRY_PATH_PARAMETERS)?;
     let path = query.text("path")?.unwrap_or("/");
     if !path.starts_with('/') {
         return Err(Problem::bad_request("bad_parameter", "`path` is what follows /d, such as /stations/EDDF"));
@@ -200,48 +219,46 @@ async fn try_path(
         Some(Target::Value { bucket, key }) => (None, Some(bucket), Some(String::from_utf8_lossy(&key).into_owned())),
         None => (None, None, None),
     };
-    let rule = rule.map(|(number, rule)| json!({ "number": number, "path": rule.path, "to": rule.to }));
+    let rule = rule.map(|(number, rule)| MatchedRule { number, path: rule.path.clone(), to: rule.to.clone() });
     let version = version.map(|version| version.number);
-    Ok(Json(
-        json!({ "path": path, "version": version, "rule": rule, "location": location, "bucket": bucket, "key": key }),
-    ))
+    Ok(Json(RouteTrial { path: path.to_owned(), version, rule, location, bucket, key }))
 }
 
 fn describe_write() -> Described {
     let example = json!({ "rules": [{ "path": "/stations/*", "to": "bucket:stations" }] });
-    documents::describe_write(&[("application/json", schema::reference("RoutingTable"), example)])
+    documents::describe_write().document::<routes::RoutingTable>(example)
 }
 
 fn describe_follow() -> Described {
-    describe::plain(vec![
+    describe::plain(&[
         (200, "The value from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
-        (300, "Several concurrent values", Content::Json("Siblings")),
+        (300, "Several concurrent values", Content::json::<Siblings>()),
         (304, "The value is still the one of `If-None-Match`", Content::Nothing),
         (307, "`Location` is the rule's URL with the request's path and query", Content::Nothing),
-        (400, "The path is not one", Content::Problem),
+        (400, "The path is invalid", Content::Problem),
         (404, "No rule fits, or there is no such bucket or value", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
     ])
 }
 
 fn describe_redirect() -> Described {
-    describe::plain(vec![
+    describe::plain(&[
         (307, "Send the same request to `Location`. The body is not read", Content::Nothing),
-        (400, "The path is not one", Content::Problem),
+        (400, "The path is invalid", Content::Problem),
         (404, "No rule fits", Content::Problem),
         (422, "The rule leads to a bucket", Content::Problem),
     ])
 }
 
+const TRY_PATH_PARAMETERS: &[Parameter] = &[
+    parameter::query("path", "What follows /d, decoded", Form::Text, "/stations/EDDF"),
+    parameter::query("at", "By the table of this time [default: now]", Form::TIME, "2026-12-18T14:05:00Z"),
+];
+
 fn describe_try() -> Described {
-    let parameters = vec![
-        describe::query("path", "What follows /d, decoded", schema::of("text"), "/stations/EDDF"),
-        describe::query("at", "By the table of this time [default: now]", schema::of("time"), "2026-12-18T14:05:00Z"),
-    ];
-    let responses = vec![
-        (200, "The rule and its target; null where no rule fits", Content::Json("RouteTrial")),
-        (400, "A parameter is not one", Content::Problem),
+    let responses = [
+        (200, "The rule and its target; null where no rule fits", Content::json::<RouteTrial>()),
         (422, "The time has no zone", Content::Problem),
     ];
-    Described { parameters, body: None, responses }
+    describe::plain(&responses).taking(TRY_PATH_PARAMETERS)
 }

@@ -4,11 +4,14 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::{Extension, Json, routing};
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form};
+use ringfort_diagnostics::trial::Trial;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
@@ -19,38 +22,26 @@ use ringfort_runtime::settings::shared::{SettingView, SettingsView};
 
 const ONE: &str = "/v1/settings/{name}";
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/v1/settings", Need::Observe, "The settings of the cluster, without secrets", || {
                 routing::get(list)
             }),
-            || {
-                describe::plain(vec![(
-                    200,
-                    "Every setting, and the machines whose own file wins",
-                    Content::Json("Settings"),
-                )])
-            },
+            || describe::ok::<SettingsView>("Every setting, and the machines whose own file wins"),
         ),
         Endpoint::new(Route::new("GET", ONE, Need::Observe, "One setting", || routing::get(show)), || {
-            describe_answer("The setting", "Setting")
+            describe_answer::<SettingView>("The setting")
         }),
         Endpoint::new(
             Route::new("PUT", ONE, Need::Admin, "Change a setting on all machines at once", || routing::put(set)),
-            || {
-                let body = describe::body(
-                    true,
-                    &[("application/json", crate::schema::reference("SettingWish"), json!({ "value": "7" }))],
-                );
-                describe_change(body)
-            },
+            || describe_change().document::<SettingDocument>(json!({ "value": "7" })),
         ),
         Endpoint::new(
             Route::new("DELETE", ONE, Need::Admin, "Remove a setting, so that its default holds", || {
                 routing::delete(unset)
             }),
-            || describe_change(None),
+            describe_change,
         ),
         Endpoint::new(
             Route::new(
@@ -60,17 +51,36 @@ pub(crate) static ROUTES: Routes = Routes {
                 "Test a group of settings on every machine",
                 || routing::post(test),
             ),
-            || describe_answer("The result of each machine", "SettingsTest"),
+            || describe_answer::<SettingsTest>("The result of each machine"),
         )
         .without_body(),
     ],
-    schemas: SCHEMAS,
+    in_path: &[parameter::path(
+        "name",
+        "The key of the setting; for a test, also its group",
+        Form::Text,
+        "backup_keep",
+    )],
 };
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct SettingChanged {
+    pub setting: SettingView,
+    pub dropped_password: bool,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct SettingsTest {
+    pub ok: bool,
+    pub machines: Vec<Trial>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Document {
-    value: Value,
+#[schemars(rename = "SettingWish")]
+pub struct SettingDocument {
+    #[schemars(extend("type" = ["string", "number", "boolean", "array"], "items" = { "type": "string" }))]
+    pub value: Value,
 }
 
 async fn list(State(node): State<Node>) -> Json<SettingsView> {
@@ -88,8 +98,8 @@ async fn set(
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<Value>, Problem> {
-    let Document { value } = body::document(&node, &headers, body).await?;
+) -> Result<Json<SettingChanged>, Problem> {
+    let SettingDocument { value } = body::document(&node, &headers, body).await?;
     let detail = "`value` is a text, a number, true, false or a list of texts; nothing was changed";
     change(&node, &caller, &uri, &text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?).await
 }
@@ -108,52 +118,37 @@ async fn unset(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<Value>, Problem> {
+) -> Result<Json<SettingChanged>, Problem> {
     change(&node, &caller, &uri, "").await
 }
 
-async fn change(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<Value>, Problem> {
+async fn change(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<SettingChanged>, Problem> {
     let key = path::segment(uri.path(), 2)?;
     let changed = node.configuration.set(caller, &[(&key, value)]).await?;
-    Ok(Json(
-        json!({ "setting": node.configuration.view_of(&key).await?, "dropped_password": changed.dropped_password }),
-    ))
+    Ok(Json(SettingChanged {
+        setting: node.configuration.view_of(&key).await?,
+        dropped_password: changed.dropped_password,
+    }))
 }
 
 async fn test(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<Value>, Problem> {
+) -> Result<Json<SettingsTest>, Problem> {
     let machines = Box::pin(node.trials.on_all(&caller, &path::segment(uri.path(), 2)?)).await?;
-    Ok(Json(json!({ "ok": machines.iter().all(|trial| trial.ok), "machines": machines })))
+    Ok(Json(SettingsTest { ok: machines.iter().all(|trial| trial.ok), machines }))
 }
 
-fn describe_answer(meaning: &'static str, schema: &'static str) -> Described {
-    describe::plain(vec![
-        (200, meaning, Content::Json(schema)),
+fn describe_answer<T: JsonSchema>(meaning: &'static str) -> Described {
+    describe::plain(&[
+        (200, meaning, Content::json::<T>()),
         (400, "The name is not understood", Content::Problem),
         (404, "There is no such setting", Content::Problem),
     ])
 }
 
-fn describe_change(body: Option<Value>) -> Described {
-    let mut described = Described {
-        body,
-        ..describe_answer("It holds on all machines that do not set it themselves", "SettingChanged")
-    };
-    described
-        .responses
-        .extend(describe::made("", "", Value::Null).responses.into_iter().filter(|(status, ..)| *status > 404));
-    described
+fn describe_change() -> Described {
+    let own = describe_answer::<SettingChanged>("It holds on all machines that do not set it themselves");
+    describe::named_change().with(&own.responses)
 }
-
-const SCHEMAS: &str = r"
-Setting = { key: text, group: text, value: text | null, is_set: flag, is_secret: flag, is_for_owner: flag, default: text,
-  help: text, locked: [{ machine: text, value: text, source: text }] }
-SettingChanged = { setting: Setting, dropped_password: flag }
-SettingWish = { value: text | number | flag | [text] }
-Settings = { settings: [Setting], unanswered: [SilentMachine] }
-SettingsTest = { ok: flag, machines: [{ machine: text, ok: flag, text: text }] }
-SilentMachine = { machine: text, why: text }
-";

@@ -7,15 +7,15 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
+use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::describe;
-use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form};
 use ringfort_base::time;
-use ringfort_features::sinks::view::{Affected, IdsView, ParkedView, Refusal, SinkView};
+use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -37,11 +37,11 @@ const PARKED_PAGE_MAX: usize = 100;
 /// Room for 10,000 ids.
 const LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/v1/sinks", Need::Observe, "All sinks, with their backlog", || routing::get(list)),
-            || describe::plain(vec![(200, "All sinks by name", Content::Json("Sinks"))]),
+            || describe::ok::<Sinks>("All sinks by name"),
         ),
         Endpoint::new(
             Route::new("GET", "/v1/sinks/{name}", Need::Observe, "One sink", || routing::get(show))
@@ -155,56 +155,63 @@ pub(crate) static ROUTES: Routes = Routes {
             described::settle,
         ),
     ],
-    schemas: described::SCHEMAS,
+    in_path: &[parameter::path("name", "The sink", Form::BUCKET_NAME, "erp")],
 };
 
-#[derive(Serialize)]
-struct WithSecret {
-    #[serde(flatten)]
-    sink: SinkView,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    secret: Option<String>,
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Sinks {
+    pub sinks: Vec<SinkView>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Confirmation {
-    batch: String,
-    refused: Option<Vec<Refusal>>,
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct SinkBalance {
+    pub hours: Vec<HourView>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Resend {
-    from: Option<String>,
-    to: Option<String>,
-    ids: Option<Vec<String>>,
+pub struct SinkConfirmation {
+    pub batch: String,
+    pub refused: Option<Vec<Refusal>>,
 }
 
-#[derive(Deserialize)]
+/// Give either `ids`, or `from` and perhaps `to`.
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct ParkedChoice {
-    ids: Option<Vec<String>>,
+pub struct SinkResend {
+    pub from: Option<String>,
+    pub to: Option<String>,
+    #[schemars(length(max = 10000))]
+    pub ids: Option<Vec<String>>,
+}
+
+/// Give either `ids` or `all`.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SinkParkedChoice {
+    #[schemars(length(max = 10000))]
+    pub ids: Option<Vec<String>>,
     #[serde(default)]
-    all: bool,
+    pub all: bool,
 }
 
-#[derive(Serialize)]
-struct ParkedPage {
-    parked: Vec<ParkedView>,
-    next: Option<String>,
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct SinkParked {
+    pub parked: Vec<ParkedView>,
+    pub next: Option<String>,
 }
 
-#[derive(Serialize)]
-struct WaitingPage {
-    waiting: Vec<ParkedView>,
-    next: Option<String>,
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct SinkWaiting {
+    pub waiting: Vec<ParkedView>,
+    pub next: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Ids {
-    ids: Vec<String>,
+pub struct SinkPark {
+    #[schemars(length(max = 10000))]
+    pub ids: Vec<String>,
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
@@ -226,8 +233,8 @@ fn one_of(choices: &str) -> Problem {
     Problem::unprocessable("bad_document", format!("give either {choices}; nothing was changed"))
 }
 
-async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    Json(json!({ "sinks": node.sinks.views(may_define(&caller)).await }))
+async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sinks> {
+    Json(Sinks { sinks: node.sinks.views(may_define(&caller)).await })
 }
 
 async fn show(
@@ -244,12 +251,12 @@ async fn define(
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<(StatusCode, Json<WithSecret>), Problem> {
+) -> Result<(StatusCode, Json<SinkView>), Problem> {
     let name = name(&uri)?;
     let document = body::document(&node, &headers, body).await?;
     let defined = node.sinks.put(&caller, &name, document).await?;
     let status = if defined.is_new { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(WithSecret { sink: node.sinks.view(&name, true).await?, secret: defined.secret })))
+    Ok((status, Json(SinkView { secret: defined.secret, ..node.sinks.view(&name, true).await? })))
 }
 
 async fn remove(
@@ -257,11 +264,7 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let accept_loss = match Query::parse(&uri, &["accept_loss"])?.text("accept_loss")? {
-        None | Some("false") => false,
-        Some("true") => true,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "`accept_loss` is true or false")),
-    };
+    let accept_loss = parameter::parse(&uri, described::REMOVE_PARAMETERS)?.flag("accept_loss")?;
     let name = name(&uri)?;
     check_data(&node, &caller, &name).await?;
     node.sinks.act(&caller, &name, SinkAction::Remove { accept_loss }).await?;
@@ -290,7 +293,7 @@ async fn next(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let name = name(&uri)?;
-    let query = Query::parse(&uri, &["wait", "limit", "lease"])?;
+    let query = parameter::parse(&uri, described::NEXT_PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
     let limit = limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
     let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
@@ -307,21 +310,21 @@ async fn next(
 
 async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
     let name = name(&uri)?;
-    let Confirmation { batch, refused } = with_ids(&node, &headers, body).await?;
+    let SinkConfirmation { batch, refused } = with_ids(&node, &headers, body).await?;
     node.sinks.done(&name, &batch, refused.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
+async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
     let name = name(&uri)?;
-    let query = Query::parse(&uri, &["from", "to"])?;
+    let query = parameter::parse(&uri, described::BALANCE_PARAMETERS)?;
     let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, time::wall_ms())?;
-    Ok(Json(json!({ "hours": node.sinks.balance(&name, from_ms, to_ms).await? })))
+    Ok(Json(SinkBalance { hours: node.sinks.balance(&name, from_ms, to_ms).await? }))
 }
 
 async fn ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let name = name(&uri)?;
-    let query = Query::parse(&uri, &["hour", "after", "limit"])?;
+    let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
     let missing = || Problem::bad_request("bad_parameter", "`hour` is missing; write it as 2026-12-01T14");
     let hour = query.text("hour")?.ok_or_else(missing)?;
     let limit = limit(&query, IDS_PAGE, IDS_PAGE_MAX)?;
@@ -338,31 +341,31 @@ async fn resend(
     let name = name(&uri)?;
     check_data(&node, &caller, &name).await?;
     let selection = match with_ids(&node, &headers, body).await? {
-        Resend { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
-        Resend { from: Some(from), to, ids: None } => {
+        SinkResend { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
+        SinkResend { from: Some(from), to, ids: None } => {
             let (from_ms, to_ms) = span(Some(&from), to.as_deref(), time::wall_ms())?;
             Selection::Between { from_ms, to_ms }
         }
-        Resend { .. } => return Err(one_of("`ids`, or `from` and perhaps `to`")),
+        SinkResend { .. } => return Err(one_of("`ids`, or `from` and perhaps `to`")),
     };
     Ok(Json(node.sinks.order(&caller, &name, Order::Resend, selection).await?))
 }
 
 /// A page of events, and the `after` of the next one.
 async fn page(node: &Node, uri: &Uri, listing: Listing) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
-    let query = Query::parse(uri, &["after", "limit"])?;
+    let query = parameter::parse(uri, described::PAGE_PARAMETERS)?;
     let limit = limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
     let events = node.sinks.list(&name(uri)?, listing, query.text("after")?, limit).await?;
     let next = events.last().filter(|_| events.len() == limit).map(|last| last.id.clone());
     Ok((events, next))
 }
 
-async fn parked(State(node): State<Node>, uri: Uri) -> Result<Json<ParkedPage>, Problem> {
-    page(&node, &uri, Listing::Parked).await.map(|(parked, next)| Json(ParkedPage { parked, next }))
+async fn parked(State(node): State<Node>, uri: Uri) -> Result<Json<SinkParked>, Problem> {
+    page(&node, &uri, Listing::Parked).await.map(|(parked, next)| Json(SinkParked { parked, next }))
 }
 
-async fn waiting(State(node): State<Node>, uri: Uri) -> Result<Json<WaitingPage>, Problem> {
-    page(&node, &uri, Listing::Waiting).await.map(|(waiting, next)| Json(WaitingPage { waiting, next }))
+async fn waiting(State(node): State<Node>, uri: Uri) -> Result<Json<SinkWaiting>, Problem> {
+    page(&node, &uri, Listing::Waiting).await.map(|(waiting, next)| Json(SinkWaiting { waiting, next }))
 }
 
 async fn park(
@@ -373,7 +376,7 @@ async fn park(
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
     let name = name(&uri)?;
-    let Ids { ids } = with_ids(&node, &headers, body).await?;
+    let SinkPark { ids } = with_ids(&node, &headers, body).await?;
     Ok(Json(node.sinks.order(&caller, &name, Order::Park, Selection::Ids(ids)).await?))
 }
 
@@ -391,9 +394,9 @@ async fn settle(
         _ => check_data(&node, &caller, &name).await.map(|()| Order::Drop)?,
     };
     let selection = match with_ids(&node, &headers, body).await? {
-        ParkedChoice { ids: Some(ids), all: false } => Selection::Ids(ids),
-        ParkedChoice { ids: None, all: true } => Selection::All,
-        ParkedChoice { .. } => return Err(one_of("`ids` or `\"all\": true`")),
+        SinkParkedChoice { ids: Some(ids), all: false } => Selection::Ids(ids),
+        SinkParkedChoice { ids: None, all: true } => Selection::All,
+        SinkParkedChoice { .. } => return Err(one_of("`ids` or `\"all\": true`")),
     };
     Ok(Json(node.sinks.order(&caller, &name, order, selection).await?))
 }

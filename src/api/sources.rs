@@ -4,12 +4,14 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json, routing};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::SourceView;
 use ringfort_features::tasks::TaskAction;
@@ -18,22 +20,23 @@ use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 
-const SOURCE: describe::Answer = (200, "The source", Content::Json("Source"));
+const SOURCE: describe::Answer = (200, "The source", Content::json::<SourceView>());
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/v1/sources", Need::Observe, "All sources, with their last run", || routing::get(list)),
-            || describe::plain(vec![(200, "All sources by name", Content::Json("Sources"))]),
+            || describe::ok::<Sources>("All sources by name"),
         ),
         Endpoint::new(
             Route::new("GET", "/v1/sources/{name}", Need::Observe, "One source, with its last 20 runs", || {
                 routing::get(show)
             }),
             || {
-                describe::plain(vec![
+                describe::plain(&[
                     SOURCE,
                     (400, "The name is not understood", Content::Problem),
                     (404, "There is no such source", Content::Problem),
@@ -50,7 +53,7 @@ pub(crate) static ROUTES: Routes = Routes {
             ),
             || {
                 let example = json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
-                describe::made("SourceDefinition", "Source", example)
+                describe::made::<Document, SourceView>(example)
             },
         ),
         Endpoint::new(
@@ -84,28 +87,29 @@ pub(crate) static ROUTES: Routes = Routes {
                 "Accept a held file; needs `data` too",
                 || routing::post(approve),
             ),
-            || {
-                let mut described = describe::made("SourceApproval", "Source", json!({ "sha256": "0".repeat(64) }));
-                described.responses.retain(|(status, ..)| *status != 201);
-                described
-            },
+            || describe::made::<SourceApproval, SourceView>(json!({ "sha256": "0".repeat(64) })).without(&[201]),
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[parameter::path("name", "The source", Form::BUCKET_NAME, "stations")],
 };
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Sources {
+    pub sources: Vec<SourceView>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Approval {
-    sha256: String,
+pub struct SourceApproval {
+    pub sha256: String,
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
     path::segment(uri.path(), 2)
 }
 
-async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    std::future::ready(Json(json!({ "sources": node.sources.views(1, may_define(&caller)) }))).await
+async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
+    Json(Sources { sources: node.sources.views(1, may_define(&caller)) })
 }
 
 async fn show(
@@ -156,28 +160,11 @@ async fn approve(
     body: Body,
 ) -> Result<Json<SourceView>, Problem> {
     let name = name(&uri)?;
-    let Approval { sha256 } = body::document(&node, &headers, body).await?;
+    let SourceApproval { sha256 } = body::document(&node, &headers, body).await?;
     node.sources.approve(&caller, &name, &sha256).await?;
     Ok(Json(node.sources.view(&name, true).await?))
 }
 
 fn describe_action() -> Described {
-    let mut described = describe::removed();
-    described.responses.retain(|(status, ..)| *status >= 400);
-    described.responses.push(SOURCE);
-    described
+    describe::removed().without(&[204]).with(&[SOURCE])
 }
-
-const SCHEMAS: &str = r#"
-Source = { name: bucket_name, definition: SourceDefinition, has_secret: flag, schedule: text,
-    state: "running" | "retrying" | "due" | "paused" | "idle", paused: flag, next: time | null, running_on: text | null,
-    failure: text | null, held: text | null, runs: [SourceRun; ..20] }
-SourceApproval = { sha256: text }
-SourceDefinition = { from: text, bucket: bucket_name, key?: text | null, every?: duration | null, cron?: text | null,
-    zone?: text | null, mode?: "add" | "mirror" | null, format?: "csv" | "ndjson" | null, encoding?: text | null,
-    separator?: text | null, sheet?: text | null, skip_lines?: count | null, max_removed?: count | null,
-    secret?: text | null }
-SourceRun = { tick: time, by: text, took_ms: count, outcome: "ok" | "failed" | "missed", added: count, changed: count,
-    removed: count, unchanged: count, rejected: count, same_file: flag, failure: text | null, detail: text | null }
-Sources = { sources: [Source] }
-"#;

@@ -17,18 +17,18 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::part::Drain;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || routing::get(healthz)),
-            || describe::plain(vec![(200, "The process lives", Content::Text)]),
+            || describe::plain(&[(200, "The process lives", Content::Text)]),
         ),
         Endpoint::new(
             Route::new("GET", "/readyz", Need::Nothing, "Whether the node takes requests; 503 while it drains", || {
                 routing::get(readyz)
             }),
             || {
-                describe::plain(vec![
+                describe::plain(&[
                     (200, "The node takes requests", Content::Text),
                     (503, "The node drains; use another", Content::Problem),
                 ])
@@ -42,33 +42,33 @@ pub(crate) static ROUTES: Routes = Routes {
                 "Counters for Prometheus; no token needed on loopback",
                 || routing::get(metrics),
             ),
-            || describe::plain(vec![(200, "Counters in Prometheus' text format", Content::Text)]),
+            || describe::plain(&[(200, "Counters in Prometheus' text format", Content::Text)]),
         ),
         Endpoint::new(
             Route::new("GET", "/v1/status", Need::Observe, "This node in one view", || routing::get(status)),
-            || describe::plain(vec![(200, "The node in one view", Content::Json("Status"))]),
+            || describe::ok::<Status>("The node in one view"),
         ),
         Endpoint::new(
             Route::new("GET", "/v1/doctor", Need::Observe, "Read and check everything stored", || routing::get(doctor)),
             || {
-                describe::plain(vec![
-                    (200, "What was found", Content::Json("Examination")),
+                describe::plain(&[
+                    (200, "What was found", Content::json::<Examination>()),
                     (500, "The examination itself failed", Content::Problem),
                 ])
             },
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
 
 /// `GET /healthz`: the process answers.
 pub async fn healthz() -> &'static str {
-    std::future::ready("ok\n").await
+    "ok\n"
 }
 
 /// `GET /readyz`: the node takes requests.
 pub async fn readyz(State(node): State<Node>) -> Response {
-    let answer = if node.stopping.has_begun() {
+    if node.stopping.has_begun() {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", "this node is stopping; use another").into_response()
     } else if let Some(Drain { reason, .. }) = node.cluster.diverted() {
         let detail = format!("this node is drained ({reason}); it answers, but use another");
@@ -95,35 +95,18 @@ pub async fn readyz(State(node): State<Node>) -> Response {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum", detail).into_response()
     } else {
         "ready\n".into_response()
-    };
-    std::future::ready(answer).await
+    }
 }
 
-/// `GET /metrics`.
 pub async fn metrics(State(node): State<Node>) -> Response {
     let text = node.status.metrics();
-    std::future::ready(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
-        .await
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 
-/// `GET /v1/status`.
 pub async fn status(State(node): State<Node>) -> Json<Status> {
-    std::future::ready(Json(node.status.view())).await
+    Json(node.status.view())
 }
 
-/// `GET /v1/doctor`.
 pub async fn doctor(State(node): State<Node>) -> Result<Json<Examination>, Problem> {
     Ok(Json(node.doctor.examine().await?))
 }
-
-const SCHEMAS: &str = r#"
-Examination = { checks: [{ name: text, verdict: "ok" | "warn" | "fail", detail: text }], damaged: [{ bucket: text,
-    key: text, reason: text }] }
-Status = { node: count, name: text, cluster: text, release: text, commit: text, worker_pid: count,
-    serving: "yes" | "draining" | "recovering", addresses: [text], loopback_only: flag, uptime_s: count,
-    partitions: count, buckets: count, ring: { version: count, nodes: [count], moving: count, behind: count,
-    to_merge: count, merged_bytes: count }, control: { leader: count | null, term: count, applied: count,
-    generation: count, contact_ms: count | null }, survives: { machines: count, reason: text, next: text, page: text
-    }, alarms: [Alarm], disk: { free: count, total: count, reserve: count, index: count }, journal: { records: count,
-    groups: count, bytes: count, overlay_bytes: count } }
-"#;

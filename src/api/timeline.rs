@@ -5,9 +5,10 @@ use axum::http::Uri;
 use axum::{Json, routing};
 use serde_json::json;
 
-use crate::describe::{Content, Described};
+use crate::describe;
+use crate::describe::Described;
 use crate::endpoint::{Endpoint, Routes};
-use crate::{describe, schema};
+use crate::parameter::{self, Form, Parameter};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
 use ringfort_diagnostics::alarms::AllAlarms;
@@ -20,7 +21,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::event::{KINDS, Kind};
 use ringfort_proto::typed_time::Period;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("GET", "/v1/timeline", Need::Observe, "What changed, each with what it follows from", || {
@@ -32,20 +33,18 @@ pub(crate) static ROUTES: Routes = Routes {
             Route::new("GET", "/v1/alarms", Need::Observe, "What is wrong, as all nodes see it", || {
                 routing::get(alarms)
             }),
-            || describe::plain(vec![(200, "What is wrong, each with who tells it", Content::Json("Alarms"))]),
+            || describe::ok::<AllAlarms>("What is wrong, each with who tells it"),
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[],
 };
 
-/// `GET /v1/alarms`.
 pub async fn alarms(State(node): State<Node>) -> Json<AllAlarms> {
     Json(node.alarms.of_all().await)
 }
 
-/// `GET /v1/timeline?since=&until=&node=&kind=&limit=`.
 pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<TimelineView>, Problem> {
-    let query = Query::parse(&uri, &["since", "until", "node", "kind", "limit"])?;
+    let query = parameter::parse(&uri, TIMELINE_PARAMETERS)?;
     let every = Filter::default();
     let limit = query.number("limit")?.unwrap_or(TIMELINE_PAGE);
     if limit == 0 || limit > TIMELINE_PAGE_MAX {
@@ -71,30 +70,20 @@ fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> 
     read.map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))
 }
 
-fn describe_timeline() -> Described {
-    let kinds: Vec<&str> = KINDS.iter().map(|kind| kind.name()).collect();
-    let parameters = vec![
-        describe::query("since", "From this time on, or from so long ago", schema::of("text"), "2h"),
-        describe::query("until", "Up to this time, or so long ago", schema::of("text"), "1h"),
-        describe::query("node", "Only what is about this node, or what it alone tells", schema::of("count"), 1),
-        describe::query("kind", "Only of this kind", json!({ "enum": kinds }), "alarm_raised"),
-        describe::query(
-            "limit",
-            "Entries at most, the newest ones",
-            json!({ "type": "integer", "minimum": 1, "maximum": TIMELINE_PAGE_MAX }),
-            100,
-        ),
-    ];
-    let responses = vec![
-        (200, "What changed, oldest first, each with what it follows from", Content::Json("Timeline")),
-        (400, "A parameter is unknown or bad", Content::Problem),
-    ];
-    Described { parameters, ..describe::plain(responses) }
-}
+const TIMELINE_PARAMETERS: &[Parameter] = &[
+    parameter::query("since", "From this time on, or from so long ago", Form::Text, "2h"),
+    parameter::query("until", "Up to this time, or so long ago", Form::Text, "1h"),
+    parameter::query("node", "Only what is about this node, or what it alone tells", Form::AtLeast(0), "1"),
+    parameter::query(
+        "kind",
+        "Only of this kind",
+        Form::Other(|| json!({ "enum": KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() })),
+        "alarm_raised",
+    ),
+    parameter::query("limit", "Entries at most, the newest ones", Form::UpTo(TIMELINE_PAGE_MAX), "100"),
+];
 
-const SCHEMAS: &str = r#"
-Alarm = { code: alarm_code, severity: "warning" | "critical", text: text, cause: text, to_do: text, subject: text,
-    node: integer | null, said_by: integer | null, since: time, follows_from: text | null, follow: count }
-Alarms = { alarms: [{ alarm: Alarm, told_by: [count] }], unanswered: { *: text } }
-Timeline = { entries: [TimelineEntry], more: flag, unanswered: { *: text } }
-"#;
+fn describe_timeline() -> Described {
+    describe::ok::<TimelineView>("What changed, oldest first, each with what it follows from")
+        .taking(TIMELINE_PARAMETERS)
+}

@@ -4,15 +4,16 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, routing};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use crate::{describe, kv};
+use crate::kv;
+use crate::parameter::{self, Form, Parameter};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
@@ -27,7 +28,7 @@ use ringfort_runtime::telemetry::Operation;
 
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
         Route::new(
             "POST",
@@ -40,23 +41,20 @@ pub(crate) static ROUTES: Routes = Routes {
         .touching(Touches::Keys),
         describe_append,
     )],
-    schemas: r#"
-Appended = { key: text, outcome: "ok", context: text, acked_by: [count], owners: [count], synced: true, at: time,
-    siblings?: count, weak?: flag }
-"#,
+    in_path: &[],
 };
 
-#[derive(Serialize)]
-struct Appended {
-    key: String,
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Appended {
+    pub key: String,
     #[serde(flatten)]
-    receipt: Receipt,
+    pub receipt: Receipt,
 }
 
 async fn append(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let bucket = path::bucket(parts.uri.path())?;
-    let query = Query::parse(&parts.uri, &["prefix", "w", "ttl"])?;
+    let query = parameter::parse(&parts.uri, APPEND_PARAMETERS)?;
     let prefix = query.text("prefix")?.unwrap_or_default();
     if prefix.len() > PREFIX_BYTES_MAX {
         return Err(Problem::bad_request("bad_parameter", format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes")));
@@ -79,21 +77,14 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     Ok((StatusCode::CREATED, Json(Appended { key, receipt })).into_response())
 }
 
+const APPEND_PARAMETERS: &[Parameter] = &[
+    kv::W,
+    kv::TTL,
+    kv::ONCE,
+    parameter::query("prefix", "What the key begins with: the topic", Form::TextUpTo(PREFIX_BYTES_MAX), "room-7/"),
+];
+
 fn describe_append() -> Described {
-    let Described { mut parameters, body, mut responses } = kv::describe_write();
-    parameters.retain(|parameter| {
-        ["w", "ttl", "Idempotency-Key"]
-            .map(serde_json::Value::from)
-            .iter()
-            .any(|name| parameter.get("name") == Some(name))
-    });
-    parameters.push(describe::query(
-        "prefix",
-        "What the key begins with: the topic",
-        describe::text(PREFIX_BYTES_MAX),
-        "room-7/",
-    ));
-    responses.retain(|(status, ..)| ![200, 412, 414, 428].contains(status));
-    responses.insert(0, (201, "On disk under `key`", Content::Json("Appended")));
-    Described { parameters, body, responses }
+    let stored = (201, "On disk under `key`", Content::json::<Appended>());
+    kv::written().without(&[200, 412, 414, 428]).with(&[stored]).taking(APPEND_PARAMETERS).value()
 }

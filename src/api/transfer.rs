@@ -6,17 +6,18 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
 use futures_util::stream;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, KEY_BYTES_MAX};
-use ringfort_features::export::Form;
+use ringfort_features::export;
 use ringfort_features::export::table::CsvStyle;
-use ringfort_features::import::ImportOptions;
 use ringfort_features::import::rows::{Format, Shape};
 use ringfort_features::import::text::Encoding;
+use ringfort_features::import::{ImportOptions, ImportReport};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -28,7 +29,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
 
-pub(crate) static ROUTES: Routes = Routes {
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new(
@@ -53,14 +54,13 @@ pub(crate) static ROUTES: Routes = Routes {
             describe_export,
         ),
     ],
-    schemas: SCHEMAS,
+    in_path: &[parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
 };
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";
 const XLSX: &str = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet";
 
-/// `POST /v1/buckets/{name}/import`.
 pub async fn import(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -68,8 +68,7 @@ pub async fn import(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let name = path::segment(parts.uri.path(), 2)?;
-    let query =
-        Query::parse(&parts.uri, &["key", "format", "existing", "encoding", "separator", "sheet", "skip_lines"])?;
+    let query = parameter::parse(&parts.uri, IMPORT_PARAMETERS)?;
     let existing = match query.text("existing")? {
         None | Some("replace") => ExistingRow::Replace,
         Some("keep") => ExistingRow::Keep,
@@ -168,10 +167,9 @@ fn sent_as(headers: &HeaderMap) -> SentAs {
     SentAs { essence, charset: charset.map(|(_, value)| value.trim_matches('"').to_owned()) }
 }
 
-/// `GET /v1/buckets/{name}/export`.
 pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    let query = Query::parse(&uri, &["format", "prefix", "for", "separator"])?;
+    let query = parameter::parse(&uri, EXPORT_PARAMETERS)?;
     let for_spreadsheet = match query.text("for")? {
         None => false,
         Some("spreadsheet") => true,
@@ -179,9 +177,9 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     };
     let separator = separator(&query)?.unwrap_or(b',');
     let form = match export_format(&query)? {
-        Some(Format::Csv) => Form::Csv(CsvStyle { separator, for_spreadsheet }),
-        None if for_spreadsheet => Form::Csv(CsvStyle { separator, for_spreadsheet }),
-        Some(Format::Ndjson) | None => Form::Ndjson,
+        Some(Format::Csv) => export::Form::Csv(CsvStyle { separator, for_spreadsheet }),
+        None if for_spreadsheet => export::Form::Csv(CsvStyle { separator, for_spreadsheet }),
+        Some(Format::Ndjson) | None => export::Form::Ndjson,
     };
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
     let pieces = node.exports.export(&name, prefix, form).await?;
@@ -191,97 +189,93 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
         Some((piece, pieces))
     }));
     let content_type = match form {
-        Form::Csv(_) => CSV,
-        Form::Ndjson => NDJSON,
+        export::Form::Csv(_) => CSV,
+        export::Form::Ndjson => NDJSON,
     };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(content_type)),
         (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
     ];
-    std::future::ready(Ok((headers, body).into_response())).await
+    Ok((headers, body).into_response())
 }
+
+const IMPORT_PARAMETERS: &[Parameter] = &[
+    parameter::query(
+        "key",
+        "The field whose text is the key; `A,B` joins several, and `:row` numbers the rows",
+        Form::TextUpTo(1024),
+        "icao",
+    ),
+    parameter::query(
+        "format",
+        "How rows are written, where the content type does not say",
+        Form::OneOf(&["csv", "xlsx", "ndjson"]),
+        "csv",
+    ),
+    parameter::query(
+        "existing",
+        "What happens to keys that have a value",
+        Form::OneOf(&["replace", "keep"]),
+        "replace",
+    ),
+    parameter::query(
+        "encoding",
+        "How letters are written, where the file has no mark",
+        Form::TextUpTo(64),
+        "windows-1252",
+    ),
+    parameter::query("separator", "What stands between columns: one character, or `tab`", Form::TextUpTo(3), "tab"),
+    parameter::query(
+        "sheet",
+        "The sheet of a workbook; by default the first visible one with data",
+        Form::TextUpTo(255),
+        "Stations",
+    ),
+    parameter::query(
+        "skip_lines",
+        "Lines above the header; by default they are detected, and 0 turns that off",
+        Form::Other(|| json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX })),
+        "0",
+    ),
+];
 
 fn describe_import() -> Described {
-    let parameters = vec![
-        describe::query(
-            "key",
-            "The field whose text is the key; `A,B` joins several, and `:row` numbers the rows",
-            describe::text(1024),
-            "icao",
-        ),
-        describe::query(
-            "format",
-            "How rows are written, where the content type does not say",
-            json!({ "enum": ["csv", "xlsx", "ndjson"] }),
-            "csv",
-        ),
-        describe::query(
-            "existing",
-            "What happens to keys that have a value",
-            json!({ "enum": ["replace", "keep"] }),
-            "replace",
-        ),
-        describe::query(
-            "encoding",
-            "How letters are written, where the file has no mark",
-            describe::text(64),
-            "windows-1252",
-        ),
-        describe::query("separator", "What stands between columns: one character, or `tab`", describe::text(3), "tab"),
-        describe::query(
-            "sheet",
-            "The sheet of a workbook; by default the first visible one with data",
-            describe::text(255),
-            "Stations",
-        ),
-        describe::query(
-            "skip_lines",
-            "Lines above the header; by default they are detected, and 0 turns that off",
-            json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX }),
-            0,
-        ),
+    let responses = [
+        (200, "All rows are stored", Content::json::<ImportReport>()),
+        (207, "Some rows are stored, and some were rejected", Content::json::<ImportReport>()),
+        (415, "This is a form, not a file", Content::Problem),
     ];
-    let rows = || json!({ "type": "string" });
-    let contents = [
-        ("application/x-ndjson", rows(), json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n")),
-        ("text/csv", rows(), json!("icao,iata\nEDDF,FRA\n")),
-        (XLSX, json!({ "type": "string", "format": "binary" }), json!("")),
-    ];
-    let mut responses = describe::made("", "ImportReport", Value::Null).responses;
-    responses.retain(|(status, ..)| ![201, 413].contains(status));
-    responses.push((207, "Some rows are stored, and some were rejected", Content::Json("ImportReport")));
-    responses.push((415, "This is a form, not a file", Content::Problem));
-    Described { parameters, body: describe::body(false, &contents), responses }
+    describe::named_change()
+        .with(&responses)
+        .taking(IMPORT_PARAMETERS)
+        .body(NDJSON, describe::TEXT, json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n"))
+        .body(CSV, describe::TEXT, json!("icao,iata\nEDDF,FRA\n"))
+        .body(XLSX, describe::BYTES, json!(""))
+        .optional()
 }
 
+const EXPORT_PARAMETERS: &[Parameter] = &[
+    parameter::query("format", "How rows are written", Form::OneOf(&["ndjson", "csv"]), "ndjson"),
+    parameter::query("prefix", "Only keys that begin so", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query(
+        "for",
+        "Write CSV that a spreadsheet leaves as it is",
+        Form::OneOf(&["spreadsheet"]),
+        "spreadsheet",
+    ),
+    parameter::query(
+        "separator",
+        "What stands between columns of CSV: one character, or `tab`",
+        Form::TextUpTo(3),
+        "tab",
+    ),
+];
+
 fn describe_export() -> Described {
-    let format = json!({ "enum": ["ndjson", "csv"] });
-    let responses = vec![
+    let responses = [
         (200, "All rows in key order; without its last chunk it is not all", Content::Rows),
-        (400, "A parameter is not one", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (422, "A value cannot be a row of CSV", Content::Problem),
     ];
-    let parameters = vec![
-        describe::query("format", "How rows are written", format, "ndjson"),
-        describe::query("prefix", "Only keys that begin so", describe::text(KEY_BYTES_MAX), "ED"),
-        describe::query(
-            "for",
-            "Write CSV that a spreadsheet leaves as it is",
-            json!({ "enum": ["spreadsheet"] }),
-            "spreadsheet",
-        ),
-        describe::query(
-            "separator",
-            "What stands between columns of CSV: one character, or `tab`",
-            describe::text(3),
-            "tab",
-        ),
-    ];
-    Described { parameters, body: None, responses }
+    describe::plain(&responses).taking(EXPORT_PARAMETERS)
 }
-
-const SCHEMAS: &str = r"
-ImportReport = { bucket: text, bucket_made: flag, rows: count, stored: count, unchanged: count, rejected: count,
-    replaced: count, expired: count, errors: [{ line: count, column: count, reason: text }], notes: [text] }
-";

@@ -8,11 +8,11 @@ use serde_json::json;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
 use ringfort_admin::update::Order;
 use ringfort_admin::update::view::UpdateView;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::problem::Problem;
-use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
@@ -20,7 +20,10 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::vendor::Channel;
 
-pub(crate) static ROUTES: Routes = Routes {
+const ORDER_PARAMETERS: &[Parameter] =
+    &[parameter::query("pre_releases", "For `fetch`: take a pre-release too", Form::Flag, "false")];
+
+pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new(
@@ -30,7 +33,7 @@ pub(crate) static ROUTES: Routes = Routes {
                 "Which release runs where, and how the last update stands",
                 || routing::get(show),
             ),
-            || describe::plain(vec![(200, "`update` is null before the first one", Content::Json("Update"))]),
+            || describe::ok::<UpdateView>("`update` is null before the first one"),
         ),
         Endpoint::new(
             Route::new(
@@ -51,26 +54,27 @@ pub(crate) static ROUTES: Routes = Routes {
                 || routing::post(order),
             ),
             || {
-                let text = "For `fetch`: take a pre-release too";
-                Described {
-                    parameters: vec![describe::query("pre_releases", text, json!({ "type": "boolean" }), false)],
-                    ..describe::plain(vec![
-                        (200, "How the update stands now", Content::Json("Update")),
-                        (404, "There is no such order", Content::Problem),
-                        (409, "It does not fit how the update stands", Content::Problem),
-                        (422, "The vendor is not reached, or its release is not taken", Content::Problem),
-                    ])
-                }
+                describe::plain(&[
+                    (200, "How the update stands now", Content::json::<UpdateView>()),
+                    (404, "There is no such order", Content::Problem),
+                    (409, "It does not fit how the update stands", Content::Problem),
+                    (422, "The vendor is not reached, or its release is not taken", Content::Problem),
+                ])
+                .taking(ORDER_PARAMETERS)
             },
         )
         .without_body(),
     ],
-    schemas: SCHEMAS,
+    in_path: &[parameter::path(
+        "order",
+        "What is to become of it",
+        Form::OneOf(&["fetch", "pause", "resume", "cancel", "rollback", "finish", "raise"]),
+        "pause",
+    )],
 };
 
-/// `GET /v1/update`.
 pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
-    std::future::ready(Json(node.updates.view())).await
+    Json(node.updates.view())
 }
 
 /// `POST /v1/update?wait=`: a signed release.
@@ -80,7 +84,7 @@ pub async fn apply(
     request: Request,
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
-    let waits = Query::parse(&parts.uri, &["wait"])?.text("wait")?.is_some_and(|wait| wait != "false");
+    let waits = parameter::parse(&parts.uri, APPLY_PARAMETERS)?.text("wait")?.is_some_and(|wait| wait != "false");
     let offered = node.updates.offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits).await?;
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
@@ -93,7 +97,8 @@ pub async fn order(
 ) -> Result<Json<UpdateView>, Problem> {
     let name = path::segment(uri.path(), 2)?;
     if name == "fetch" {
-        let asked = Query::parse(&uri, &["pre_releases"])?.text("pre_releases")?.is_some_and(|asked| asked != "false");
+        let asked =
+            parameter::parse(&uri, ORDER_PARAMETERS)?.text("pre_releases")?.is_some_and(|asked| asked != "false");
         let channel = if asked { Channel::PreReleases } else { Channel::Stable };
         let offered = node.updates.fetch_release(&caller, channel, false).await?;
         return Ok(Json(offered.unwrap_or_else(|| node.updates.view())));
@@ -104,22 +109,14 @@ pub async fn order(
     Ok(Json(node.updates.order(&caller, order).await?))
 }
 
+const APPLY_PARAMETERS: &[Parameter] =
+    &[parameter::query("wait", "Take it in, and let it wait for `resume`", Form::Flag, "true")];
+
 fn describe_release() -> Described {
-    let parameters =
-        vec![describe::query("wait", "Take it in, and let it wait for `resume`", json!({ "type": "boolean" }), true)];
-    let file = [("application/gzip", json!({ "type": "string", "format": "binary" }), json!(""))];
-    let responses = vec![
-        (202, "The machines get it, and restart one after the other", Content::Json("Update")),
+    let responses = [
+        (202, "The machines get it, and restart one after the other", Content::json::<UpdateView>()),
         (409, "It is no update for this cluster, or another one is on its way", Content::Problem),
         (422, "It is no release that this machine takes", Content::Problem),
     ];
-    Described { parameters, body: describe::body(true, &file), responses }
+    describe::plain(&responses).taking(APPLY_PARAMETERS).body("application/gzip", describe::BYTES, json!(""))
 }
-
-const SCHEMAS: &str = r#"
-Update = { release: text, formats: text, level: count, way_back: text | null, asks_vendor: flag,
-    update: { release: text, before: text, begun: time, is_rollback: flag, is_preview: flag,
-    state: "waiting" | "going" | "stopped" | "complete" | "finished", waits_for: text | null, seconds_left: count, machines: [{ id: count,
-    name: text, release: text, state: "preparing" | "ready" | "restarting" | "updated" | "failed",
-    away_ms: count | null, failed_requests: count | null, reason: text | null }] } | null }
-"#;

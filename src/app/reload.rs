@@ -151,7 +151,14 @@ impl Live {
         self.node.disk.set_reserve(next.disk_reserve());
         (self.in_force, self.read) = (next, read);
         self.note();
-        Ok(Reloaded { changed, changes, needs_restart, certificate_changed, warnings: self.warnings() })
+        let owned = |keys: Vec<&str>| keys.into_iter().map(str::to_owned).collect();
+        Ok(Reloaded {
+            changed: owned(changed),
+            changes,
+            needs_restart: owned(needs_restart),
+            certificate_changed,
+            warnings: self.warnings(),
+        })
     }
 
     /// Renews the node's own certificate if needed. The customer's is read only on request.

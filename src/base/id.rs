@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Random, and chosen when the cluster's first node is created.
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterId(pub u128);
 
 /// Assigned at admission and never reused. The first node of a cluster is 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
 pub struct NodeId(pub u64);
 
 /// One run of a node's data. It is random at every open, so that a dot lost in a crash is never issued again.
@@ -21,7 +23,8 @@ pub struct Incarnation(pub u64);
 pub struct BucketId(pub u32);
 
 /// One of the 256 slices of the key space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
 pub struct PartitionId(pub u8);
 
 impl PartitionId {

@@ -23,6 +23,7 @@ pub mod pulse;
 pub mod redact;
 pub mod release;
 pub mod rng;
+pub mod schema;
 pub mod shared;
 pub mod size;
 pub mod tasks;

@@ -2,7 +2,8 @@
 //! Once a majority is connected, each member announces its own address (`cluster::announce`).
 
 use futures_util::future::join_all;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::members::Membership;
 use ringfort_base::id::NodeId;
@@ -15,7 +16,7 @@ use ringfort_runtime::error::NodeError;
 /// The default peer port, used if neither the address nor this node has one.
 const PORT: u16 = 7400;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FoundView {
     pub address: String,
     /// The member at that address; null if there is none.

@@ -1,9 +1,10 @@
 //! Adds, lists, checks and removes invites. `proto::access::maker` decides whether one has ended with its maker.
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::audit::Via;
@@ -15,13 +16,15 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 /// An invite in a list, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InviteView {
     pub id: u64,
     /// The name of the token or user that made it.
     pub by: String,
     pub via: Via,
+    #[schemars(transform = schema::time)]
     pub made: String,
+    #[schemars(transform = schema::time)]
     pub expires: String,
     /// The node that the new machine replaces.
     pub replaces: Option<NodeId>,

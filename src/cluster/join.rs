@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::invites::Invites;
 use crate::ring::Ring;
@@ -15,7 +17,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
 use ringfort_base::listen::Listen;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, listen, program, release, rng, time};
+use ringfort_base::{checksum, codec, listen, program, release, rng, schema, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::peer::guest;
 use ringfort_proto::access::audit::{By, Via};
@@ -183,16 +185,22 @@ fn spread(neighbours: &[Neighbour]) -> Vec<String> {
 }
 
 /// A new invite. Its token is shown only once.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Invite")]
 pub struct Invitation {
-    pub id: u64,
+    // Releases before 0.3.0 send none.
+    #[schemars(with = "u64")]
+    pub id: Option<u64>,
     pub token: String,
-    /// Wall clock time.
-    pub expires_ms: u64,
+    #[schemars(transform = schema::time)]
+    pub expires_at: String,
     /// The addresses that the new machine will contact.
     pub seeds: Vec<String>,
     /// The command for the new machine, which makes it serve devices as this one does.
+    #[serde(default)]
     pub command: String,
     /// A sentence on whether devices can reach the new machine.
+    #[serde(default)]
     pub devices: String,
 }
 
@@ -291,7 +299,7 @@ impl Joins {
         let authority = self.authority.sha256;
         let token = JoinToken { seeds: seeds.clone(), authority, secret, expires_ms }.reveal();
         let (command, devices) = line(&token, &listen::everywhere(self.addresses.listening()), program::is_packaged());
-        Ok(Invitation { id, token, expires_ms, seeds, command, devices })
+        Ok(Invitation { id: Some(id), token, expires_at: time::rfc3339(expires_ms), seeds, command, devices })
     }
 
     #[must_use]

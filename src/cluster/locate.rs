@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use futures_util::future;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::ring::Ring;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_proto::cluster::ring;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
@@ -20,7 +21,8 @@ use ringfort_runtime::error::NodeError;
 /// The time for all owners to answer. An operator waits at a terminal and should have the result within two seconds.
 const WHERE_BUDGET: Duration = Duration::from_millis(1500);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Whereabouts")]
 pub struct KeyLocation {
     /// The first 64 bits of the SHA-256 of the bucket's number and the key. The first eight bits are the partition.
     pub hash: String,
@@ -28,28 +30,31 @@ pub struct KeyLocation {
     /// The layout version in which this partition's rules last changed.
     pub epoch: u64,
     /// `settled`; `both` while writes also go to the new owners; `read_next` once reads have moved to them.
-    pub phase: &'static str,
+    #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
+    pub phase: String,
     /// In order of preference, current owners before future ones.
     pub owners: Vec<OwnerView>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OwnerView {
     pub node: NodeId,
     pub name: String,
     /// The lists that it is in: `now`, `next`.
-    pub lists: Vec<&'static str>,
+    #[schemars(transform = schema::one_of(&["now", "next"]))]
+    pub lists: Vec<String>,
     /// Whether it is synced in all of those lists. Only then does it count in reads.
     pub synced: bool,
     pub holds: Option<Held>,
     /// Why `holds` is null.
-    pub why: Option<&'static str>,
+    pub why: Option<String>,
     /// Whether this node has an undelivered hint for that owner, for this key or its partition.
     pub hint_pending: bool,
 }
 
 /// A summary of one copy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "HeldCopy")]
 pub struct Held {
     /// A digest of the causal context and the values' writes; null if there is no copy. Equal digests mean equal
     /// copies.
@@ -82,7 +87,7 @@ impl Ring {
             hash: format!("{:016x}", ring::hash_of(bucket.id, key.as_bytes())),
             partition: index_key.partition(),
             epoch: assignment.epoch,
-            phase: phase_of(assignment),
+            phase: phase_of(assignment).to_owned(),
             owners: future::join_all(owners).await,
         })
     }
@@ -102,9 +107,9 @@ impl Ring {
         OwnerView {
             node: owner,
             name: view.state.members.get(&owner).map(|member| member.name.clone()).unwrap_or_default(),
-            lists: lists.iter().map(|(name, _)| *name).collect(),
+            lists: lists.iter().map(|(name, _)| (*name).to_owned()).collect(),
             synced: lists.iter().all(|(_, synced)| *synced),
-            why: held.as_ref().err().copied(),
+            why: held.as_ref().err().copied().map(str::to_owned),
             holds: held.ok(),
             hint_pending: self.cluster.hints.is_pending(owner, key),
         }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -17,7 +18,7 @@ use crate::peers::{GossipMessage, Way};
 use crate::repair::nodes::digest_of_members;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK};
-use ringfort_base::{listen, release, time};
+use ringfort_base::{listen, release, schema, time};
 use ringfort_net::peer::Peers;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::wire::Lane;
@@ -41,28 +42,34 @@ use ringfort_runtime::{Runtime, worker};
 /// Status changes kept per peer: enough for one bad night.
 const TURNS_KEPT: usize = 16;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Member")]
 pub struct MemberView {
     pub id: NodeId,
     pub name: String,
     pub zone: String,
     pub weight: u32,
     /// `up`, `suspect`, `down`, `leaving` or `gone`.
-    pub state: &'static str,
+    #[schemars(transform = schema::one_of(&["up", "suspect", "down", "leaving", "gone"]))]
+    pub state: String,
     /// `joining`, `member`, `leaving` or `removed`.
     pub part: MemberState,
     /// `yes`, `draining`, `recovering` or `no`.
-    pub serving: &'static str,
+    #[schemars(transform = schema::one_of(&["yes", "draining", "recovering", "no"]))]
+    pub serving: String,
     /// Whether this node's lanes reach it: `good`, `broken` or `unknown`.
-    pub link: &'static str,
+    #[schemars(transform = schema::one_of(&["good", "broken", "unknown"]))]
+    pub link: String,
     pub release: String,
     /// When this node noticed that state, so never before this node's own start. Gossip carries no uptime.
+    #[schemars(transform = schema::time)]
     pub since: String,
     pub reason: String,
     /// Where other nodes reach it.
     pub addresses: Vec<String>,
     pub url: Option<String>,
     /// It listens on loopback only: devices on other machines cannot reach it.
+    #[serde(default)]
     pub loopback_only: bool,
     /// Whether it votes in the control group.
     pub voter: bool,
@@ -75,7 +82,7 @@ pub struct MemberView {
     pub waits: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FiguresView {
     /// Processor use of its machine, in percent.
     pub load: u8,
@@ -89,7 +96,7 @@ pub struct FiguresView {
     pub stored: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrainView {
     pub reason: String,
     /// When the drain ends; null if it has no time limit.
@@ -211,14 +218,15 @@ impl Membership {
             name: member.name.clone(),
             zone: member.zone.clone(),
             weight: member.weight,
-            state,
+            state: state.to_owned(),
             part: member.state,
-            serving: serving_in_words(if me { self.serving() } else { seen.map_or(Serving::No, serving_of) }),
+            serving: serving_in_words(if me { self.serving() } else { seen.map_or(Serving::No, serving_of) })
+                .to_owned(),
             link: match seen.map(|seen| seen.link) {
-                _ if me => "good",
-                Some(Link::Good) => "good",
-                Some(Link::Broken) => "broken",
-                Some(Link::Unknown) | None => "unknown",
+                _ if me => "good".to_owned(),
+                Some(Link::Good) => "good".to_owned(),
+                Some(Link::Broken) => "broken".to_owned(),
+                Some(Link::Unknown) | None => "unknown".to_owned(),
             },
             release: news.map_or_else(|| member.release.clone(), |news| news.release),
             since,

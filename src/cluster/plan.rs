@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::ring::Ring;
 use ringfort_base::id::{NodeId, PartitionId};
@@ -30,7 +31,8 @@ const DEPARTURE_TRIES: usize = 5;
 /// How long this node waits to apply the competing departure.
 const DEPARTURE_PATIENCE: Duration = Duration::from_secs(2);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Plans")]
 pub struct PlansView {
     /// How plans for joins, leaves and removals are committed: `auto` or `manual`.
     pub commit: LayoutCommit,
@@ -41,7 +43,7 @@ pub struct PlansView {
 }
 
 /// A staged plan and its effects.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanView {
     /// The number that a commit must name.
     pub version: u64,
@@ -59,7 +61,7 @@ pub struct PlanView {
 }
 
 /// Counts the partitions in which a node is among the first three owners.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlannedNode {
     pub id: NodeId,
     pub name: String,
@@ -69,14 +71,14 @@ pub struct PlannedNode {
     pub loses: usize,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Move {
     pub partition: PartitionId,
     pub to: NodeId,
 }
 
 /// How many may fail with every read and write still answered; null if some fail already.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Margins {
     pub machines: Option<usize>,
     pub zones: Option<usize>,
@@ -93,16 +95,19 @@ impl From<Survives> for Margins {
 }
 
 /// The operator's confirmations for removing a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
 pub struct Removal {
     /// Proceeds even if acked writes may be lost.
     pub accept_loss: bool,
     /// The node will never return, although it was up recently.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub gone_for_good: bool,
 }
 
 /// A node whose membership was changed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Part")]
 pub struct PartView {
     pub id: NodeId,
     pub name: String,

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::members::Membership;
 use ringfort_base::id::NodeId;
@@ -17,7 +18,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_runtime::cluster::status::drain_of;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceNode {
     pub id: NodeId,
     pub url: String,

@@ -4,13 +4,14 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::handoff::Handoff;
 use crate::locate::phase_of;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, health_of};
@@ -30,7 +31,8 @@ const COUNTED: usize = 3;
 pub type FindLastLogged = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// The layout, as this node knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Ring")]
 pub struct RingView {
     /// Rises with every change of a rule.
     pub version: u64,
@@ -54,7 +56,7 @@ pub struct RingView {
 }
 
 /// Numbers of partitions by health.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct HealthCounts {
     /// Every owner is up and has all of its data.
     pub whole: usize,
@@ -64,7 +66,7 @@ pub struct HealthCounts {
     pub lost: usize,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TransferView {
     pub to: NodeId,
     pub name: String,
@@ -89,16 +91,18 @@ pub struct Copies {
     pub each: usize,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PauseView {
     pub reason: String,
+    #[schemars(transform = schema::time)]
     pub since: String,
     /// When the pause expires.
+    #[schemars(transform = schema::time)]
     pub until: String,
 }
 
 /// Numbers of partitions by phase.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Phases {
     pub settled: usize,
     /// Writes go to the old and the new owners, reads to the old.
@@ -107,7 +111,7 @@ pub struct Phases {
     pub read_next: usize,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ShareView {
     pub id: NodeId,
     pub name: String,
@@ -120,24 +124,27 @@ pub struct ShareView {
     pub adopted: Option<u64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionView {
     /// Counts from 0.
     pub id: PartitionId,
     /// The version in which its rules last changed.
     pub epoch: u64,
     /// `settled`, `both`, `read_next`.
-    pub phase: &'static str,
+    #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
+    pub phase: String,
     /// `whole`, `below` or `lost`, for buckets that promise to read what was acked; null if there is no such bucket.
-    pub strict: Option<&'static str>,
+    #[schemars(transform = schema::one_of(&["whole", "below", "lost"]))]
+    pub strict: Option<String>,
     /// The same for weak buckets.
-    pub weak: Option<&'static str>,
+    #[schemars(transform = schema::one_of(&["whole", "below", "lost"]))]
+    pub weak: Option<String>,
     pub now: ListView,
     pub next: Option<ListView>,
 }
 
 /// Owners in order of preference.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ListView {
     pub owners: Vec<NodeId>,
     /// The owners that count in reads.
@@ -147,7 +154,7 @@ pub struct ListView {
 }
 
 /// What this node still has to merge.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HandoffView {
     /// The reporting node.
     pub node: NodeId,
@@ -221,9 +228,9 @@ impl Ring {
             PartitionView {
                 id,
                 epoch: assignment.epoch,
-                phase: phase_of(assignment),
-                strict,
-                weak,
+                phase: phase_of(assignment).to_owned(),
+                strict: strict.map(str::to_owned),
+                weak: weak.map(str::to_owned),
                 now: list_view(&assignment.now),
                 next,
             }

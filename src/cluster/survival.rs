@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::ring::Ring;
 use ringfort_base::id::NodeId;
@@ -13,7 +14,7 @@ use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_runtime::cluster::status::is_synced;
 
 /// How many machine failures this cluster survives.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Survives {
     pub machines: u32,
     /// Why it does not survive more.

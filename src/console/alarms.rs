@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
-
 use crate::show::Prose;
 use ringfort_base::id::NodeId;
 use ringfort_diagnostics::alarms::ReportedAlarm;
-use ringfort_proto::diagnostics::alarm::Alarm;
 use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
+use ringfort_proto::diagnostics::alarm::{Alarm, AlarmDocument};
 
 mod help;
 
@@ -47,46 +45,10 @@ pub enum Harm {
     None,
 }
 
-/// What one is made of, wherever it was told.
-struct Part {
-    code: Option<Code>,
-    node: Option<NodeId>,
-    is_critical: bool,
-    follows: bool,
-    since: String,
-    cause: String,
-    to_do: String,
-}
-
-impl Part {
-    fn of(alarm: &Alarm) -> Self {
-        Self {
-            code: Some(alarm.code),
-            node: alarm.node,
-            is_critical: alarm.severity == Severity::Critical,
-            follows: alarm.follows_from.is_some(),
-            since: alarm.since(),
-            cause: alarm.cause.clone(),
-            to_do: alarm.to_do.clone(),
-        }
-    }
-
-    fn of_document(alarm: &Value) -> Self {
-        let text = |name: &str| alarm.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-        Self {
-            code: Code::named(&text("code")),
-            node: alarm.get("node").and_then(Value::as_u64).map(NodeId),
-            is_critical: text("severity") == Severity::Critical.name(),
-            follows: !text("follows_from").is_empty(),
-            since: text("since"),
-            cause: text("cause"),
-            to_do: text("to_do"),
-        }
-    }
-
-    fn harm(&self) -> Harm {
-        match self.code {
-            _ if self.is_critical => Harm::Now,
+impl Harm {
+    fn of(alarm: &AlarmDocument) -> Self {
+        match Code::named(&alarm.code) {
+            _ if alarm.severity == Severity::Critical => Harm::Now,
             Some(
                 Code::AccessRefused
                 | Code::RequestsRefused
@@ -105,18 +67,18 @@ impl Part {
 /// The alarms that one machine sees.
 #[must_use]
 pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
-    views(&alarms.iter().map(Part::of).collect::<Vec<_>>(), names)
+    views(&alarms.iter().map(AlarmDocument::from).collect::<Vec<_>>(), names)
 }
 
 /// The alarms of all machines.
 #[must_use]
 pub fn of_all(told: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
-    views(&told.iter().map(|told| Part::of_document(&told.alarm)).collect::<Vec<_>>(), names)
+    views(&told.iter().map(|told| told.alarm.clone()).collect::<Vec<_>>(), names)
 }
 
-fn views(parts: &[Part], names: &Names) -> Vec<AlarmView> {
+fn views(parts: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
     let mut views: Vec<AlarmView> = Vec::new();
-    for view in parts.chunk_by(|_, next| next.follows).filter_map(|group| view(group, names)) {
+    for view in parts.chunk_by(|_, next| next.follows_from.is_some()).filter_map(|group| view(group, names)) {
         // Devices use all machines, so each of them reports the same refusals.
         match (views.iter_mut().find(|known| known.cause.is_some() && known.summary == view.summary), &view.cause) {
             (Some(known), Some(cause)) => known.details.push(cause.clone()),
@@ -126,24 +88,25 @@ fn views(parts: &[Part], names: &Names) -> Vec<AlarmView> {
     views
 }
 
-fn view(group: &[Part], names: &Names) -> Option<AlarmView> {
+fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
     let (root, others) = group.split_first()?;
+    let code = Code::named(&root.code);
     let name = root.node.map(|node| names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}")));
     let (to_do, more) = first_sentence(&root.to_do);
     let follows = others.iter().map(|part| format!("{} {}", part.cause, part.to_do));
-    let is_of_use = root.code.is_some_and(Code::is_of_use);
+    let is_of_use = code.is_some_and(Code::is_of_use);
     let details = (!is_of_use)
         .then(|| root.cause.clone())
         .into_iter()
         .chain([more.to_owned()])
         .chain(follows)
         .filter(|text| !text.is_empty());
-    let harm = group.iter().map(Part::harm).min()?;
+    let harm = group.iter().map(Harm::of).min()?;
     let node = root.node.map(|node| format!("-{node}")).unwrap_or_default();
     Some(AlarmView {
-        id: format!("alarm-{}{node}", root.code.map_or("other", Code::name)),
+        id: format!("alarm-{}{node}", code.map_or("other", Code::name)),
         kind: if harm == Harm::Now { "bad" } else { "warn" },
-        summary: root.code.map_or_else(
+        summary: code.map_or_else(
             || first_sentence(&root.cause).0.trim_end_matches('.').to_owned(),
             |code| code.summary(name.as_deref()),
         ),
@@ -152,7 +115,7 @@ fn view(group: &[Part], names: &Names) -> Option<AlarmView> {
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
         harm,
-        help: root.code.map(help::link),
+        help: code.map(help::link),
     })
 }
 

@@ -51,7 +51,7 @@ mod under_path;
 pub mod upload;
 
 /// Every page, and what it needs.
-static ROUTES: &[Route] = &[
+const ROUTES: &[Route] = &[
     Route::new("GET", asset::PATH, Need::Nothing, "Style, script and icons of the console", || get(asset::show)),
     Route::new("GET", "/", Need::Observe, "Overview: how the cluster is", || get(overview::show)),
     Route::new(

@@ -13,7 +13,6 @@ use crate::{form, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_base::listen::EVERYWHERE;
-use ringfort_base::time;
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::members::{DrainView, FiguresView, MemberView, state_for_people};
 use ringfort_http::problem::Problem;
@@ -213,7 +212,7 @@ pub struct Row {
 /// Whether it lives.
 #[must_use]
 pub fn state(member: &MemberView) -> Light {
-    let (kind, icon, word) = match (member.state, member.part) {
+    let (kind, icon, word) = match (member.state.as_str(), member.part) {
         ("up", MemberState::Leaving) => ("warn", "clock", "leaving"),
         ("up", MemberState::Joining) if member.waits => ("", "clock", "waiting"),
         ("up", MemberState::Joining) => ("", "clock", "joining"),
@@ -228,8 +227,8 @@ pub fn state(member: &MemberView) -> Light {
 
 /// How it was seen before, in the same words.
 #[must_use]
-pub fn past_state<'s>(state: &'s &str) -> &'s str {
-    match *state {
+pub fn past_state(state: &str) -> &str {
+    match state {
         "suspect" => "not answering",
         other => state_for_people(other),
     }
@@ -238,7 +237,7 @@ pub fn past_state<'s>(state: &'s &str) -> &'s str {
 /// First light: whether it is reached.
 #[must_use]
 pub fn link(member: &MemberView) -> Light {
-    let (kind, icon, word) = match member.link {
+    let (kind, icon, word) = match member.link.as_str() {
         "good" => ("ok", "ok", "connected"),
         "broken" => ("bad", "bad", "not connected"),
         _ => ("", "clock", "connecting"),
@@ -250,8 +249,8 @@ pub fn link(member: &MemberView) -> Light {
 #[must_use]
 pub fn serving(member: &MemberView) -> Light {
     // What it said last is not true of one that is down.
-    let is_there = matches!(member.state, "up" | "suspect");
-    let (kind, icon, word) = match member.serving {
+    let is_there = matches!(member.state.as_str(), "up" | "suspect");
+    let (kind, icon, word) = match member.serving.as_str() {
         _ if !is_there => ("bad", "bad", "not serving"),
         "yes" if member.loopback_only => ("", "lock", "local access only"),
         "yes" => ("ok", "ok", "serving"),
@@ -274,7 +273,7 @@ pub fn why(member: &MemberView) -> String {
 /// Why devices are asked to go elsewhere, where that is so now.
 #[must_use]
 pub fn drain(member: &MemberView) -> Option<DrainView> {
-    member.drain.clone().filter(|_| matches!(member.state, "up" | "suspect"))
+    member.drain.clone().filter(|_| matches!(member.state.as_str(), "up" | "suspect"))
 }
 
 /// Whether a disk is nearly full.
@@ -310,7 +309,7 @@ fn row(me: NodeId, member: MemberView) -> Row {
         state,
         link,
         serving,
-        away: !matches!(member.state, "up" | "suspect"),
+        away: !matches!(member.state.as_str(), "up" | "suspect"),
         since: member.since,
         why,
         drain,
@@ -468,9 +467,9 @@ async fn try_invite(
     let mut lines = Lines { commands: Vec::new(), expires, seeds: Vec::new(), devices };
     for _each in 0..count {
         let made = node.joins.invite(&visit.caller, ttl, replaces, gone_for_good).await?;
-        let Invitation { command, expires_ms, seeds, devices, .. } = made;
+        let Invitation { command, expires_at, seeds, devices, .. } = made;
         lines.commands.push(command);
-        (lines.expires, lines.seeds, lines.devices) = (time::rfc3339(expires_ms), seeds, show::sentence(&devices));
+        (lines.expires, lines.seeds, lines.devices) = (expires_at, seeds, show::sentence(&devices));
     }
     Ok(lines)
 }

@@ -226,7 +226,7 @@ fn tile(me: NodeId, member: MemberView) -> Tile {
         id: member.id.0,
         me: member.id == me,
         needs_a_look: !matches!(state.kind, "ok" | "") || member.figures.as_ref().is_some_and(members::is_low),
-        figures: member.figures.filter(|_| matches!(member.state, "up" | "suspect")),
+        figures: member.figures.filter(|_| matches!(member.state.as_str(), "up" | "suspect")),
         name: member.name,
         state,
         since: member.since,

@@ -45,7 +45,7 @@ pub const TABS: [Tab; 4] = [
 ];
 
 /// Every page, and what it needs.
-static ROUTES: &[Route<Rescue>] = &[
+const ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", asset::PATH, Need::Nothing, "Style and icons of the console", || get(asset::show)),
     Route::new("GET", OVERVIEW, Need::Observe, "What happened, and how to go on", || get(pages::overview)),
     Route::new("POST", AGAIN, Need::Operate, "Try a worker now", || post(pages::again)),

@@ -7,7 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::blackbox::BlackBox;
 use crate::logs::LogCounts;
@@ -30,7 +31,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::judge::{Faults, HeldBack, RefusedThreads, Stall};
-use ringfort_proto::diagnostics::alarm::{Alarm, Board, Finding, Key, Moment, Subject, fold, judge};
+use ringfort_proto::diagnostics::alarm::{Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::old_quotes;
 use ringfort_runtime::Runtime;
@@ -76,19 +77,20 @@ struct ReportedDamage {
 }
 
 /// An alarm and the nodes that report it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReportedAlarm {
     /// As the first of those nodes reports it.
-    pub alarm: serde_json::Value,
+    pub alarm: AlarmDocument,
     pub told_by: Vec<NodeId>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Alarms")]
 pub struct AllAlarms {
     /// In the order in which the nodes were asked. Each node lists its most important alarms first.
     pub alarms: Vec<ReportedAlarm>,
     /// The nodes that did not answer, with the reason.
-    pub unanswered: BTreeMap<NodeId, &'static str>,
+    pub unanswered: BTreeMap<NodeId, String>,
 }
 
 /// Raises the alarms of this node, and collects those of all nodes.
@@ -195,11 +197,11 @@ impl Alarms {
             let alarms = match said.found {
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
-                    all.unanswered.insert(said.node, "its answer is not understood");
+                    all.unanswered.insert(said.node, "its answer is not understood".to_owned());
                     continue;
                 }
                 Err(why) => {
-                    all.unanswered.insert(said.node, why);
+                    all.unanswered.insert(said.node, why.to_owned());
                     continue;
                 }
             };
@@ -216,7 +218,10 @@ impl Alarms {
     /// This node's response to an alarms request.
     pub fn alarms_to_tell(&self) -> DiagnosisResponse {
         let alarms = self.alarms_seen();
-        let written = alarms.iter().take(ALARMS_TOLD_MAX).filter_map(|alarm| serde_json::to_vec(alarm).ok());
+        let written = alarms
+            .iter()
+            .take(ALARMS_TOLD_MAX)
+            .filter_map(|alarm| serde_json::to_vec(&AlarmDocument::from(alarm)).ok());
         DiagnosisResponse::Alarms(written.map(|written| Blob(written.into())).collect())
     }
 
@@ -497,22 +502,20 @@ impl AllAlarms {
     fn drop_refuted(&mut self) {
         let unanswered = &self.unanswered;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
-            let is = |part: &str, code: Code| alarm.get(part).and_then(|it| it.as_str()) == Some(code.name());
-            let says_gone = is("code", Code::MemberVanished)
-                || is("follows_from", Code::MemberVanished) && is("code", Code::MemberDown);
-            let node = alarm.get("node").and_then(serde_json::Value::as_u64).map(NodeId);
-            !says_gone || node.is_none_or(|node| unanswered.contains_key(&node))
+            let follows = alarm.follows_from.as_deref() == Some(Code::MemberVanished.name());
+            let says_gone =
+                alarm.code == Code::MemberVanished.name() || follows && alarm.code == Code::MemberDown.name();
+            !says_gone || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
         });
     }
 
     fn add(&mut self, node: NodeId, told: &Blob) {
-        let Ok(mut alarm) = serde_json::from_slice::<serde_json::Value>(&told.0) else { return };
-        if let Some(serde_json::Value::String(cause)) = alarm.get_mut("cause") {
-            old_quotes::remove(cause);
-        }
-        let same = |other: &&mut ReportedAlarm| {
-            ["code", "subject"].iter().all(|part| other.alarm.get(part).is_some_and(|it| alarm.get(part) == Some(it)))
+        let Ok(mut alarm) = serde_json::from_slice::<AlarmDocument>(&told.0) else {
+            self.unanswered.insert(node, "its answer is not understood".to_owned());
+            return;
         };
+        old_quotes::remove(&mut alarm.cause);
+        let same = |other: &&mut ReportedAlarm| other.alarm.code == alarm.code && other.alarm.subject == alarm.subject;
         match self.alarms.iter_mut().find(same) {
             Some(known) => known.told_by.push(node),
             None => self.alarms.push(ReportedAlarm { alarm, told_by: vec![node] }),

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::blackbox;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
 use ringfort_base::units::lasting;
+use ringfort_base::{schema, time};
 use ringfort_features::sinks::SinkService;
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::diagnostics::alarm::code::Code;
@@ -55,11 +56,14 @@ pub struct Availability {
     cached: Mutex<Option<(Instant, AvailabilityView)>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Availability")]
 pub struct AvailabilityView {
     /// The share of the time in which all data could be read and written.
     pub percent: f64,
+    #[schemars(transform = schema::time)]
     pub since: String,
+    #[schemars(transform = schema::time)]
     pub until: String,
     pub down_s: u64,
     pub outage_count: usize,
@@ -69,8 +73,9 @@ pub struct AvailabilityView {
     pub unanswered: Vec<Unanswered>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OutageView {
+    #[schemars(transform = schema::time)]
     pub at: String,
     pub seconds: u64,
     pub cause: String,

@@ -13,7 +13,8 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, future};
 use parking_lot::Mutex;
 use ringfort_config::vendor_key::VendorKey;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, DateTime, ZipArchive, ZipWriter};
@@ -34,7 +35,7 @@ use crate::series::{Range, Sample};
 use crate::status::StatusReporter;
 use crate::timeline::{Filter, Timeline};
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
-use ringfort_base::{release, time};
+use ringfort_base::{release, schema, time};
 use ringfort_cluster::members::Membership;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::State;
@@ -69,7 +70,9 @@ const SMALL_BUNDLE_BYTES_MAX: usize = 6 * 1024 * 1024;
 /// Bundles that stay in memory.
 const BUNDLES_KEPT: usize = 2;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+#[schemars(rename = "BundleWish")]
 pub struct BundleOptions {
     /// The bundle must fit into a mail.
     pub small: bool,
@@ -78,13 +81,13 @@ pub struct BundleOptions {
 }
 
 /// A file in a bundle.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FileView {
     pub path: String,
     pub bytes: usize,
     pub sha256: String,
     /// The machines that were asked for it, or the files that it is made from.
-    pub source: &'static str,
+    pub source: String,
     /// How long it took to collect.
     pub took_ms: u64,
     /// Why it is missing or incomplete.
@@ -92,9 +95,11 @@ pub struct FileView {
 }
 
 /// A bundle without its bytes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Bundle")]
 pub struct BundleView {
     pub id: String,
+    #[schemars(transform = schema::time)]
     pub made: String,
     pub bytes: usize,
     /// Only the vendor can read it.

@@ -4,7 +4,8 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
 use ringfort_base::id::{BucketId, PartitionId};
@@ -25,8 +26,9 @@ pub mod offline;
 /// Damaged keys listed by name; further ones are only counted.
 const NAMED_MAX: usize = 100;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "CheckVerdict")]
 pub enum Verdict {
     Ok,
     /// Works, but needs attention.
@@ -35,9 +37,9 @@ pub enum Verdict {
     Fail,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Check {
-    pub name: &'static str,
+    pub name: String,
     pub verdict: Verdict,
     /// What was found, and what to do.
     pub detail: String,
@@ -45,19 +47,19 @@ pub struct Check {
 
 impl Check {
     pub fn ok(name: &'static str, detail: impl Into<String>) -> Self {
-        Self { name, verdict: Verdict::Ok, detail: detail.into() }
+        Self { name: name.to_owned(), verdict: Verdict::Ok, detail: detail.into() }
     }
 
     pub fn warn(name: &'static str, detail: impl Into<String>) -> Self {
-        Self { name, verdict: Verdict::Warn, detail: detail.into() }
+        Self { name: name.to_owned(), verdict: Verdict::Warn, detail: detail.into() }
     }
 
     pub(crate) fn fail(name: &'static str, detail: impl Into<String>) -> Self {
-        Self { name, verdict: Verdict::Fail, detail: detail.into() }
+        Self { name: name.to_owned(), verdict: Verdict::Fail, detail: detail.into() }
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DamagedKey {
     /// The bucket's name, or its number if the name is unknown.
     pub bucket: String,
@@ -66,7 +68,7 @@ pub struct DamagedKey {
     pub reason: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Examination {
     /// In the order in which they ran.
     pub checks: Vec<Check>,

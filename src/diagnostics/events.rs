@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::timeline::Timeline;
@@ -39,15 +39,15 @@ impl fmt::Display for EventId {
 }
 
 /// An event as the API shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventView {
     pub id: String,
-    pub kind: &'static str,
+    pub kind: String,
     /// When this node saw it.
     pub at: String,
     /// The node that the event is about, if any.
     pub node: Option<NodeId>,
-    pub code: Option<&'static str>,
+    pub code: Option<String>,
     pub text: String,
 }
 
@@ -107,7 +107,14 @@ impl Timeline {
 
 fn view(id: EventId, told: NumberedEvent) -> EventView {
     let NumberedEvent { at_ms, event: Event { kind, node, code, text, .. }, .. } = told;
-    EventView { id: id.to_string(), kind: kind.name(), at: time::rfc3339(at_ms), node, code, text }
+    EventView {
+        id: id.to_string(),
+        kind: kind.name().to_owned(),
+        at: time::rfc3339(at_ms),
+        node,
+        code: code.map(str::to_owned),
+        text,
+    }
 }
 
 #[cfg(test)]

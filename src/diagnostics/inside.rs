@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::cgroup;
+use ringfort_base::{cgroup, open_files, release, schema, tasks, time};
 
 pub mod peers;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::inside::peers::PeerView;
@@ -20,7 +21,6 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::INSIDE_FRESH;
 use ringfort_base::tasks::TaskStats;
-use ringfort_base::{open_files, release, tasks, time};
 use ringfort_cluster::members::Membership;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::cluster::Cluster;
@@ -35,11 +35,12 @@ const INSIDE_BYTES_MAX: usize = 1024 * 1024;
 const INSIDE_FILES_MAX: usize = 20_000;
 
 /// The internal state of a node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Inside {
     pub node: u64,
     pub name: String,
     pub release: String,
+    #[schemars(transform = schema::time)]
     pub at: String,
     pub process: ProcessView,
     /// The seconds that `busy_percent` of the tasks covers. 0 just after the start.
@@ -60,7 +61,7 @@ pub struct Inside {
 }
 
 /// A figure that the kernel does not provide is null.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProcessView {
     pub pid: u32,
     /// The process that started it and restarts it.
@@ -88,7 +89,7 @@ pub struct ProcessView {
 }
 
 /// Threads of one name.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ThreadView {
     /// The threads of the runtime share one name.
     pub name: String,
@@ -100,11 +101,12 @@ pub struct ThreadView {
 }
 
 /// Tasks of one name.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TaskView {
     pub name: String,
     /// What happens on a failure. `kept`: the task restarts. `vital`: the process ends. `once` and `blocking`: the task
     /// just ends.
+    #[schemars(transform = schema::one_of(&["kept", "vital", "once", "blocking"]))]
     pub kind: String,
     pub running: u64,
     pub begun: u64,
@@ -124,7 +126,7 @@ pub struct TaskView {
     pub longest_ms: f64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DiskView {
     pub path: String,
     /// Bytes.
@@ -136,7 +138,7 @@ pub struct DiskView {
 }
 
 /// One key of the configuration.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigLine {
     pub key: String,
     pub value: String,

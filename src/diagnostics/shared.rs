@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
 use crate::timeline::Timeline;
@@ -20,7 +21,8 @@ use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::subsystem::Subsystems;
 use ringfort_store::partition::open::DiskStore;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Shared")]
 pub struct SharedView {
     /// The node that reports this.
     pub node: u64,
@@ -28,27 +30,27 @@ pub struct SharedView {
     pub pieces: Vec<PieceView>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KindView {
     pub kind: Kind,
-    pub meaning: &'static str,
-    pub cost: &'static str,
+    pub meaning: String,
+    pub cost: String,
     /// The number of pieces of this kind.
     pub pieces: usize,
     /// Its current state, as text.
     pub now: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PieceView {
-    pub name: &'static str,
+    pub name: String,
     pub kind: Kind,
-    pub what: &'static str,
+    pub what: String,
     /// Why it is of this kind.
-    pub why: &'static str,
-    pub stops: &'static str,
+    pub why: String,
+    pub stops: String,
     /// What keeps working without it.
-    pub goes_on: &'static str,
+    pub goes_on: String,
     /// Current entries, or null if they are not counted.
     pub entries: Option<u64>,
     /// Current bytes on this node, or null if unknown.
@@ -100,12 +102,21 @@ impl SharedState {
                 None => self.held_here(piece.id),
             };
             let shared::Piece { name, kind, what, why, stops, goes_on, .. } = *piece;
-            PieceView { name, kind, what, why, stops, goes_on, entries, bytes }
+            PieceView {
+                name: name.to_owned(),
+                kind,
+                what: what.to_owned(),
+                why: why.to_owned(),
+                stops: stops.to_owned(),
+                goes_on: goes_on.to_owned(),
+                entries,
+                bytes,
+            }
         };
         let kind = |kind: Kind| KindView {
             kind,
-            meaning: kind.meaning(),
-            cost: kind.cost(),
+            meaning: kind.meaning().to_owned(),
+            cost: kind.cost().to_owned(),
             pieces: pieces.iter().filter(|piece| piece.kind == kind).count(),
             now: self.how_it_is_with(kind),
         };

@@ -248,7 +248,7 @@ impl SnmpAgent {
         let mut tree = Tree::new();
         let mut put = |behind: &[u32], value| drop(tree.insert([&ROOT[..], behind].concat(), value));
         put(&[1, 0], text(&status.name));
-        put(&[2, 0], text(status.release));
+        put(&[2, 0], text(&status.release));
         put(&[3, 0], gauge(status.survives.machines as u64));
         put(&[4, 0], gauge(status.alarms.len() as u64));
         put(&[5, 0], Value::Counter64(self.telemetry.total()));
@@ -257,11 +257,11 @@ impl SnmpAgent {
         for member in self.membership.list() {
             let row = u32::try_from(member.id.0).unwrap_or(u32::MAX);
             put(&[8, 1, 2, row], text(&member.name));
-            put(&[8, 1, 3, row], text(member.state));
+            put(&[8, 1, 3, row], text(&member.state));
             put(&[8, 1, 4, row], text(&member.reason));
         }
         for (row, alarm) in (1..).zip(&status.alarms) {
-            put(&[9, 1, 2, row], text(alarm.code.name()));
+            put(&[9, 1, 2, row], text(&alarm.code));
             put(&[9, 1, 3, row], Value::Integer(if alarm.severity == Severity::Critical { 1 } else { 2 }));
             put(&[9, 1, 4, row], text(&alarm.text));
             put(&[9, 1, 5, row], text(&alarm.to_do));

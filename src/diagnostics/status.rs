@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::Refusals;
-use ringfort_base::{release, time};
+use ringfort_base::{release, schema, time};
 use ringfort_cluster::handoff::{Handoff, Progress};
 use ringfort_cluster::ring::Ring;
 use ringfort_cluster::survival::Survives;
 use ringfort_control::message;
 use ringfort_proto::cluster::ring::layout::Assignment;
-use ringfort_proto::diagnostics::alarm::Alarm;
+use ringfort_proto::diagnostics::alarm::AlarmDocument;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
@@ -25,19 +26,21 @@ use ringfort_runtime::telemetry::{Gauge, Telemetry};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     pub node: u64,
     pub name: String,
     pub cluster: String,
-    pub release: &'static str,
-    pub commit: &'static str,
+    pub release: String,
+    pub commit: String,
     pub worker_pid: u32,
     /// `yes`, `draining` or `recovering`.
-    pub serving: &'static str,
+    #[schemars(transform = schema::one_of(&["yes", "draining", "recovering"]))]
+    pub serving: String,
     /// Where devices and programs reach it.
     pub addresses: Vec<String>,
     /// It listens on loopback only: devices on other machines cannot reach it.
+    #[serde(default)]
     pub loopback_only: bool,
     pub uptime_s: u64,
     pub partitions: usize,
@@ -45,13 +48,13 @@ pub struct Status {
     pub ring: RingCounts,
     pub control: ControlView,
     pub survives: Survives,
-    pub alarms: Vec<Alarm>,
+    pub alarms: Vec<AlarmDocument>,
     pub disk: Disk,
     pub journal: JournalCounts,
 }
 
 /// This node's state in the control group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ControlView {
     /// The leader, if this node is in contact with one.
     pub leader: Option<u64>,
@@ -66,7 +69,7 @@ pub struct ControlView {
 }
 
 /// A summary of the layout.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RingCounts {
     pub version: u64,
     /// Nodes that are to own data.
@@ -82,7 +85,7 @@ pub struct RingCounts {
 }
 
 /// All in bytes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Disk {
     pub free: u64,
     pub total: u64,
@@ -92,7 +95,7 @@ pub struct Disk {
 }
 
 /// Journal totals since the start.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JournalCounts {
     pub records: u64,
     pub groups: u64,
@@ -179,13 +182,13 @@ impl StatusReporter {
             node: self.cluster.who.node.0,
             name: self.cluster.who.name.clone(),
             cluster: self.cluster.who.cluster.to_string(),
-            release: release::own(),
-            commit: COMMIT,
+            release: release::own().to_owned(),
+            commit: COMMIT.to_owned(),
             worker_pid: std::process::id(),
             serving: match (self.cluster.sends_away(), self.cluster.is_serving()) {
-                (true, _) => "draining",
-                (false, true) => "yes",
-                (false, false) => "recovering",
+                (true, _) => "draining".to_owned(),
+                (false, true) => "yes".to_owned(),
+                (false, false) => "recovering".to_owned(),
             },
             addresses: self.addresses.to_open(),
             loopback_only: self.addresses.is_loopback_only(),
@@ -195,7 +198,7 @@ impl StatusReporter {
             ring: self.ring_counts(),
             control: self.control_view(),
             survives: self.ring.survives(),
-            alarms: self.alarms.list(),
+            alarms: self.alarms.list().iter().map(AlarmDocument::from).collect(),
             disk: Disk {
                 free: space.map_or(0, |space| space.free),
                 total: space.map_or(0, |space| space.total),

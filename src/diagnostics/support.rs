@@ -1,6 +1,7 @@
 //! Sends bundles to the vendor's support, by upload or by mail, as far as the site allows.
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::mail::Mailer;
 use ringfort_base::redact;
@@ -10,7 +11,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// Where a bundle goes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Destination {
     /// A URL without its secrets, or mail addresses.
     pub to: String,

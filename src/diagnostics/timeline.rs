@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use crate::blackbox::BlackBox;
@@ -18,7 +19,7 @@ use crate::{crashes, logs};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_proto::diagnostics::crash::UNNOTED;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
@@ -51,7 +52,7 @@ const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_byt
 /// The entries of all nodes.
 struct Gathered {
     linked: Vec<Linked>,
-    unanswered: BTreeMap<NodeId, &'static str>,
+    unanswered: BTreeMap<NodeId, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,10 +74,12 @@ impl Default for Filter {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "TimelineEntry")]
 pub struct EntryView {
     pub id: String,
     /// When it was first seen.
+    #[schemars(transform = schema::time)]
     pub at: String,
     pub kind: String,
     /// The node that it is about.
@@ -93,14 +96,15 @@ pub struct EntryView {
     pub ends: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Timeline")]
 pub struct TimelineView {
     /// Oldest first.
     pub entries: Vec<EntryView>,
     /// Whether older entries match too.
     pub more: bool,
     /// The nodes that did not answer, with the reason.
-    pub unanswered: BTreeMap<NodeId, &'static str>,
+    pub unanswered: BTreeMap<NodeId, String>,
 }
 
 impl Filter {
@@ -330,10 +334,10 @@ impl Timeline {
             match said.found {
                 Ok(DiagnosisResponse::Timeline(told)) => entries.extend(read_told(said.node, &told)),
                 Ok(_) => {
-                    unanswered.insert(said.node, "its answer is not understood");
+                    unanswered.insert(said.node, "its answer is not understood".to_owned());
                 }
                 Err(why) => {
-                    unanswered.insert(said.node, why);
+                    unanswered.insert(said.node, why.to_owned());
                 }
             }
         }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::limits::ASKERS_WINDOW;
@@ -19,7 +20,7 @@ const ASKERS_SHOWN: usize = 5;
 const ASKERS_TOLD_PERCENT: u64 = 50;
 
 /// One of the busiest clients of the last minute.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClientView {
     /// The address, or `local` for the control socket.
     pub from: String,

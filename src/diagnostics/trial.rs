@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::mail::outbox::Outbox;
@@ -25,7 +26,7 @@ use ringfort_runtime::{Runtime, worker};
 const PATIENCE: Duration = Duration::from_secs(25);
 const ASK_WITHIN: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Trial {
     pub machine: String,
     pub ok: bool,

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
-use ringfort_proto::control::Bucket;
 use ringfort_proto::control::schemas::Schema;
+use ringfort_proto::control::{Bucket, Command, State};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -21,7 +22,6 @@ use crate::sinks::{SinkService, saved};
 use crate::tasks::TaskService;
 use ringfort_base::{release, time};
 use ringfort_kv::Keys;
-use ringfort_proto::control::{Command, State};
 use ringfort_proto::documents::Documents;
 use ringfort_proto::register::refused_bucket;
 use ringfort_runtime::admission::Permits;
@@ -68,7 +68,7 @@ pub struct Backups {
     attempts: Attempts,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupFile {
     pub name: String,
     pub bytes: u64,

@@ -11,7 +11,8 @@ use std::io;
 use std::io::Seek;
 use std::sync::Arc;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -60,7 +61,7 @@ pub struct ImportOptions {
 }
 
 /// A row that was not stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RowError {
     /// From 1, the header included.
     pub line: u64,
@@ -71,7 +72,7 @@ pub struct RowError {
 
 /// The result of an import. Each row counts in exactly one of `stored`, `unchanged`, `rejected`, `replaced` and
 /// `expired`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ImportReport {
     pub bucket: String,
     /// The import created the bucket.
@@ -87,17 +88,20 @@ pub struct ImportReport {
     /// Invalid rows, which were not stored.
     pub rejected: u64,
     /// Rows skipped because a later row has the same key.
+    #[serde(default)]
     pub replaced: u64,
     /// Rows skipped because they had expired.
+    #[serde(default)]
     pub expired: u64,
     /// The first rejected or replaced rows.
     pub errors: Vec<RowError>,
     /// Other remarks about the file.
+    #[serde(default)]
     pub notes: Vec<String>,
 }
 
 /// An event of a running import.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImportProgress {
     Progress {

@@ -19,9 +19,11 @@ use ringfort_proto::kv::index::{Definition, Index, IndexRequest, IndexResponse, 
 use ringfort_proto::kv::rows::{Partitions, Way};
 use ringfort_proto::message::{Request, Response, Why};
 use ringfort_store::partition::open::DiskStore;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use ringfort_base::schema;
 use ringfort_kv::Keys;
 use ringfort_kv::list::here::has_moved;
 use ringfort_kv::list::{Bounds, Range};
@@ -50,25 +52,28 @@ pub struct Indexes {
     failed_queries: AtomicU64,
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Index")]
 pub struct IndexView {
     pub name: String,
     #[serde(flatten)]
     pub definition: Definition,
     /// `ready` when each machine that answers has built it, else `building`.
-    pub state: &'static str,
+    #[schemars(transform = schema::one_of(&["ready", "building"]))]
+    pub state: String,
     /// The progress of the slowest machine that answers.
     pub percent: usize,
     pub machines: Vec<MachineView>,
     /// Only in the response to the request that defines the index.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "IndexProgress")]
 pub struct MachineView {
     pub name: String,
-    /// None: it does not answer.
+    /// Null: it does not answer.
     pub percent: Option<usize>,
     pub error: Option<String>,
 }
@@ -180,7 +185,7 @@ impl Indexes {
             IndexView {
                 name: name.clone(),
                 definition: definition.clone(),
-                state,
+                state: state.to_owned(),
                 percent,
                 machines,
                 warnings: Vec::new(),

@@ -7,7 +7,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -20,6 +20,15 @@ const NDJSON: &str = "application/x-ndjson";
 
 /// Lines that wait for a slow reader.
 const LINES_AHEAD: usize = 64;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Line<R> {
+    Report(R),
+    Problem(Value),
+    #[serde(untagged)]
+    Progress(ImportProgress),
+}
 
 /// Whether the client asks for progress lines.
 #[must_use]
@@ -38,10 +47,10 @@ where
     let (lines, body) = mpsc::channel::<io::Result<Bytes>>(LINES_AHEAD);
     worker::feed("long job", lines.clone(), async move {
         let (to, mut told) = mpsc::channel(LINES_AHEAD);
-        let line = |document: Value| Ok(Bytes::from(format!("{document}\n")));
+        let line = |line: Line<R>| Ok(Bytes::from(format!("{}\n", json!(line))));
         let pass_on = async {
             while let Some(word) = told.recv().await {
-                if lines.send(line(json!(word))).await.is_err() {
+                if lines.send(line(Line::Progress(word))).await.is_err() {
                     // Closing the channel tells the job that the client is gone.
                     return told.close();
                 }
@@ -49,8 +58,8 @@ where
         };
         let (result, ()) = tokio::join!(run(to), pass_on);
         let last = match result {
-            Ok(report) => json!({ "report": report }),
-            Err(error) => json!({ "problem": Problem::from(error).document("") }),
+            Ok(report) => Line::Report(report),
+            Err(error) => Line::Problem(Problem::from(error).document("")),
         };
         let _gone = lines.send(line(last)).await;
     });

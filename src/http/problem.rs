@@ -4,10 +4,12 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use ringfort_proto::kv::map::patch::Fault;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use ringfort_admin::access::session::SignInError;
-use ringfort_base::{codec, rng};
+use ringfort_base::{codec, rng, schema};
 use ringfort_proto::control::Refused;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::KeyError;
@@ -33,6 +35,25 @@ pub struct Problem {
     /// Seconds after which a retry makes sense.
     pub retry_after_s: Option<u32>,
     /// Further members of the document (RFC 9457 §3.2).
+    pub members: Map<String, Value>,
+}
+
+/// Every refusal has this form.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub struct ProblemDocument {
+    pub r#type: String,
+    pub title: String,
+    pub status: u16,
+    /// Stable, for programs.
+    pub code: String,
+    /// A sentence for people.
+    pub detail: String,
+    pub request_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::one_of(&["failed", "unknown"]))]
+    pub outcome: Option<String>,
+    #[serde(flatten)]
     pub members: Map<String, Value>,
 }
 
@@ -71,19 +92,25 @@ impl Problem {
         Self { retry_after_s: Some(seconds), ..self }
     }
 
+    /// Adds the members of a JSON object to the document.
+    #[must_use]
+    pub fn with_members(self, members: Value) -> Self {
+        let Value::Object(members) = members else { return self };
+        Self { members, ..self }
+    }
+
     #[must_use]
     pub fn document(&self, request_id: &str) -> Value {
-        let mut document = self.members.clone();
-        document.insert("type".to_owned(), format!("urn:ringfort:problem:{}", self.code).into());
-        document.insert("title".to_owned(), title(self.status).into());
-        document.insert("status".to_owned(), self.status.as_u16().into());
-        document.insert("code".to_owned(), self.code.into());
-        document.insert("detail".to_owned(), self.detail.as_str().into());
-        document.insert("request_id".to_owned(), request_id.into());
-        if let Some(outcome) = self.outcome {
-            document.insert("outcome".to_owned(), outcome.into());
-        }
-        Value::Object(document)
+        serde_json::json!(ProblemDocument {
+            r#type: format!("urn:ringfort:problem:{}", self.code),
+            title: title(self.status).to_owned(),
+            status: self.status.as_u16(),
+            code: self.code.to_owned(),
+            detail: self.detail.clone(),
+            request_id: request_id.to_owned(),
+            outcome: self.outcome.map(str::to_owned),
+            members: self.members.clone(),
+        })
     }
 }
 

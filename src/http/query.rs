@@ -13,15 +13,20 @@ pub struct Query(Vec<(String, Vec<u8>)>);
 impl Query {
     /// Fails with a 400 for a name that is not in `known`, a repeated name, or a bad escape.
     pub fn parse(uri: &Uri, known: &[&str]) -> Result<Self, Problem> {
-        Self::parse_with_list(uri, known, "")
+        Self::parse_with_list(uri, known.iter().copied(), "")
     }
 
     /// Like [`Self::parse`], but the parameter `list` may be repeated.
-    pub fn parse_with_list(uri: &Uri, known: &[&str], list: &str) -> Result<Self, Problem> {
+    pub fn parse_with_list<'k>(
+        uri: &Uri,
+        known: impl Iterator<Item = &'k str> + Clone,
+        list: &str,
+    ) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if !known.contains(&name) {
+            if !known.clone().any(|known| known == name) {
+                let known: Vec<&str> = known.collect();
                 let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
                 let detail = format!("`{}` is not a parameter here; known: {known}", name.escape_default());
                 return Err(Problem::bad_request("unknown_parameter", detail));

@@ -2,12 +2,14 @@
 //! A key that only this node owns is handled here. [`coordinator`](super::coordinator) handles keys with several
 //! owners.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ringfort_proto::kv::map;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::Keys;
@@ -18,11 +20,10 @@ use crate::strong::Written;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
 use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
-use ringfort_base::{checksum, rng, time};
+use ringfort_base::{checksum, rng, schema, time};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::kv::bucket::NO_TTL;
+use ringfort_proto::kv::bucket::{Kind, NO_TTL};
 use ringfort_proto::kv::causal::{Context, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
@@ -87,10 +88,11 @@ pub struct ReadOptions {
 }
 
 /// The answer to a write that is on disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Receipt {
     /// Always `ok`.
-    pub outcome: &'static str,
+    #[schemars(transform = schema::one_of(&["ok"]))]
+    pub outcome: Cow<'static, str>,
     /// The context for a following write by a client that has seen only this one.
     pub context: String,
     /// The owners that have the write on disk.
@@ -98,12 +100,13 @@ pub struct Receipt {
     pub owners: Vec<NodeId>,
     /// The write is synced to disk, not only written.
     pub synced: bool,
+    #[schemars(transform = schema::time)]
     pub at: String,
     /// The number of siblings, if concurrent writes have left more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<usize>,
     /// The bucket's R and W allow a later read to miss this write.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub weak: bool,
     /// The ETag of the value stored in a strong bucket, for the next conditional write.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -185,7 +188,7 @@ impl Keys {
             (done, None, if counts { Box::pin(self.count_siblings(&index_key, deadline_ms)).await } else { None })
         };
         Ok(Receipt {
-            outcome: "ok",
+            outcome: "ok".into(),
             context: token::encode(&self.0.context_secret, &index_key, &context),
             acked_by,
             owners,

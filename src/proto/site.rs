@@ -10,6 +10,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::control::secret::Secret;
@@ -21,8 +22,9 @@ use ringfort_base::id::ClusterId;
 pub const NO_TTL: &str = "a linked map takes no ttl, because one site could end a record that the other still writes";
 
 /// Which way changes go, as one site sees it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "SiteDirection")]
 pub enum Direction {
     #[default]
     Both,

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use ringfort_base::{codec, time};
+use ringfort_base::{codec, schema, time};
 use ringfort_store::identity::{IdentityError, server};
 
 /// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be a manual process.
@@ -22,10 +23,12 @@ pub const FILE: &str = "file";
 
 pub const UPLOADED: &str = "uploaded";
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Certificate")]
 pub struct CertificateView {
     /// `own`, issued by the cluster's authority; or the customer's, as `file` or `uploaded`.
-    pub origin: &'static str,
+    #[schemars(transform = schema::one_of(&["own", "file", "uploaded"]))]
+    pub origin: String,
     /// The names and addresses that it is issued for.
     pub names: Vec<String>,
     pub issuer: String,
@@ -50,7 +53,7 @@ impl CertificateView {
         if self.is_own() || left >= CERTIFICATE_WARN {
             return None;
         }
-        let (which, to_do) = match self.origin {
+        let (which, to_do) = match self.origin.as_str() {
             UPLOADED => ("uploaded certificate", "upload a new one under Settings, Certificates"),
             _ => ("certificate in tls_cert", "replace the files and run `ringfort config reload`"),
         };

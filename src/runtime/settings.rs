@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::certificate::CertificateView;
@@ -30,9 +31,9 @@ use ringfort_proto::kv::backup::Schedule;
 /// Queued reload requests. They run one at a time, and more of them would only read the same files.
 const RELOADS_WAITING: usize = 4;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigEntry {
-    pub key: &'static str,
+    pub key: String,
     pub value: String,
     /// The origin of the value: `default`, `FILE:LINE`, a variable or a flag.
     pub source: String,
@@ -40,7 +41,7 @@ pub struct ConfigEntry {
     pub pending: Option<String>,
     /// Whether a reload changes it without a restart.
     pub live: bool,
-    pub help: &'static str,
+    pub help: String,
 }
 
 /// The settings in force on this machine.
@@ -84,15 +85,15 @@ pub struct Machine {
     pub refused: Option<String>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reloaded {
     /// Keys with a new value in force.
-    pub changed: Vec<&'static str>,
+    pub changed: Vec<String>,
     /// The changed keys with their old and new values, for the audit.
     #[serde(skip)]
     pub changes: Vec<String>,
     /// Keys whose new value needs a restart.
-    pub needs_restart: Vec<&'static str>,
+    pub needs_restart: Vec<String>,
     /// Whether clients get a different certificate.
     pub certificate_changed: bool,
     pub warnings: Vec<String>,
@@ -210,12 +211,12 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
     };
     let read = machine.read.with_cluster(shared);
     let entries = config.rows().zip(read.rows()).map(|(row, read)| ConfigEntry {
-        key: row.key,
+        key: row.key.to_owned(),
         value: short(row.value),
         source: row.source.to_string(),
         pending: (read.value != row.value).then(|| short(read.value)),
         live: row.live,
-        help: row.help,
+        help: row.help.to_owned(),
     });
     // For compatibility, a relative path in a machine's file starts at the working directory.
     let base = if config.is_of_cluster("backup_dir") { data } else { Path::new("") };

@@ -32,18 +32,15 @@ fn commands(dir: &Path, words: &[&str], found: &mut BTreeSet<String>) {
     }
 }
 
-fn fields(name: &str, schema: &Value, found: &mut BTreeSet<String>) {
+fn fields(document: &Value, name: &str, schema: &Value, found: &mut BTreeSet<String>) {
     for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
         let name = format!("{name}.{field}");
-        fields(&name, schema, found);
+        fields(document, &name, schema, found);
         found.insert(format!("field {name}"));
     }
-    fields_of_parts(name, schema, found);
-}
-
-fn fields_of_parts(name: &str, schema: &Value, found: &mut BTreeSet<String>) {
-    let choices = schema["oneOf"].as_array().into_iter().flatten();
-    choices.chain(schema.get("items")).for_each(|part| fields(name, part, found));
+    let named = schema["$ref"].as_str().map(|to| document.pointer(&to[1..]).unwrap());
+    let choices = ["oneOf", "anyOf"].into_iter().filter_map(|word| schema[word].as_array()).flatten();
+    choices.chain(schema.get("items")).chain(named).for_each(|part| fields(document, name, part, found));
 }
 
 #[tokio::test]
@@ -63,7 +60,7 @@ async fn everything_that_release_0_1_0_had_is_still_there() {
     }
     for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
         found.insert(format!("schema {name}"));
-        fields(name, schema, &mut found);
+        fields(&document, name, schema, &mut found);
     }
     let gone: Vec<&str> =
         include_str!("../fixtures/surface-0.1.0.txt").lines().filter(|line| !found.contains(*line)).collect();

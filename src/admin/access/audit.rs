@@ -1,12 +1,13 @@
 //! Reads the audit log for the API and the console.
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use ringfort_base::codec;
 use ringfort_proto::access::audit::{Anchor, Chain, EntryDocument};
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPosition {
     /// The number of an entry; 0 before the first.
     pub seq: u64,
@@ -21,7 +22,7 @@ impl From<Anchor> for AuditPosition {
 }
 
 /// Entries of a chain, oldest first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
     /// The kept entries begin after this one. Older ones were discarded.
     pub anchor: AuditPosition,

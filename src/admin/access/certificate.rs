@@ -219,7 +219,14 @@ fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerC
     // An address may also be listed as a DNS name.
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
-    let view = CertificateView { origin, names, issuer, not_before_ms, not_after_ms, fingerprint: fingerprint(first) };
+    let view = CertificateView {
+        origin: origin.to_owned(),
+        names,
+        issuer,
+        not_before_ms,
+        not_after_ms,
+        fingerprint: fingerprint(first),
+    };
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
         InvalidFile::Key(format!(
             "holds no private key in PEM form ({error}); one with a passphrase must be decrypted first"

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use ringfort_base::redact::Redacted;
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_cluster::invites::Invites;
 use ringfort_proto::access::password;
 use ringfort_proto::access::scope::Scope;
@@ -14,10 +15,11 @@ use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UserView {
     pub name: String,
     pub scopes: Vec<Scope>,
+    #[schemars(transform = schema::time)]
     pub made: String,
     /// Whether the user has a password. Without one it can sign in only with one-time links.
     pub password: bool,

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::update::Updates;
 use ringfort_base::limits::PROBATION;
-use ringfort_base::{release, time};
+use ringfort_base::{release, schema, time};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::update::preview::Preview;
@@ -16,13 +17,15 @@ use ringfort_runtime::cluster::status::is_synced;
 /// The estimated time for one machine's restart, without the probation.
 const RESTART_S: u64 = 5;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Update")]
 pub struct UpdateView {
     /// The release of the machine that answers.
-    pub release: &'static str,
+    pub release: String,
     /// Every machine that runs this release can read all that the cluster writes.
     pub formats: String,
     /// The format level of the cluster.
+    #[serde(default)]
     pub level: u8,
     /// The release that `rollback` can still bring back.
     pub way_back: Option<String>,
@@ -32,17 +35,21 @@ pub struct UpdateView {
 }
 
 /// The last update.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RolloutView {
     pub release: String,
     pub before: String,
+    #[schemars(transform = schema::time)]
     pub begun: String,
     /// Whether it goes back to an older release.
+    #[serde(default)]
     pub is_rollback: bool,
     /// The release was only checked. `resume` begins the update, and `cancel` changes nothing.
+    #[serde(default)]
     pub is_preview: bool,
     /// `waiting`, `going`, `stopped`, `complete` or `finished`.
-    pub state: &'static str,
+    #[schemars(transform = schema::one_of(&["waiting", "going", "stopped", "complete", "finished"]))]
+    pub state: String,
     /// A phrase that names what the next machine waits for.
     pub waits_for: Option<String>,
     /// An estimate.
@@ -51,13 +58,14 @@ pub struct RolloutView {
     pub machines: Vec<MachineView>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineView {
     pub id: u64,
     pub name: String,
     pub release: String,
     /// `preparing`, `ready`, `restarting`, `updated` or `failed`.
-    pub state: &'static str,
+    #[schemars(transform = schema::one_of(&["preparing", "ready", "restarting", "updated", "failed"]))]
+    pub state: String,
     /// How long it did not answer during its restart.
     pub away_ms: Option<u64>,
     /// Requests that it answered with an error after its restart.
@@ -82,7 +90,7 @@ impl Updates {
             None => last.map(|rollout| view(rollout, &state)),
         };
         UpdateView {
-            release: release::own(),
+            release: release::own().to_owned(),
             formats: state.agreed_release().to_owned(),
             level: state.level().0,
             way_back: last
@@ -111,19 +119,22 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
                 id: node.0,
                 name: member.name.clone(),
                 release: member.release.clone(),
-                state: "preparing",
+                state: "preparing".to_owned(),
                 away_ms: None,
                 failed_requests: None,
                 reason: None,
             };
             match rollout.machines.get(node) {
                 None => {}
-                Some(Progress::Ready) => view.state = "ready",
-                Some(Progress::Away) => view.state = "restarting",
+                Some(Progress::Ready) => view.state = "ready".to_owned(),
+                Some(Progress::Away) => view.state = "restarting".to_owned(),
                 Some(Progress::Updated { away_ms, failed }) => {
-                    (view.state, view.away_ms, view.failed_requests) = ("updated", Some(*away_ms), Some(*failed));
+                    (view.state, view.away_ms, view.failed_requests) =
+                        ("updated".into(), Some(*away_ms), Some(*failed));
                 }
-                Some(Progress::Failed { reason }) => (view.state, view.reason) = ("failed", Some(reason.clone())),
+                Some(Progress::Failed { reason }) => {
+                    (view.state, view.reason) = ("failed".into(), Some(reason.clone()))
+                }
             }
             view
         })
@@ -142,7 +153,7 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
         begun: time::rfc3339(rollout.begun_ms),
         is_rollback: rollout.is_back,
         is_preview: false,
-        state,
+        state: state.to_owned(),
         waits_for: None,
         seconds_left: left * (PROBATION.as_secs() + RESTART_S),
         machines,

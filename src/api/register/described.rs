@@ -1,39 +1,29 @@
 //! The OpenAPI text of the register's routes.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::REFUSED_PAGE_MAX;
 use crate::describe::{Answer, Content, Described};
-use crate::{describe, kv, schema};
-use ringfort_base::limits::VALUE_BYTES_MAX;
-
-pub(super) const SCHEMAS: &str = r#"
-RegisterId = { id: text | null, id_b64: base64 | null, fence: count, etag: text | null, holder: RegisterProgram | null,
-    since: time | null, next: RegisterProgram | null, size: count | null, content_type: text | null }
-RegisterIds = { ids: [RegisterId; ..1000], next: text | null, next_b64?: base64 }
-RegisterProgram = { name: text, life: text | null, url: text | null, silent_ms: count | null }
-RegisterReceipt = { outcome: "ok", fence: positive, etag: text }
-RefusedStates = { refused: [{ name: text, id: text | null, id_b64: base64 | null, fence: count, by: text, at: time,
-    size: count, content_type: text }; ..100], next: text | null }
-"#;
+use crate::parameter::{self, Form, Parameter};
+use crate::register::{RefusedStates, RegisterIds, RegisterReceipt};
+use crate::{describe, kv};
+use ringfort_features::register::IdView;
 
 const DONE: Answer = (204, "Done", Content::Nothing);
 
-fn required(mut parameter: Value) -> Value {
-    parameter.as_object_mut().map(|parameter| parameter.insert("required".to_owned(), true.into()));
-    parameter
+const FENCE: Parameter = parameter::header(
+    "Ringfort-Fence",
+    "The fence of the take",
+    Form::Other(|| json!({ "type": "string", "pattern": "^[1-9][0-9]{0,15}$" })),
+    "1",
+)
+.required();
+
+const fn if_match(text: &'static str) -> Parameter {
+    parameter::header("If-Match", text, Form::TextUpTo(4096), "*")
 }
 
-fn fence() -> Value {
-    let number = json!({ "type": "string", "pattern": "^[1-9][0-9]{0,15}$" });
-    required(describe::header("Ringfort-Fence", "The fence of the take", number, "1"))
-}
-
-fn if_match(text: &str) -> Value {
-    describe::header("If-Match", text, describe::text(4096), "*")
-}
-
-fn reading(parameters: Vec<Value>, responses: &[Answer]) -> Described {
+fn reading(parameters: &[Parameter], responses: &[Answer]) -> Described {
     let refusals = [
         (400, "The id, a parameter or a header is malformed", Content::Problem),
         (404, "There is no such register, or no such state", Content::Problem),
@@ -41,10 +31,10 @@ fn reading(parameters: Vec<Value>, responses: &[Answer]) -> Described {
         (422, "The bucket is not a register, or a parameter is out of range", Content::Problem),
         (500, "What is stored for this id is damaged", Content::Problem),
     ];
-    Described { parameters, body: None, responses: [&refusals, responses].concat() }
+    describe::plain(&refusals).with(responses).taking(parameters)
 }
 
-fn writing(parameters: Vec<Value>, responses: &[Answer]) -> Described {
+fn writing(parameters: &[Parameter], responses: &[Answer]) -> Described {
     let failures = [
         (504, "Whether it took effect is unknown; repeat the request", Content::Problem),
         (507, "The disk is full; nothing was changed", Content::Problem),
@@ -53,11 +43,13 @@ fn writing(parameters: Vec<Value>, responses: &[Answer]) -> Described {
 }
 
 pub(super) fn look_up() -> Described {
-    reading(Vec::new(), &[(200, "An id that was never taken has fence 0", Content::Json("RegisterId"))])
+    reading(&[], &[(200, "An id that was never taken has fence 0", Content::json::<IdView>())])
 }
 
+pub(super) const TAKE_PARAMETERS: &[Parameter] =
+    &[parameter::query("as", "The `life` of the program", Form::Text, "3f9c0a1b2c3d4e5f.10000.gate-1").required()];
+
 pub(super) fn take() -> Described {
-    let life = describe::query("as", "The `life` of the program", schema::of("text"), "3f9c0a1b2c3d4e5f.10000.gate-1");
     let responses = [
         (
             200,
@@ -70,12 +62,12 @@ pub(super) fn take() -> Described {
             Content::Problem,
         ),
     ];
-    writing(vec![required(life)], &responses)
+    writing(TAKE_PARAMETERS, &responses)
 }
 
 pub(super) fn save() -> Described {
     let responses = [
-        (200, "On disk; the header `ETag` is for the next save", Content::Json("RegisterReceipt")),
+        (200, "On disk; the header `ETag` is for the next save", Content::json::<RegisterReceipt>()),
         (408, "The body came too slowly", Content::Problem),
         (409, "`fenced`: `fence` is the present one, and `kept` names the refused state", Content::Problem),
         (
@@ -86,68 +78,71 @@ pub(super) fn save() -> Described {
         (413, "The state is larger than 1 MiB", Content::Problem),
         (428, "`Ringfort-Fence` or `If-Match` is missing", Content::Problem),
     ];
-    let state = json!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
-    let body = describe::body(false, &[("application/octet-stream", state, json!("hello"))]);
-    let etag = required(if_match("The ETag of the take or of the last save; `*` accepts saves in any order"));
-    Described { body, ..writing(vec![fence(), etag], &responses) }
+    let etag = if_match("The ETag of the take or of the last save; `*` accepts saves in any order");
+    writing(&[FENCE, etag.required()], &responses).value()
 }
 
+pub(super) const LET_GO_PARAMETERS: &[Parameter] =
+    &[FENCE, parameter::query("state", "`drop` also removes the state", Form::OneOf(&["keep", "drop"]), "keep")];
+
 pub(super) fn let_go() -> Described {
-    let state = describe::query("state", "`drop` also removes the state", schema::of("\"keep\" | \"drop\""), "keep");
     let responses = [
         DONE,
         (409, "`fenced`: `fence` is the present one", Content::Problem),
         (428, "`Ringfort-Fence` is missing", Content::Problem),
     ];
-    writing(vec![fence(), state], &responses)
+    writing(LET_GO_PARAMETERS, &responses)
 }
 
 pub(super) fn state() -> Described {
-    reading(Vec::new(), &[(200, "The state, with the headers `Ringfort-Fence` and `ETag`", Content::Stored)])
+    reading(&[], &[(200, "The state, with the headers `Ringfort-Fence` and `ETag`", Content::Stored)])
 }
 
+pub(super) const LIST_PARAMETERS: &[Parameter] = &[
+    kv::PREFIX,
+    kv::AFTER,
+    kv::AFTER_B64,
+    kv::LIMIT,
+    parameter::query("by", "Only ids that the program of this name holds", Form::TextUpTo(80), "gate-1"),
+];
+
 pub(super) fn list() -> Described {
-    let mut parameters = kv::describe_list().parameters;
-    parameters.push(describe::query(
-        "by",
-        "Only ids that the program of this name holds",
-        describe::text(80),
-        "gate-1",
-    ));
     reading(
-        parameters,
+        LIST_PARAMETERS,
         &[(
             200,
             "A page in byte order; it may be short or empty and still have a `next`",
-            Content::Json("RegisterIds"),
+            Content::json::<RegisterIds>(),
         )],
     )
 }
 
+pub(super) const REFUSED_PARAMETERS: &[Parameter] = &[
+    parameter::query("after", "`next` of the page before", Form::Text, ""),
+    parameter::query("limit", "States of a page", Form::UpTo(REFUSED_PAGE_MAX), "20"),
+];
+
 pub(super) fn refused() -> Described {
-    let limit = json!({ "type": "integer", "minimum": 1, "maximum": REFUSED_PAGE_MAX });
-    let parameters = vec![
-        describe::query("after", "`next` of the page before", schema::of("text"), ""),
-        describe::query("limit", "States of a page", limit, 20),
-    ];
-    reading(parameters, &[(200, "A page; the states of one id come by rising fence", Content::Json("RefusedStates"))])
+    reading(
+        REFUSED_PARAMETERS,
+        &[(200, "A page; the states of one id come by rising fence", Content::json::<RefusedStates>())],
+    )
 }
 
 pub(super) fn refused_state() -> Described {
-    reading(Vec::new(), &[(200, "The state as it was sent, with its `Ringfort-Fence`", Content::Stored)])
+    reading(&[], &[(200, "The state as it was sent, with its `Ringfort-Fence`", Content::Stored)])
 }
 
 pub(super) fn change() -> Described {
-    writing(Vec::new(), &[DONE])
+    writing(&[], &[DONE])
 }
 
+pub(super) const RESTORE_PARAMETERS: &[Parameter] = &[
+    parameter::query("kept", "The `name` of the refused state", Form::Text, "0000000000000001-5d41402abc4b2a76")
+        .required(),
+    if_match("Only if the id still has this ETag"),
+];
+
 pub(super) fn restore() -> Described {
-    let kept = describe::query(
-        "kept",
-        "The `name` of the refused state",
-        schema::of("text"),
-        "0000000000000001-5d41402abc4b2a76",
-    );
-    let parameters = vec![required(kept), if_match("Only if the id still has this ETag")];
-    writing(parameters, &[DONE, (412, "The id has changed", Content::Problem)])
+    writing(RESTORE_PARAMETERS, &[DONE, (412, "The id has changed", Content::Problem)])
 }

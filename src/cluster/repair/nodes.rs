@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::repair::Repair;
 use crate::repair::view::PartitionConvergence;
@@ -20,7 +21,7 @@ use ringfort_runtime::cluster::view::{View, now_ms};
 
 /// A node's reported digests, and how they compare with the others'. A silent node shows its last report, and the
 /// values are null if it never sent one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::repair::Repair;
 use crate::repair::nodes::{NodeConvergence, in_hex};
@@ -12,7 +13,7 @@ use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_runtime::cluster::view::now_ms;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Convergence {
     /// The reporting node.
     pub node: NodeId,
@@ -36,7 +37,8 @@ pub struct Convergence {
 }
 
 /// Totals since the start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RepairCounts")]
 pub struct Done {
     /// Partitions compared with another owner.
     pub compared: u64,
@@ -50,7 +52,7 @@ pub struct Done {
     pub bytes: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionConvergence {
     /// Counts from 0.
     pub id: PartitionId,
@@ -65,7 +67,7 @@ pub struct PartitionConvergence {
     pub others: Vec<OtherOwner>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OtherOwner {
     pub node: NodeId,
     /// Seconds since the copies were last found equal; null if they never were.

@@ -183,7 +183,7 @@ mod tests {
     fn looks(values: &[f64]) -> Vec<LookView> {
         let look = |(at, value): (usize, &f64)| LookView {
             at: time::rfc3339(1_790_000_000_000 + at as u64 * 10_000),
-            figures: [("memory_bytes", *value), ("disk_free_bytes_per_s", -*value)].into(),
+            figures: [("memory_bytes".into(), *value), ("disk_free_bytes_per_s".into(), -*value)].into(),
         };
         values.iter().enumerate().map(look).collect()
     }

@@ -134,7 +134,7 @@ struct View {
     entries: Vec<EntryView>,
     more: bool,
     /// Machines that did not answer, by name, and why.
-    unanswered: Vec<(String, &'static str)>,
+    unanswered: Vec<(String, String)>,
     names: BTreeMap<NodeId, String>,
 }
 
@@ -266,7 +266,7 @@ async fn view(node: &Node, choice: Choice) -> View {
     let mut told = node.timeline.view(&choice.filter()).await;
     told.entries.reverse();
     let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| format!("machine {id}"));
-    let unanswered = told.unanswered.iter().map(|(id, why)| (name(id), *why)).collect();
+    let unanswered = told.unanswered.iter().map(|(id, why)| (name(id), why.clone())).collect();
     let wrong = alarms::of_all(&node.alarms.of_all().await.alarms, &names);
     if choice.kind.is_empty() && choice.text.is_empty() {
         fold_alarms(&mut told.entries);

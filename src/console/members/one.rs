@@ -174,7 +174,7 @@ fn loss(partitions: usize) -> String {
 
 impl View {
     fn is_there(&self) -> bool {
-        matches!(self.member.state, "up" | "suspect")
+        matches!(self.member.state.as_str(), "up" | "suspect")
     }
 
     /// Of now, not the last ones of a machine that is gone.

@@ -30,10 +30,10 @@ fn member(id: u64) -> MemberView {
         name: format!("machine-{id:0>width$}", width = NAME_BYTES_MAX - "machine-".len()),
         zone: "z".repeat(NAME_BYTES_MAX),
         weight: 100,
-        state: "up",
+        state: "up".to_owned(),
         part: MemberState::Member,
-        serving: if drains { "draining" } else { "yes" },
-        link: "good",
+        serving: if drains { "draining".to_owned() } else { "yes".to_owned() },
+        link: "good".to_owned(),
         release: "0.1.0".to_owned(),
         since: "2026-01-02T03:04:05.678Z".to_owned(),
         reason: "answers".to_owned(),
@@ -171,7 +171,7 @@ fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
 
 #[test]
 fn a_machine_that_announced_its_stop_is_called_stopped() {
-    let stopped = MemberView { state: "leaving", ..member(2) };
+    let stopped = MemberView { state: "leaving".to_owned(), ..member(2) };
     assert_eq!((super::state(&stopped).word, super::past_state(&stopped.state)), ("stopped", "stopped"));
     assert_eq!(super::state(&MemberView { part: MemberState::Leaving, ..member(2) }).word, "leaving");
 }

@@ -125,7 +125,7 @@ fn marks(ring: &RingView) -> Vec<Arc> {
 /// How a partition stands for the buckets for which it stands worst.
 #[must_use]
 pub fn worst(partition: &PartitionView) -> &'static str {
-    let either = [partition.strict, partition.weak];
+    let either = [partition.strict.as_deref(), partition.weak.as_deref()];
     ["lost", "below"].into_iter().find(|word| either.contains(&Some(*word))).unwrap_or("whole")
 }
 

@@ -86,7 +86,7 @@ impl Forms {
 
     fn value(&self, setting: &SettingView) -> String {
         match &self.outcome.typed {
-            Some((group, form)) if *group == setting.group => form.text(setting.key).to_owned(),
+            Some((group, form)) if *group == setting.group => form.text(&setting.key).to_owned(),
             Some(_) | None => setting.value.clone().unwrap_or_default(),
         }
     }

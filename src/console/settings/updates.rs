@@ -96,7 +96,7 @@ fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> 
 
 /// How far a machine is, for people.
 fn words(machine: &MachineView) -> (&'static str, &'static str) {
-    match machine.state {
+    match machine.state.as_str() {
         "ready" => ("clock", "Has the release, waits for its turn"),
         "restarting" => ("clock", "Restarting, or being tested"),
         "updated" => ("ok", "Updated"),

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringfort_proto::diagnostics::alarm::code::Code;
-use serde_json::Value;
 
-use crate::alarms::{Alarms, AllAlarms};
+use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::alarm::Alarm;
 
@@ -33,32 +32,14 @@ impl Alarms {
     /// Like [`Self::note_alike`], for the alarms collected from all nodes.
     pub(super) fn note_alike_of_all(&self, all: &mut AllAlarms) {
         let machines = self.machines();
-        let own = |told_by: &[NodeId], alarm: &Value| {
-            let node = alarm.get("node").and_then(Value::as_u64).map(NodeId);
-            node.filter(|node| told_by.contains(node))
-        };
-        let told = all.alarms.iter();
-        let told = told.filter_map(|told| Some((part(&told.alarm, "code")?, own(&told.told_by, &told.alarm)?)));
+        let own = |told: &ReportedAlarm| told.alarm.node.filter(|node| told.told_by.contains(node));
+        let told = all.alarms.iter().filter_map(|told| Some((told.alarm.code.as_str(), own(told)?)));
         let codes: BTreeSet<String> = of_every(&machines, told).into_iter().map(ToOwned::to_owned).collect();
-        for told in &mut all.alarms {
-            if own(&told.told_by, &told.alarm).is_none()
-                || !part(&told.alarm, "code").is_some_and(|code| codes.contains(code))
-            {
-                continue;
-            }
-            let cause = part(&told.alarm, "cause").unwrap_or_default().to_owned() + &words(machines.len());
-            let text = format!("{cause} {}", part(&told.alarm, "to_do").unwrap_or_default());
-            for (name, now) in [("cause", cause), ("text", text)] {
-                if let Some(said) = told.alarm.get_mut(name) {
-                    *said = Value::String(now);
-                }
-            }
+        for told in all.alarms.iter_mut().filter(|told| own(told).is_some() && codes.contains(&told.alarm.code)) {
+            told.alarm.cause += &words(machines.len());
+            told.alarm.text = format!("{} {}", told.alarm.cause, told.alarm.to_do);
         }
     }
-}
-
-fn part<'a>(alarm: &'a Value, name: &str) -> Option<&'a str> {
-    alarm.get(name)?.as_str()
 }
 
 fn words(machines: usize) -> String {

@@ -90,8 +90,7 @@ impl AllAlarms {
     pub(super) fn add_gossiped(&mut self, told: Vec<Alarm>) {
         for alarm in told {
             let Some(node) = alarm.said_by.filter(|node| self.unanswered.contains_key(node)) else { continue };
-            let Ok(alarm) = serde_json::to_value(&alarm) else { continue };
-            self.alarms.push(ReportedAlarm { alarm, told_by: vec![node] });
+            self.alarms.push(ReportedAlarm { alarm: (&alarm).into(), told_by: vec![node] });
         }
     }
 }

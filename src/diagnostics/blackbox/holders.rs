@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::blackbox::{BlackBox, DIR, LOGS, PEERS_DIR};
@@ -29,8 +30,9 @@ pub struct StoredBox {
     pub newest: Option<String>,
 }
 
-/// A [`StoredBox`] as the API shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+/// A copy of a black box.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "BoxKept")]
 pub struct StoredBoxView {
     /// The holder in `kept_by`, the origin in `keeps`.
     pub node: NodeId,
@@ -43,7 +45,7 @@ pub struct StoredBoxView {
     pub newest: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BoxesView {
     /// The nodes that keep this node's logs and answered.
     pub kept_by: Vec<StoredBoxView>,

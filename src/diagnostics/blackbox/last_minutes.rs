@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use serde::{Serialize, Serializer};
+use schemars::{JsonSchema, Schema};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::blackbox::BlackBox;
 use crate::blackbox::figures::FIGURES_DIR;
@@ -19,7 +20,7 @@ use crate::timeline::{EntryView, Filter, Timeline};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::INSIDE_FRESH;
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::figures;
 use ringfort_proto::diagnostics::figures::{FIGURES, Look};
@@ -37,8 +38,9 @@ const LAST_LINES: usize = 20;
 const LAST_ENTRIES: usize = 10;
 
 /// The internal state of a node, now or at its end.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
+#[schemars(rename = "InsideOrLast")]
 pub enum InsideView {
     There(Box<ThereView>),
     /// The node does not answer, so the data comes from other nodes.
@@ -46,7 +48,8 @@ pub enum InsideView {
 }
 
 /// The internal state of a node that answers.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Inside")]
 pub struct ThereView {
     #[serde(flatten)]
     pub inside: Inside,
@@ -55,12 +58,13 @@ pub struct ThereView {
 }
 
 /// The last minutes of a node that does not answer.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "LastMinutes")]
 pub struct LastView {
     pub node: NodeId,
     pub name: String,
     /// Why it does not answer.
-    pub why: &'static str,
+    pub why: String,
     /// When the newest line that any node has of it was logged.
     pub heard: Option<String>,
     pub kept_by: Vec<StoredBoxView>,
@@ -74,12 +78,14 @@ pub struct LastView {
 }
 
 /// One sample of a node's figures.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = name_figures)]
 pub struct LookView {
+    #[schemars(transform = schema::time)]
     pub at: String,
     /// By name. A missing figure was 0 or unknown.
     #[serde(flatten, serialize_with = "as_numbers")]
-    pub figures: BTreeMap<&'static str, f64>,
+    pub figures: BTreeMap<String, f64>,
 }
 
 /// What other nodes know about a node.
@@ -97,8 +103,14 @@ struct Cached {
     is_asked: bool,
 }
 
+fn name_figures(schema: &mut Schema) {
+    if let Some(fields) = schema.get_mut("properties").and_then(serde_json::Value::as_object_mut) {
+        fields.extend(FIGURES.map(|(_, name)| (name.to_owned(), serde_json::json!({ "type": "number" }))));
+    }
+}
+
 /// Writes whole numbers without a decimal point.
-fn as_numbers<S: Serializer>(figures: &BTreeMap<&'static str, f64>, serializer: S) -> Result<S::Ok, S::Error> {
+fn as_numbers<S: Serializer>(figures: &BTreeMap<String, f64>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map(figures.iter().filter_map(|(name, value)| {
         let number: serde_json::Number = figures::text(*value).parse().ok()?;
         Some((name, number))
@@ -108,7 +120,7 @@ fn as_numbers<S: Serializer>(figures: &BTreeMap<&'static str, f64>, serializer: 
 impl LookView {
     fn of(look: &Look) -> Self {
         let named = |figure| FIGURES.iter().find(|(known, _)| known == figure).map(|(_, name)| *name);
-        let figures = look.figures.iter().filter_map(|(figure, value)| Some((named(figure)?, *value)));
+        let figures = look.figures.iter().filter_map(|(figure, value)| Some((named(figure)?.to_owned(), *value)));
         Self { at: time::rfc3339(look.stamp.ms()), figures: figures.collect() }
     }
 
@@ -188,7 +200,7 @@ impl LastMinutes {
         Some(LastView {
             node,
             name: self.control.node_names().get(&node).cloned().unwrap_or_default(),
-            why,
+            why: why.to_owned(),
             // Times in RFC 3339 with one zone and one length sort as text.
             heard: boxes.kept_by.iter().filter_map(|kept| kept.newest.clone()).max(),
             kept_by: boxes.kept_by,

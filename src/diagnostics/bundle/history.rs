@@ -7,10 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::Bundles;
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::Command;
 use ringfort_runtime::caller::Caller;
@@ -26,8 +27,9 @@ const FILE: &str = "bundles/unaudited.json";
 const STEPS_MAX: usize = 100;
 
 /// Somebody made, fetched or sent a bundle.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Step {
+    #[schemars(transform = schema::time)]
     pub at: String,
     pub by: String,
     /// Null for the control socket.

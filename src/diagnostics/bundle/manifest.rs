@@ -60,7 +60,7 @@ fn file(
     missing: Option<String>,
 ) -> (FileView, Vec<u8>) {
     let sha256 = if bytes.is_empty() { String::new() } else { codec::hex(&checksum::sha256(&[&bytes])) };
-    (FileView { path, bytes: bytes.len(), sha256, source, took_ms, missing }, bytes)
+    (FileView { path, bytes: bytes.len(), sha256, source: source.to_owned(), took_ms, missing }, bytes)
 }
 
 /// The gaps that a document reports in itself.

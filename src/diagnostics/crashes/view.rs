@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::crashes;
 use crate::crashes::CrashReports;
@@ -17,7 +18,8 @@ use ringfort_runtime::error::NodeError;
 const SHOWN_MAX: usize = 5000;
 
 /// The summary of a report, and the nodes that store it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "CrashInShort")]
 pub struct CrashView {
     #[serde(flatten)]
     pub crash: Short,
@@ -25,13 +27,14 @@ pub struct CrashView {
 }
 
 /// A node that did not answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SilentNode {
     pub node: NodeId,
-    pub reason: &'static str,
+    pub reason: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Crashes")]
 pub struct CrashesView {
     /// Newest first.
     pub crashes: Vec<CrashView>,
@@ -88,20 +91,20 @@ impl CrashReports {
                 Ok(DiagnosisResponse::CrashesFound { reports, cut }) => {
                     if cut {
                         let reason = "it has too many reports to look through in time: older ones are missing";
-                        unheard.push(SilentNode { node: said.node, reason });
+                        unheard.push(SilentNode { node: said.node, reason: reason.to_owned() });
                     }
                     reports
                 }
                 Ok(DiagnosisResponse::Refused(_)) => {
-                    unheard.push(SilentNode { node: said.node, reason: "too many look at once there" });
+                    unheard.push(SilentNode { node: said.node, reason: "too many look at once there".to_owned() });
                     continue;
                 }
                 Ok(_) => {
-                    unheard.push(SilentNode { node: said.node, reason: "its answer is not understood" });
+                    unheard.push(SilentNode { node: said.node, reason: "its answer is not understood".to_owned() });
                     continue;
                 }
                 Err(reason) => {
-                    unheard.push(SilentNode { node: said.node, reason });
+                    unheard.push(SilentNode { node: said.node, reason: reason.to_owned() });
                     continue;
                 }
             };

@@ -4,6 +4,7 @@
 use std::cell::LazyCell;
 use std::net::SocketAddr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::inside::Introspection;
@@ -11,7 +12,7 @@ use ringfort_base::time;
 use ringfort_net::half_open;
 use ringfort_net::peer::trouble::Kind;
 
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PeerView {
     pub node: u64,
@@ -32,7 +33,7 @@ pub struct PeerView {
     pub detail: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Connect {
     /// Its machine answers that nothing listens on the port.

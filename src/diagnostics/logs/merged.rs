@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::blackbox::BlackBox;
 use crate::logs;
@@ -14,7 +15,7 @@ use crate::logs::LevelError;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES};
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::MemberState;
@@ -54,8 +55,10 @@ impl Default for LogQuery {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "LogLine")]
 pub struct LineView {
+    #[schemars(transform = schema::time)]
     pub at: String,
     /// The name of its node.
     pub name: String,
@@ -64,7 +67,7 @@ pub struct LineView {
 }
 
 /// A node that did not answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SilentView {
     pub node: NodeId,
     pub name: String,
@@ -77,7 +80,7 @@ pub struct SilentView {
     pub box_until: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogPage {
     /// Oldest first.
     pub lines: Vec<LineView>,

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
 use crate::doctor::Check;
@@ -14,7 +15,7 @@ use crate::logs::merged::{LineView, LogPage, LogQuery};
 use crate::{blackbox, logs};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CRASH_SEARCH_BUDGET;
-use ringfort_base::{release, time};
+use ringfort_base::{release, schema, time};
 use ringfort_proto::diagnostics::crash::filter::Filter;
 use ringfort_proto::diagnostics::crash::{Kind, Short};
 use ringfort_proto::diagnostics::diagnosis::LinesRequest;
@@ -52,8 +53,9 @@ pub struct DataLocation {
     pub reserve: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "RescueState")]
 pub enum State {
     Well,
     /// It failed at too many starts in a row, and its rescue console is running.
@@ -63,33 +65,36 @@ pub enum State {
 }
 
 /// The last unclean end.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastView {
     /// The id of its report, if one could be stored.
     pub id: Option<String>,
     pub kind: Kind,
     pub reason: String,
+    #[schemars(transform = schema::time)]
     pub at: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StepView {
-    pub words: &'static str,
+    pub words: String,
     /// Empty if the step has no command.
     pub command: String,
 }
 
 /// The view of a running node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RescueNotNeeded")]
 pub struct Well {
-    /// Always [`State::Well`].
+    /// Always `well`.
     pub state: State,
     pub node: NodeId,
     pub name: String,
-    pub release: &'static str,
+    pub release: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RescueOverview")]
 pub struct Overview {
     pub state: State,
     /// Null if the identity is unreadable.
@@ -97,20 +102,22 @@ pub struct Overview {
     /// Empty if the identity is unreadable.
     pub name: String,
     /// The release of the program that reports this.
-    pub release: &'static str,
+    pub release: String,
     /// The release that this machine can go back to.
     pub way_back: Option<String>,
     /// The commit that was built.
-    pub build: &'static str,
+    pub build: String,
     /// Consecutive ends, each soon after its start. 0 outside the rescue console.
     pub ends: u32,
     /// When the first of them was.
+    #[schemars(transform = schema::time)]
     pub since: Option<String>,
     /// When a worker is tried again.
+    #[schemars(transform = schema::time)]
     pub next_try: Option<String>,
     pub last: Option<LastView>,
     /// What the last end means, in a sentence.
-    pub means: &'static str,
+    pub means: String,
     /// What to do, in this order.
     pub steps: Vec<StepView>,
     /// Quick checks of the disk.
@@ -163,14 +170,14 @@ impl DataLocation {
         Overview {
             state: if told.is_some() { State::Rescue } else { State::Stopped },
             node,
-            release: release::own(),
+            release: release::own().to_owned(),
             way_back: slots::way_back(&self.data),
-            build: COMMIT,
+            build: COMMIT.to_owned(),
             ends: told.map_or(0, |told| told.ends),
             since: told.map(|told| time::rfc3339(told.since_ms)),
             next_try: told.map(|told| time::rfc3339(told.next_ms)),
-            means: cause.means(),
-            steps: steps.map(|step| StepView { words: step.words, command: filled(step.command) }).collect(),
+            means: cause.means().to_owned(),
+            steps: steps.map(|step| StepView { words: step.words.to_owned(), command: filled(step.command) }).collect(),
             last: last.map(|last| LastView {
                 id: last.id,
                 kind: last.kind,
@@ -201,7 +208,7 @@ impl DataLocation {
         let me = identity::read(&self.data.join("identity")).ok().flatten().map(|who| who.node);
         let view = |crash| CrashView { crash, kept_on: me.into_iter().collect() };
         let reason = "there are too many reports to look through in time: older ones are missing";
-        let unheard = me.filter(|_| found.cut).map(|node| SilentNode { node, reason });
+        let unheard = me.filter(|_| found.cut).map(|node| SilentNode { node, reason: reason.to_owned() });
         let meant = found.reports.into_iter().rev().filter(|crash| query.takes(crash));
         Ok(CrashesView {
             crashes: meant.map(view).collect(),

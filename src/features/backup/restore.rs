@@ -6,13 +6,13 @@ use std::fs::File;
 use std::io::Seek;
 use std::sync::Arc;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::backup::Backups;
 use crate::backup::claim::Claim;
 use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
-use crate::backup::refused;
+use crate::backup::{Backups, refused};
 use crate::fleets::manage::{self, SavedFleet};
 use crate::import::storing::{Progress, Storing};
 use crate::import::{ImportProgress, ImportReport, RowError, exported};
@@ -23,8 +23,7 @@ use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
-use ringfort_proto::register::floor_after_restore;
-use ringfort_proto::register::refused_bucket;
+use ringfort_proto::register::{floor_after_restore, refused_bucket};
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_proto::tasks::state::FENCE_JUMP;
@@ -47,7 +46,7 @@ pub struct RestoreOptions {
     pub called: Option<String>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestoreReport {
     /// When the backup began.
     pub made: String,
@@ -61,6 +60,7 @@ pub struct RestoreReport {
     /// Users, tokens, tasks and documents whose names were already taken, and settings that kept their current values.
     pub kept: Vec<String>,
     /// What the operator has to add.
+    #[serde(default)]
     pub notes: Vec<String>,
 }
 

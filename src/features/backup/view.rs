@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{BackupFile, Backups, files};
@@ -15,12 +16,12 @@ use ringfort_store::space;
 /// Files that one machine lists to the others.
 const LISTED_MAX: usize = 100;
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineBackups {
     pub machine: String,
     /// The URL of its console.
     pub url: Option<String>,
-    /// `None`: it makes no backups.
+    /// Null: it makes no backups.
     pub dir: Option<String>,
     pub next: Option<String>,
     pub failure: Option<String>,

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use similar::TextDiff;
 
 use super::{DocumentService, check_read};
+use ringfort_base::schema;
 use ringfort_proto::diagnostics::shared;
 use ringfort_proto::documents::{Content, Document, Version};
 use ringfort_proto::tasks::schedule::tick_text;
@@ -18,12 +20,16 @@ use ringfort_runtime::worker;
 /// After this time a diff is still right, but no longer the shortest.
 const DIFF_BUDGET: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "DocumentVersion")]
 pub struct VersionView {
     pub version: u64,
     /// `past`, `current`, `staged` or `cancelled`.
+    #[schemars(transform = schema::one_of(&["past", "current", "staged", "cancelled"]))]
     pub state: String,
+    #[schemars(transform = schema::time)]
     pub from: String,
+    #[schemars(transform = schema::time)]
     pub made: String,
     pub author: String,
     /// This version removes the document.
@@ -33,7 +39,8 @@ pub struct VersionView {
     pub sha256: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "TimedDocument")]
 pub struct DocumentView {
     pub name: String,
     pub current: Option<VersionView>,
@@ -43,7 +50,8 @@ pub struct DocumentView {
 }
 
 /// A page of versions, the highest number first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "DocumentVersions")]
 pub struct VersionsView {
     pub versions: Vec<VersionView>,
     /// `before` of the next page.

@@ -3,11 +3,12 @@
 use std::ops::Bound;
 
 use ringfort_proto::kv::rows::Way;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Fleets, keys};
 use crate::presence::view::Present;
-use ringfort_base::time;
+use ringfort_base::{schema, time};
 use ringfort_kv::list::Range;
 use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
 use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_AT_ONCE};
@@ -22,20 +23,26 @@ use ringfort_runtime::error::NodeError;
 const KEYS_SHOWN: usize = 20;
 
 /// A definition in JSON.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(rename = "FleetWish", extend("required" = ["keys"]))]
 pub struct Document {
     /// PEM text.
+    #[schemars(length(max = 8))]
     pub keys: Vec<String>,
+    #[schemars(length(max = 16))]
     pub read: Vec<String>,
+    #[schemars(length(max = 16))]
     pub write: Vec<String>,
+    #[schemars(range(min = 1))]
     pub rate: Option<u32>,
     /// Bytes that a device may write in an hour; 0 is no limit. Without it a fleet keeps its volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume: Option<u64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Fleet")]
 pub struct FleetView {
     pub name: String,
     pub keys: Vec<String>,
@@ -51,7 +58,8 @@ pub struct FleetView {
     pub warnings: Vec<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "FleetDevice")]
 pub struct DeviceView {
     pub fleet: String,
     pub id: String,
@@ -60,7 +68,7 @@ pub struct DeviceView {
 }
 
 /// What one pattern covers for a device.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PartView {
     pub bucket: String,
     pub prefix: String,
@@ -74,10 +82,11 @@ pub struct PartView {
     pub error: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeyView {
     pub key: String,
     pub size: u64,
+    #[schemars(transform = schema::time)]
     pub written: String,
 }
 

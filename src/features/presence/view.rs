@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Presence, Tracked};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_base::{time, units};
+use ringfort_base::{schema, time, units};
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::rows::Way;
@@ -21,11 +22,13 @@ use ringfort_runtime::error::NodeError;
 const PAGE_MS_MAX: u64 = 3000;
 
 /// One id that has not departed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Present {
     pub id: String,
     /// `present`, or `unknown` while all its machines are away.
+    #[schemars(transform = schema::one_of(&["present", "unknown"]))]
     pub state: String,
+    #[schemars(transform = schema::time)]
     pub since: String,
     pub ttl: String,
     /// The names of the machines at which it renews.
@@ -33,7 +36,7 @@ pub struct Present {
     /// What it sent, if that is JSON that every parser takes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// What it sent otherwise.
+    /// What it sent, if that is not such JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }
@@ -46,14 +49,15 @@ impl Present {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AtMachine {
     pub name: String,
     pub count: u64,
 }
 
 /// A page of the ids with one prefix, and how many there are on all pages.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "PresentIds")]
 pub struct Listing {
     pub count: u64,
     pub unknown: u64,

@@ -2,11 +2,12 @@
 //!
 //! Their key is `HASH/FENCE-DIGEST`: the id may be as long as a key, and a repeated save adds no second copy.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::view::id_texts;
 use super::{Registers, Stored, check_time, from_json, put_json, register};
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::{checksum, codec, schema, time};
 use ringfort_kv::coordinator::bucket_gone;
 use ringfort_kv::list::{Listed, Range};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -21,16 +22,18 @@ use ringfort_proto::register::{REFUSED_MAX, RefusedState, Row, refused_bucket};
 
 const PAGE_MAX: usize = 100;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RefusedView {
     /// Unique among the refused states of its id.
     pub name: String,
     pub id: Option<String>,
+    #[schemars(transform = schema::base64)]
     pub id_b64: Option<String>,
     /// The fence that the save used.
     pub fence: u64,
     /// The token or user.
     pub by: String,
+    #[schemars(transform = schema::time)]
     pub at: String,
     pub size: u64,
     pub content_type: String,

@@ -1,11 +1,12 @@
 //! Looks ids up and lists them, as the API, the console and the commands show them.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::programs::{Heard, is_known};
 use super::{Found, Registers, Stored, floor_of, from_json, register};
-use ringfort_base::codec;
 use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_base::{codec, schema};
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_runtime::error::NodeError;
@@ -18,15 +19,18 @@ use ringfort_proto::tasks::lives::Lives;
 /// The most rows that one page of a filtered list scans.
 const LOOK_AT_MAX: usize = 20_000;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RegisterId")]
 pub struct IdView {
     pub id: Option<String>,
     /// Set for an id that is not UTF-8.
+    #[schemars(transform = schema::base64)]
     pub id_b64: Option<String>,
     /// The latest one; 0 if the id was never taken.
     pub fence: u64,
     pub etag: Option<String>,
     pub holder: Option<ProgramRef>,
+    #[schemars(transform = schema::time)]
     pub since: Option<String>,
     pub next: Option<ProgramRef>,
     /// The size of the state in bytes.
@@ -34,13 +38,14 @@ pub struct IdView {
     pub content_type: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RegisterProgram")]
 pub struct ProgramRef {
     pub name: String,
     /// Set only for a holder. Anyone who knows a life can send its heartbeats, and the next in line may be any program.
     pub life: Option<String>,
     pub url: Option<String>,
-    /// None if the leader has had no recent heartbeat from it.
+    /// Null if the leader has had no recent heartbeat from it.
     pub silent_ms: Option<u64>,
 }
 

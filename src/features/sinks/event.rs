@@ -2,28 +2,33 @@
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use ringfort_proto::kv::embed::{self, Json};
-use ringfort_proto::kv::object::coding;
+use ringfort_proto::kv::object::{Stamp, coding};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use ringfort_base::id::ClusterId;
-use ringfort_base::{codec, time};
+use ringfort_base::{codec, schema, time};
 use ringfort_proto::kv::causal::Dot;
-use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::log::change::{Cause, Change};
 use ringfort_proto::log::entry::EntryId;
 
-#[derive(Default, Serialize)]
-struct Event<'e> {
+#[derive(Default, Serialize, JsonSchema)]
+#[schemars(rename = "SinkEvent")]
+pub(super) struct Event<'e> {
+    #[schemars(transform = schema::one_of(&["1.0"]))]
     specversion: &'e str,
     id: String,
     source: String,
+    #[schemars(transform = schema::one_of(&["ringfort.put", "ringfort.delete"]))]
     r#type: &'e str,
     subject: String,
+    #[schemars(transform = schema::time)]
     time: String,
     bucket: &'e str,
     version: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::base64)]
     keybase64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     op: Option<String>,
@@ -32,6 +37,7 @@ struct Event<'e> {
     #[serde(skip_serializing_if = "String::is_empty")]
     replaces: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::time)]
     expirytime: Option<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
     datacontenttype: &'e str,
@@ -40,6 +46,7 @@ struct Event<'e> {
     #[serde(skip_serializing_if = "Option::is_none")]
     data: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::base64)]
     data_base64: Option<String>,
 }
 

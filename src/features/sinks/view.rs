@@ -1,17 +1,25 @@
 //! Sinks as the API, the console and the commands show them.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use crate::sinks::event::Event;
+use ringfort_base::schema;
 use ringfort_proto::log::sink::Document;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Sink")]
 pub struct SinkView {
     pub name: String,
     /// Without the secret.
     pub definition: Document,
     pub has_secret: bool,
+    /// Only in the answer to the request that created it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret: Option<String>,
     /// `paused`, `failing`, `copying`, `sending` or `idle`.
+    #[schemars(transform = schema::one_of(&["paused", "failing", "copying", "sending", "idle"]))]
     pub state: String,
     pub paused: bool,
     /// Buckets whose values are still being copied into the log.
@@ -19,13 +27,14 @@ pub struct SinkView {
     pub waiting: u64,
     pub parked: u64,
     /// When the oldest waiting change was logged.
+    #[schemars(transform = schema::time)]
     pub oldest: Option<String>,
     /// Why a machine's last request failed. It never quotes the receiver.
     pub last_error: Option<String>,
     /// What the logs of all sinks take on the machine that has the least room left, and its limit.
     pub log_bytes: u64,
     pub log_bytes_max: u64,
-    /// Hours until that log is full, if nothing is delivered. None while no change has waited for ten seconds.
+    /// Hours until that log is full, if nothing is delivered. Null while no change has waited for ten seconds.
     pub hours_left: Option<u64>,
     /// Machines that did not answer, or disagree about which are up. A part of the backlog may then be missing.
     pub silent: Vec<String>,
@@ -39,20 +48,23 @@ pub struct Defined {
 }
 
 /// Events that one consumer holds until it confirms them or its lease ends.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SinkBatch")]
 pub struct BatchView {
-    /// None without events.
+    /// Null without events.
     pub batch: Option<String>,
     /// Each is one line of JSON.
+    #[schemars(with = "Vec<Event>")]
     pub events: Vec<Box<RawValue>>,
 }
 
 /// An event that a receiver or consumer will not take.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Refusal {
     #[serde(alias = "Id", alias = "ID")]
     pub id: String,
     #[serde(default, alias = "Why", deserialize_with = "any_as_text")]
+    #[schemars(with = "RawValue")]
     pub why: String,
 }
 
@@ -65,7 +77,7 @@ fn any_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
 }
 
 /// One hour of a sink's balance.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HourView {
     /// In UTC, as the ids of its events begin: `2026-12-01T14`.
     pub hour: String,
@@ -74,20 +86,21 @@ pub struct HourView {
     pub waiting: u64,
     pub parked: u64,
     pub dropped: u64,
-    /// A checksum of the delivered ids: see [`ringfort_proto::log::entry::weight`]. It is text because it may exceed
+    /// A checksum of the delivered ids, as the guide to sinks defines it. It is text because it may exceed
     /// 2^53.
     pub sum: String,
 }
 
 /// Delivered ids of one hour.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SinkIds")]
 pub struct IdsView {
     pub ids: Vec<String>,
     /// The `after` of the next page.
     pub next: Option<String>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ParkedView {
     pub id: String,
     pub bucket: String,
@@ -95,12 +108,14 @@ pub struct ParkedView {
     pub key: String,
     /// What the receiver said. Empty for an event that waits.
     pub why: String,
-    /// None if the value is larger than 16 KiB.
+    /// Null if the value is larger than 16 KiB.
+    #[schemars(with = "Option<Event>")]
     pub event: Option<Box<RawValue>>,
 }
 
 /// How many events an order concerned.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SinkAffected")]
 pub struct Affected {
     pub events: u64,
     /// For a resend: events that the log no longer keeps. Only a copy brings their values back.

@@ -1,100 +1,122 @@
 //! The second site as the API, the console and the commands see it.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use ringfort_base::schema;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::site::Direction;
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "SiteInviteRequest")]
 pub struct InviteRequest {
+    #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
-    /// As the inviting site sees it. None: both, or that of the present link.
+    /// As the inviting site sees it. Null: both, or that of the present link.
     #[serde(default)]
     pub direction: Option<Direction>,
     /// Where the other site reaches this one. Empty: the addresses of all machines.
     #[serde(default)]
+    #[schemars(length(max = 16))]
     pub addresses: Vec<String>,
     #[serde(default)]
+    #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
     #[serde(default)]
+    #[schemars(transform = schema::duration)]
     pub behind: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteInvite")]
 pub struct Invited {
     /// The command for the other cluster. It holds a secret, and is never shown again.
     pub line: String,
+    #[schemars(transform = schema::time)]
     pub expires: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "SiteLinkRequest")]
 pub struct LinkRequest {
-    /// The last word of the line.
+    /// The last word of the line that `ringfort site invite` printed.
     pub invite: Secret,
-    /// These two must match the invite.
+    /// The buckets and the direction must match the invite.
+    #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
     pub direction: Direction,
     /// Replace those in the invite.
     #[serde(default)]
+    #[schemars(length(max = 16))]
     pub addresses: Vec<String>,
     /// Link a bucket although both sites have values in it.
     #[serde(default)]
     pub merge: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Site")]
 pub struct SiteView {
     pub link: Option<LinkView>,
     pub invite: Option<OpenInvite>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OpenInvite {
     pub buckets: Vec<String>,
     pub direction: Direction,
+    #[schemars(transform = schema::time)]
     pub expires: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteLink")]
 pub struct LinkView {
     /// The other cluster's id.
     pub cluster: String,
     pub buckets: Vec<String>,
     pub direction: Direction,
+    #[schemars(transform = schema::time)]
     pub since: String,
     /// Empty on the site that is called.
     pub addresses: Vec<String>,
     /// `connecting`, `failing`, `copying`, `sending` or `idle`.
+    #[schemars(transform = schema::one_of(&["connecting", "failing", "copying", "sending", "idle"]))]
     pub state: String,
-    /// None if this site only receives.
+    /// Null if this site only receives.
     pub outgoing: Option<Backlog>,
-    /// As the other site last reported it. None if this site only sends, or has had no report.
+    /// As the other site last reported it. Null if this site only sends, or has had no report.
     pub incoming: Option<Backlog>,
     /// Parked changes of the link's sink. It stays 0, because the other site rejects no single change.
     pub parked: u64,
+    #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,
     /// It stays when the link works again.
     pub last_error: Option<String>,
+    #[schemars(transform = schema::time)]
     pub last_error_at: Option<String>,
     pub clock_skew_ms: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteBacklog")]
 pub struct Backlog {
     pub waiting: u64,
     /// When the oldest waiting change was logged.
+    #[schemars(transform = schema::time)]
     pub oldest: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteComparison")]
 pub struct Comparison {
     pub equal: bool,
     pub buckets: Vec<BucketComparison>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BucketComparison {
     pub bucket: String,
     pub keys_here: u64,
@@ -104,10 +126,11 @@ pub struct BucketComparison {
     pub examples: Vec<Difference>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Difference {
     /// Percent-encoded if it is not UTF-8.
     pub key: String,
     /// `only here`, `only there` or `other version`.
+    #[schemars(transform = schema::one_of(&["only here", "only there", "other version"]))]
     pub how: String,
 }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::sources::{Sources, health};
 use crate::tasks::view::TaskView;
-use ringfort_base::codec;
+use ringfort_base::{codec, schema};
 use ringfort_proto::control::State;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Counts, Run, Source};
@@ -14,7 +15,8 @@ use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::state::Task;
 use ringfort_runtime::error::NodeError;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Source")]
 pub struct SourceView {
     pub name: String,
     pub definition: Document,
@@ -22,9 +24,11 @@ pub struct SourceView {
     /// The schedule as readable text.
     pub schedule: String,
     /// `running`, `retrying`, `due`, `paused` or `idle`.
+    #[schemars(transform = schema::one_of(&["running", "retrying", "due", "paused", "idle"]))]
     pub state: String,
     pub paused: bool,
     /// The next tick.
+    #[schemars(transform = schema::time)]
     pub next: Option<String>,
     /// The name of the node that runs it now.
     pub running_on: Option<String>,
@@ -36,12 +40,15 @@ pub struct SourceView {
     pub runs: Vec<SourceRunView>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SourceRun")]
 pub struct SourceRunView {
+    #[schemars(transform = schema::time)]
     pub tick: String,
     pub by: String,
     pub took_ms: u64,
     /// `ok`, `failed` or `missed`.
+    #[schemars(transform = schema::one_of(&["ok", "failed", "missed"]))]
     pub outcome: String,
     #[serde(flatten)]
     pub counts: Counts,

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskService;
 use crate::tasks::dispatcher::Dispatcher;
@@ -27,7 +28,8 @@ const COPY_EVERY: Duration = Duration::from_secs(1);
 const END: &str = "~";
 
 /// A page of a ledger.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Runs")]
 pub struct RunsView {
     /// The latest first.
     pub runs: Vec<RunView>,

@@ -1,9 +1,10 @@
 //! Tasks, runs and programs as the API, the console and the commands show them.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskService;
-use ringfort_base::{time, units};
+use ringfort_base::{schema, time, units};
 use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{Row, Try};
 use ringfort_proto::tasks::program::Program;
@@ -13,28 +14,34 @@ use ringfort_proto::tasks::state::{Run, Task};
 use ringfort_runtime::error::NodeError;
 
 /// A task. One that runs on each node has the runs of the node that is asked.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Task")]
 pub struct TaskView {
     pub name: String,
     pub definition: Document,
     /// The schedule as readable text.
     pub schedule: String,
     /// `running`, `retrying`, `due`, `paused` or `idle`.
+    #[schemars(transform = schema::one_of(&["running", "retrying", "due", "paused", "idle"]))]
     pub state: String,
     pub paused: bool,
     /// The next tick.
+    #[schemars(transform = schema::time)]
     pub next: Option<String>,
-    /// The run that has no row yet.
+    /// The run that is under way.
     pub run: Option<RunView>,
     /// The latest row.
     pub last: Option<RunView>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Run")]
 pub struct RunView {
+    #[schemars(transform = schema::time)]
     pub tick: String,
     /// How many ticks the row stands for, and the last of them.
     pub ticks: u64,
+    #[schemars(transform = schema::time)]
     pub last_tick: String,
     pub by_hand: bool,
     /// The node's name, or `PROGRAM on NODE`.
@@ -43,15 +50,18 @@ pub struct RunView {
     #[serde(rename = "try")]
     pub try_number: Option<u32>,
     pub taken_over_from: Option<String>,
+    #[schemars(transform = schema::time)]
     pub began: Option<String>,
+    #[schemars(transform = schema::time)]
     pub ended: Option<String>,
     pub took_ms: Option<u64>,
-    /// None while it runs.
+    /// Null while it runs.
+    #[schemars(transform = schema::one_of(&["ok", "failed", "unknown", "missed", "skipped"]))]
     pub outcome: Option<String>,
     pub note: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProgramView {
     pub name: String,
     /// The name of the node that it asks.
@@ -59,6 +69,7 @@ pub struct ProgramView {
     pub url: Option<String>,
     pub patience: String,
     /// `up` or `silent`.
+    #[schemars(transform = schema::one_of(&["up", "silent"]))]
     pub state: String,
     /// Since its last heartbeat.
     pub silent_ms: u64,

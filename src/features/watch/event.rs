@@ -1,13 +1,12 @@
 //! A change as watchers get it.
 
 use ringfort_proto::kv::embed;
-use ringfort_proto::kv::object::coding;
-use serde::Serialize;
+use ringfort_proto::kv::object::{Object, coding};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::time;
-use ringfort_proto::kv::object::Object;
 
 /// A larger value is left out of its event, or a few of them would push all other events out of memory.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -30,31 +29,32 @@ pub struct Change {
     pub is_presence: bool,
 }
 
-#[derive(Serialize, Default)]
-struct Json<'c> {
+#[derive(Serialize, Deserialize, Default)]
+#[serde(default)]
+pub struct ChangeEvent<'c> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<&'c str>,
+    pub key: Option<&'c str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_b64: Option<String>,
-    etag: Option<&'c str>,
-    deleted: bool,
-    size: usize,
+    pub key_b64: Option<String>,
+    pub etag: Option<&'c str>,
+    pub deleted: bool,
+    pub size: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
-    expires: Option<String>,
+    pub expires: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    siblings: Option<usize>,
+    pub siblings: Option<usize>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    presence: bool,
+    pub presence: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    content_type: Option<&'c str>,
+    pub content_type: Option<&'c str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    content_encoding: Option<&'c str>,
+    pub content_encoding: Option<&'c str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Box<RawValue>>,
+    pub value: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    text: Option<&'c str>,
+    pub text: Option<&'c str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value_b64: Option<String>,
+    pub value_b64: Option<String>,
 }
 
 impl Change {
@@ -94,7 +94,7 @@ impl Change {
     #[must_use]
     pub fn json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
-        let mut json = Json {
+        let mut json = ChangeEvent {
             key,
             key_b64: key.is_none().then(|| codec::base64(&self.key)),
             etag: self.etag.as_deref(),
@@ -103,7 +103,7 @@ impl Change {
             expires: self.expires_ms.map(time::rfc3339),
             siblings: Some(self.values).filter(|values| *values > 1),
             presence: self.is_presence,
-            ..Json::default()
+            ..ChangeEvent::default()
         };
         if let Some((content_type, coding, body)) = self.value.as_ref().filter(|_| with_value) {
             let text = std::str::from_utf8(&body.0).ok().filter(|_| coding.is_empty());

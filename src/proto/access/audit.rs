@@ -14,9 +14,10 @@
 use core::net::IpAddr;
 use std::sync::Arc;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::{checksum, codec, schema, time};
 
 #[cfg(test)]
 mod tests;
@@ -26,7 +27,7 @@ mod tests;
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
 /// How the author authenticated. Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Via {
     /// Through the control socket, as the owner of the node.
@@ -50,7 +51,7 @@ pub struct By {
 }
 
 /// The result of a command. Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Made,
@@ -214,11 +215,12 @@ impl Log {
 }
 
 /// An entry in the API, with all inputs of its hash.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EntryDocument {
     /// From 1, without gaps.
     pub seq: u64,
     /// RFC 3339.
+    #[schemars(transform = schema::time)]
     pub at: String,
     /// The same time in milliseconds since 1970.
     pub at_ms: u64,

@@ -1,10 +1,11 @@
 //! Scopes define what a token may do. A scope allows only what it names, and everything else is denied.
 
 use crate::control::format::Level;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// One right of a token or user. Stored by number: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 pub enum Scope {
     /// Read values (`/v1/kv`, `/v1/batch`, `/v1/nodes`).
     #[serde(rename = "device:read")]

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ring::layout::{Candidate, Layout};
@@ -36,8 +37,9 @@ const INVITE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 pub const ZONE_DEFAULT: &str = "default";
 
 /// Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "Membership")]
 pub enum MemberState {
     /// Admitted, but it does not own its full share yet.
     Joining,
@@ -119,7 +121,7 @@ pub struct Announcement {
 }
 
 /// Whether a plan for joins, leaves and removals waits for an operator. Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LayoutCommit {
     /// It is committed as soon as the layout allows.

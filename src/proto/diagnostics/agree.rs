@@ -4,13 +4,14 @@
 //! Digests are comparable only within one release and at one log index. Stored values are left to anti-entropy, because
 //! nodes own different partitions.
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::member::message::Digests;
 use ringfort_base::checksum;
 
 /// How a node compares with the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Same,
@@ -27,8 +28,9 @@ impl Verdict {
     pub const ALL: [Self; 4] = [Self::Same, Self::Behind, Self::Differs, Self::Silent];
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "StatePart")]
 pub enum Part {
     /// The control state. The histories have diverged.
     Control,

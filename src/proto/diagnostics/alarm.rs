@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::{Serialize, Serializer};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::diagnostics::alarm::code::{CODES, Code, Severity};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
-use ringfort_base::time;
 use ringfort_base::time::millis;
+use ringfort_base::{schema, time};
 
 pub mod code;
 pub mod judge;
@@ -46,12 +47,6 @@ impl fmt::Display for Subject {
     }
 }
 
-impl Serialize for Subject {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
 /// Identifies an alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
@@ -78,7 +73,7 @@ impl Finding {
 }
 
 /// Something an operator should know.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alarm {
     pub code: Code,
     pub severity: Severity,
@@ -92,12 +87,48 @@ pub struct Alarm {
     /// The node that reported it, if that is not the node that shows it.
     pub said_by: Option<NodeId>,
     /// When it began, in wall milliseconds.
-    #[serde(rename = "since", serialize_with = "as_time")]
     pub since_ms: u64,
     /// The active alarm that caused it.
     pub follows_from: Option<Code>,
     /// How many alarms follow from this one.
     pub follow: usize,
+}
+
+/// An alarm as JSON. Its codes are text, because a newer release may know more of them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Alarm")]
+pub struct AlarmDocument {
+    #[schemars(extend("enum" = CODES.iter().map(|code| code.name()).collect::<Vec<_>>()))]
+    pub code: String,
+    pub severity: Severity,
+    pub text: String,
+    pub cause: String,
+    pub to_do: String,
+    pub subject: String,
+    pub node: Option<NodeId>,
+    pub said_by: Option<NodeId>,
+    #[schemars(transform = schema::time)]
+    pub since: String,
+    pub follows_from: Option<String>,
+    pub follow: usize,
+}
+
+impl From<&Alarm> for AlarmDocument {
+    fn from(alarm: &Alarm) -> Self {
+        Self {
+            code: alarm.code.to_string(),
+            severity: alarm.severity,
+            text: alarm.text.clone(),
+            cause: alarm.cause.clone(),
+            to_do: alarm.to_do.clone(),
+            subject: alarm.subject.to_string(),
+            node: alarm.node,
+            said_by: alarm.said_by,
+            since: alarm.since(),
+            follows_from: alarm.follows_from.map(|code| code.to_string()),
+            follow: alarm.follow,
+        }
+    }
 }
 
 /// The recent findings and their alarms.
@@ -214,10 +245,6 @@ impl Alarm {
 #[must_use]
 pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
     alarms.chunk_by(|_, next| next.follows_from.is_some()).collect()
-}
-
-fn as_time<S: Serializer>(wall_ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&time::rfc3339(*wall_ms))
 }
 
 /// Sorts each alarm after its root cause. A root ranks by the worst severity in its group.

@@ -1,6 +1,7 @@
 //! A crash report says what ended, when, on which node and why, with the evidence. It is JSON on disk and between
 //! nodes. Its size is bounded by construction, and it says what was cut.
 
+use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -8,7 +9,7 @@ use crate::diagnostics::{dates, old_quotes};
 use ringfort_base::flight::{WorkInProgress, cut};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_ROWS};
-use ringfort_base::{checksum, codec, module_name};
+use ringfort_base::{checksum, codec, module_name, schema};
 
 pub mod filter;
 #[cfg(test)]
@@ -32,8 +33,9 @@ const OWN_FRAMES: usize = 5;
 pub const UNNOTED: &str = "it ended without a note on its disk";
 const UNPRINTABLE: char = '\u{fffd}';
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "CrashKind")]
 pub enum Kind {
     Panic,
     Signal,
@@ -69,8 +71,9 @@ impl Kind {
 }
 
 /// `MILLISECONDS-NODE-RANDOM`. Ids are unique and sort by time.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(inline)]
 pub struct CrashId(String);
 
 impl CrashId {
@@ -134,7 +137,7 @@ impl From<CrashId> for String {
 }
 
 /// The last measurement of the memory of the process and its machine, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Memory {
     pub resident: Option<u64>,
@@ -146,20 +149,23 @@ pub struct Memory {
 }
 
 /// The disk of the data directory, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "CrashDisk")]
 pub struct Disk {
     pub free: u64,
     pub total: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Crash")]
 pub struct Report {
     pub version: u32,
     pub id: CrashId,
     pub node: NodeId,
     pub name: String,
     /// When it happened, by that machine's wall clock. For a run whose end was not recorded, its last sign of life.
+    #[schemars(transform = schema::time)]
     pub at: String,
     /// The same in milliseconds since 1970.
     pub at_ms: u64,
@@ -216,6 +222,7 @@ pub struct Report {
     pub kernel: Vec<String>,
     /// Always empty. Releases up to 0.1.0 filled it, and programs may still expect the field.
     #[serde(default, deserialize_with = "nothing")]
+    #[schemars(extend("items" = { "type": "object", "properties": { "core": {}, "at_ms": {}, "tape": {} } }))]
     pub recorder: [(); 0],
     /// What was cut to keep the report within its limits.
     #[serde(default)]
@@ -227,24 +234,24 @@ fn nothing<'de, D: Deserializer<'de>>(from: D) -> Result<[(); 0], D::Error> {
 }
 
 /// The summary of a report, for lists.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "CrashSummary")]
 pub struct Short {
     pub id: CrashId,
     pub node: NodeId,
     pub name: String,
+    #[schemars(transform = schema::time)]
     pub at: String,
     pub kind: Kind,
     pub reason: String,
     pub fatal: bool,
-    /// See [`Report::fingerprint`].
+    /// Equal for crashes with the same cause.
     pub fingerprint: String,
     pub release: String,
-    /// See [`Report::rescue`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
     #[serde(default)]
     pub task: Option<String>,
-    /// See [`Report::repeats`].
     #[serde(default)]
     pub repeats: u64,
 }

@@ -24,6 +24,7 @@ pub mod stamp;
 mod tests;
 pub mod text;
 
+use schemars::JsonSchema;
 use stamp::Stamp;
 
 /// A longer message is cut, with a note. Twice this still fits a line, which leaves room for escapes.
@@ -32,7 +33,7 @@ const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 /// The most important comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Error,
@@ -93,9 +94,10 @@ impl fmt::Display for Level {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Record {
     /// A hybrid stamp, so that causes sort before their effects.
+    #[schemars(with = "String")]
     pub stamp: Stamp,
     pub node: NodeId,
     pub n: u64,

@@ -2,7 +2,8 @@
 //! without it. The API and the command line show it. Sizes are counted from the state field by field, so none can be
 //! forgotten.
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::control::State;
 use crate::control::stored::Sections;
@@ -16,8 +17,9 @@ mod tests;
 pub use pieces::PIECES;
 
 /// How a piece of state is kept consistent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "SharedKind")]
 pub enum Kind {
     /// Ordered by the control group, and the same everywhere.
     Consensus,

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -17,7 +18,7 @@ pub const TABLE_BYTES_MAX: usize = 240 * 1024;
 pub const SENT_BYTES_MAX: usize = 1024 * 1024;
 const FIELD_BYTES_MAX: usize = 1024;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
     pub path: String,
@@ -40,10 +41,11 @@ pub struct Table {
     lengths: BTreeSet<usize>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Sent<'t> {
+pub struct RoutingTable<'t> {
     #[serde(borrow)]
+    #[schemars(with = "Vec<Rule>")]
     rules: Vec<&'t RawValue>,
 }
 
@@ -51,7 +53,7 @@ impl Table {
     /// The error names the first bad rule.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
         let form = r#"a table is {"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
-        let sent: Sent<'_> = serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
+        let sent: RoutingTable<'_> = serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
         let mut table = Self::default();
         for (at, raw) in sent.rules.into_iter().enumerate() {
             let rule: Rule = serde_json::from_str(raw.get()).map_err(|error| {

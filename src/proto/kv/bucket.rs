@@ -1,5 +1,6 @@
 //! A bucket's definition: the kind of its objects and their guarantees.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
@@ -43,8 +44,9 @@ pub const NO_TTL: &str =
     "a strong bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
 
 /// Decides which data is shed first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "BucketClass")]
 pub enum Class {
     Losable,
     Normal,

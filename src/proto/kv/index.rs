@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -34,8 +35,9 @@ pub const TERM_BYTES_MAX: usize = 256;
 pub const POSITION_BYTES_MAX: usize = 2048;
 
 /// Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "IndexType")]
 pub enum Type {
     /// Texts in byte order. Numbers and booleans count as they are written.
     #[default]
@@ -91,8 +93,9 @@ fn number(text: &str) -> Option<Vec<u8>> {
 }
 
 /// An index as users define it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "IndexDefinition")]
 pub struct Definition {
     /// A JSON pointer.
     pub field: String,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::entry::SinkId;
@@ -10,7 +11,7 @@ use crate::control::rejection::Reason;
 use crate::control::secret::Secret;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::BucketId;
-use ringfort_base::units;
+use ringfort_base::{schema, units};
 
 /// The `to` of a sink whose consumers fetch.
 pub const PULL: &str = "pull";
@@ -32,9 +33,11 @@ pub fn log_bucket(bucket: BucketId) -> String {
 }
 
 /// A sink as users write it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "SinkDefinition")]
 pub struct Document {
+    #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
     /// A URL, or `pull`.
     pub to: String,
@@ -43,9 +46,11 @@ pub struct Document {
     pub single: bool,
     /// How long delivered events can be sent again.
     #[serde(default)]
+    #[schemars(transform = schema::duration)]
     pub keep: Option<String>,
     /// How long a change may wait before the alarm.
     #[serde(default)]
+    #[schemars(transform = schema::duration)]
     pub behind: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,

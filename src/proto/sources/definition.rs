@@ -1,5 +1,6 @@
 //! The definition of a source: as users write it, and as it is stored.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::control::rejection::Reason;
@@ -8,6 +9,7 @@ use crate::control::{Refused, restore};
 use crate::kv::key::check_bucket_name;
 use crate::tasks::definition as task;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
+use ringfort_base::schema;
 
 /// Signed URLs are long.
 const FROM_BYTES_MAX: usize = 2048;
@@ -18,7 +20,7 @@ const MAX_REMOVED_DEFAULT: u8 = 10;
 const TRY_LIMIT: &str = "1h";
 
 /// Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// Stores the file's rows and leaves other keys alone.
@@ -29,7 +31,7 @@ pub enum Mode {
 }
 
 /// Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FileFormat {
     Csv,
@@ -54,12 +56,15 @@ pub struct Definition {
 }
 
 /// A definition in JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(rename = "SourceDefinition", extend("required" = ["from", "bucket"]))]
 pub struct Document {
     pub from: String,
+    #[schemars(transform = schema::bucket_name)]
     pub bucket: String,
     pub key: Option<String>,
+    #[schemars(transform = schema::duration)]
     pub every: Option<String>,
     pub cron: Option<String>,
     pub zone: Option<String>,
@@ -70,8 +75,8 @@ pub struct Document {
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
     pub max_removed: Option<u32>,
-    /// None keeps the stored secret, and an empty one removes it.
-    #[serde(skip_serializing)]
+    /// Null keeps the stored secret, and an empty one removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
 }
 

@@ -2,12 +2,13 @@
 
 use std::ops::RangeInclusive;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
 use crate::tasks::schedule::Schedule;
 use ringfort_base::limits::{LEDGER_TTL_MS, TASK_TEXT_BYTES_MAX};
-use ringfort_base::units;
+use ringfort_base::{schema, units};
 
 /// Intervals: a takeover fits into the shortest, and the ledger keeps a row for the longest.
 const TASK_INTERVAL_MS: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
@@ -31,8 +32,9 @@ pub struct Definition {
 }
 
 /// On how many machines a tick runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "TaskMachines")]
 pub enum On {
     #[default]
     One,
@@ -40,7 +42,7 @@ pub enum On {
 }
 
 /// What a tick does while the last run goes on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Overlap {
     #[default]
@@ -49,18 +51,23 @@ pub enum Overlap {
 }
 
 /// A definition in JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(rename = "TaskDefinition")]
 pub struct Document {
+    #[schemars(transform = schema::duration)]
     pub every: Option<String>,
     pub cron: Option<String>,
     pub zone: Option<String>,
     pub always: bool,
     pub on: Option<On>,
     pub call: Option<String>,
+    #[schemars(transform = schema::duration)]
     pub late: Option<String>,
     pub overlap: Option<Overlap>,
+    #[schemars(range(min = 1))]
     pub tries: Option<u32>,
+    #[schemars(transform = schema::duration)]
     pub limit: Option<String>,
 }
 

@@ -11,8 +11,9 @@ use ringfort_base::time;
 use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use serde::Serialize;
+use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 use crate::cluster::view::{Lane, NotAnswered};
@@ -25,7 +26,8 @@ pub const ASK_WITHIN: Duration = Duration::from_millis(1500);
 
 const NOT_UNDERSTOOD: &str = "its answer is not understood";
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SilentMachine")]
 pub struct Unanswered {
     pub machine: String,
     pub why: String,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Configuration, secrets};
@@ -20,22 +21,23 @@ use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Setting")]
 pub struct SettingView {
-    pub key: &'static str,
-    pub group: &'static str,
-    /// Without secrets; `None` if it is not set, or is a password.
+    pub key: String,
+    pub group: String,
+    /// Without secrets; null if it is not set, or is a password.
     pub value: Option<String>,
     pub is_set: bool,
     pub is_secret: bool,
     pub is_for_owner: bool,
-    pub default: &'static str,
-    pub help: &'static str,
+    pub default: String,
+    pub help: String,
     /// The machines whose own configuration wins.
     pub locked: Vec<Lock>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Lock {
     pub machine: String,
     pub value: String,
@@ -43,7 +45,8 @@ pub struct Lock {
     pub source: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Settings")]
 pub struct SettingsView {
     pub settings: Vec<SettingView>,
     /// Machines that did not answer, so their overrides are unknown.
@@ -80,14 +83,14 @@ impl Configuration {
             let value = state.sections.settings.get(key);
             let (default, help) = shared::about(key);
             SettingView {
-                key,
-                group: group.name,
+                key: key.to_owned(),
+                group: group.name.to_owned(),
                 value: value.and_then(|value| shared::public(key, value.reveal())),
                 is_set: value.is_some(),
                 is_secret: key == MAIL_PASSWORD,
                 is_for_owner: group == GUARDS,
-                default,
-                help,
+                default: default.to_owned(),
+                help: help.to_owned(),
                 locked: answers.iter().filter_map(|locks| locks.get(key).cloned()).collect(),
             }
         };

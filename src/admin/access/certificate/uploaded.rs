@@ -52,7 +52,7 @@ impl Uploads {
     /// Serves this certificate to new connections. `key` may be empty if `certificate` includes the key. The two must
     /// match and be valid now.
     pub async fn put(&self, caller: &Caller, certificate: &[u8], key: &[u8]) -> Result<CertificateView, NodeError> {
-        match self.configuration.now().certificate.as_ref().map(|shown| shown.origin) {
+        match self.configuration.now().certificate.as_ref().map(|shown| shown.origin.as_str()) {
             None => return Err(Reason::Conflict.because("this machine does not listen for HTTPS").into()),
             Some(super::FILE) => {
                 return Err(Reason::Conflict.because("`tls_cert` in this machine's file wins over an upload").into());

@@ -7,10 +7,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ringfort_proto::control::fleets::Lapse;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Refusals;
-use ringfort_base::{checksum, time};
+use ringfort_base::{checksum, schema, time};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::alarm::Moment;
 use ringfort_proto::diagnostics::diagnosis::Question;
@@ -43,7 +44,7 @@ impl Shown {
 }
 
 /// One group of refused requests.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RefusalView {
     pub code: String,
     /// The token's name.
@@ -51,7 +52,9 @@ pub struct RefusalView {
     pub token_state: TokenState,
     pub bucket: Option<String>,
     pub count: u64,
+    #[schemars(transform = schema::time)]
     pub first: String,
+    #[schemars(transform = schema::time)]
     pub last: String,
     /// The address of the last request.
     pub from: Option<IpAddr>,
@@ -60,7 +63,8 @@ pub struct RefusalView {
     pub machines: Vec<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RefusedRequests")]
 pub struct RefusalsView {
     /// The groups that keep failing come first, then the latest.
     pub refused: Vec<RefusalView>,

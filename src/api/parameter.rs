@@ -1,0 +1,110 @@
+//! The parameters of routes. A route lists them once, for its handler ([`parse`]) and for the OpenAPI document.
+
+use axum::http::Uri;
+use schemars::{Schema, json_schema};
+use serde_json::{Value, json};
+
+use ringfort_base::limits::{KEY_BYTES_MAX, REPLICAS_MAX};
+use ringfort_base::schema;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+
+/// Any route may have these in its path.
+pub(crate) const IN_ANY_PATH: &[Parameter] = &[
+    path("bucket", "The bucket", Form::BUCKET_NAME, "airports"),
+    path(
+        "key",
+        "Everything behind the bucket's slash, percent-decoded once: 1 to 1024 bytes of any kind",
+        Form::KEY,
+        "EDDF",
+    ),
+];
+
+/// The values that a parameter takes.
+#[derive(Clone, Copy)]
+pub(crate) enum Form {
+    Text,
+    TextUpTo(usize),
+    /// Text under a rule of [`schema`].
+    Rule(fn(&mut Schema)),
+    OneOf(&'static [&'static str]),
+    Flag,
+    AtLeast(usize),
+    /// A number from 1.
+    UpTo(usize),
+    Other(fn() -> Value),
+}
+
+impl Form {
+    pub(crate) const BUCKET_NAME: Self = Self::Rule(schema::bucket_name);
+    pub(crate) const DURATION: Self = Self::Rule(schema::duration);
+    pub(crate) const KEY: Self =
+        Self::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX }));
+    pub(crate) const NAME: Self = Self::Rule(schema::name);
+    pub(crate) const REPLICAS: Self = Self::UpTo(REPLICAS_MAX as usize);
+    pub(crate) const TIME: Self = Self::Rule(schema::time);
+    /// A flag that generated clients pass as text.
+    pub(crate) const TRUE_OR_FALSE: Self = Self::OneOf(&["true", "false"]);
+
+    fn schema(self) -> Value {
+        match self {
+            Self::Text => json!({ "type": "string" }),
+            Self::TextUpTo(max) => json!({ "type": "string", "maxLength": max }),
+            Self::Rule(rule) => {
+                let mut text = json_schema!({ "type": "string" });
+                rule(&mut text);
+                text.into()
+            }
+            Self::OneOf(words) => json!({ "enum": words }),
+            Self::Flag => json!({ "type": "boolean" }),
+            Self::AtLeast(min) => json!({ "type": "integer", "minimum": min }),
+            Self::UpTo(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
+            Self::Other(schema) => schema(),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Parameter {
+    pub(crate) name: &'static str,
+    place: &'static str,
+    text: &'static str,
+    form: Form,
+    example: &'static str,
+    is_required: bool,
+}
+
+pub(crate) const fn query(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
+    Parameter { name, place: "query", text, form, example, is_required: false }
+}
+
+pub(crate) const fn header(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
+    Parameter { place: "header", ..query(name, text, form, example) }
+}
+
+pub(crate) const fn path(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
+    Parameter { place: "path", ..query(name, text, form, example) }.required()
+}
+
+impl Parameter {
+    pub(crate) const fn required(self) -> Self {
+        Self { is_required: true, ..self }
+    }
+
+    pub(crate) fn is_in_query(&self) -> bool {
+        self.place == "query"
+    }
+
+    pub(crate) fn document(&self) -> Value {
+        let Self { name, place, text, form, example, is_required } = *self;
+        let schema = form.schema();
+        let is_text = schema.get("type").is_none_or(|it| it == "string");
+        let example = serde_json::from_str(example).ok().filter(|_| !is_text).unwrap_or_else(|| json!(example));
+        json!({ "name": name, "in": place, "required": is_required, "description": text, "schema": schema, "example": example })
+    }
+}
+
+/// Reads the query of a request, and refuses a name that is not among `known`.
+pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
+    Query::parse_with_list(uri, known.iter().filter(|it| it.is_in_query()).map(|it| it.name), "")
+}

@@ -1,0 +1,50 @@
+//! Rules for the texts in the API's JSON. A field names its rule with `#[schemars(transform = schema::time)]`. On a list,
+//! the rule holds for each item.
+
+use schemars::Schema;
+
+use crate::limits::{BUCKET_NAME_BYTES_MAX, NAME_BYTES_MAX};
+
+pub fn time(schema: &mut Schema) {
+    set(schema, "format", "date-time");
+}
+
+pub fn duration(schema: &mut Schema) {
+    set(schema, "pattern", "^[0-9]{1,19}(ms|s|m|h|d)$");
+}
+
+pub fn base64(schema: &mut Schema) {
+    set(schema, "contentEncoding", "base64");
+}
+
+pub fn bucket_name(schema: &mut Schema) {
+    set(schema, "pattern", &format!("^[a-z0-9][a-z0-9._-]{{0,{}}}$", BUCKET_NAME_BYTES_MAX - 1));
+}
+
+/// The name of a user, a token or a program.
+pub fn name(schema: &mut Schema) {
+    set(schema, "pattern", "^[A-Za-z0-9._@-]([A-Za-z0-9._@ -]*[A-Za-z0-9._@-])?$");
+    schema.insert("maxLength".to_owned(), NAME_BYTES_MAX.into());
+}
+
+/// The field stays text, so that a command can show a word that only a newer node knows.
+pub fn one_of(words: &[&str]) -> impl Fn(&mut Schema) {
+    move |schema| {
+        if let Some(items) = items(schema) {
+            return one_of(words)(items);
+        }
+        let is_nullable = schema.get("type").is_some_and(|types| types.is_array());
+        schema.insert("enum".to_owned(), words.iter().copied().map(Some).chain(is_nullable.then_some(None)).collect());
+    }
+}
+
+fn set(schema: &mut Schema, keyword: &str, value: &str) {
+    match items(schema) {
+        Some(items) => set(items, keyword, value),
+        None => drop(schema.insert(keyword.to_owned(), value.into())),
+    }
+}
+
+fn items(schema: &mut Schema) -> Option<&mut Schema> {
+    schema.get_mut("items")?.try_into().ok()
+}
