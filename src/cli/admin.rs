@@ -4,11 +4,13 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::client::{Client, escape};
-use crate::output::{Done, Failure};
+use crate::client::{Client, choice, escape};
+use crate::output::{Done, Failure, read};
+use crate::table::{cell, print_fields};
 use crate::{output, prompt, secret};
+use ringfort_api::admin::{Claim, LinkDocument, LinkMade, TokenDocument, TokenMade, Tokens, UserDocument, Users};
 use ringfort_base::exit::Exit;
 
 /// `ringfort token`.
@@ -88,23 +90,22 @@ pub enum UserCommand {
 pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Done {
     match command {
         TokenCommand::Create { name, scopes, only, ttl } => {
-            let mut document = json!({ "name": name, "scopes": scopes, "ttl": ttl });
-            if let (false, Value::Object(document)) = (only.is_empty(), &mut document) {
-                // Left out otherwise, as nodes from before know no such field.
-                document.insert("only".to_owned(), json!(only));
-            }
+            let scopes = choice("--scope", scopes)?;
+            let document = TokenDocument { name: name.clone(), scopes, only: only.clone(), ttl: ttl.clone() };
             let made = client.tell(Method::POST, "/v1/tokens", &document).await?;
-            if as_json {
-                output::json(&made);
-            } else {
-                output::line(made.get("token").and_then(Value::as_str).unwrap_or_default());
+            output::answer(&made, as_json, |made: TokenMade| {
+                output::line(made.token);
                 output::note("this token is shown once and kept nowhere; store it now");
-            }
-            output::warnings(&made);
+            })?;
+            output::warnings(&read::<TokenMade>(&made)?.warnings);
         }
         TokenCommand::Ls => {
-            let all = client.ask(Method::GET, "/v1/tokens").await?;
-            list(&all, "tokens", &["id", "name", "scopes", "only", "made", "expires"], as_json);
+            output::answer(&client.ask(Method::GET, "/v1/tokens").await?, as_json, |Tokens { tokens }| {
+                let head = ["ID", "NAME", "SCOPES", "ONLY", "MADE", "EXPIRES"];
+                print_fields(tokens, &head, |it| {
+                    (it.id, it.name, it.scopes, cell(&it.only.join(",")), it.made, it.expires)
+                });
+            })?
         }
         TokenCommand::Rm { token } => {
             client.ask(Method::DELETE, &format!("/v1/tokens/{}", escape(token.as_bytes()))).await?;
@@ -118,9 +119,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
 pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done {
     match command {
         UserCommand::Add { name, scopes, password_file, no_password } => {
-            let users = client.ask(Method::GET, "/v1/users").await?;
-            let mut known = users.get("users").and_then(Value::as_array).into_iter().flatten();
-            if known.any(|user| user.get("name").and_then(Value::as_str) == Some(name)) {
+            if client.get::<Users>("/v1/users").await?.users.iter().any(|user| user.name == *name) {
                 let way = "`ringfort user passwd` gives it another password";
                 return Err(Failure::new(
                     Exit::Usage,
@@ -128,19 +127,19 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 ));
             }
             let password = (!no_password).then(|| read_password(password_file.as_ref())).transpose()?;
-            let document = json!({ "password": password, "scopes": scopes });
+            let document = UserDocument { password, scopes: choice("--scope", scopes)? };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} is there"));
         }
         UserCommand::Passwd { name, password_file } => {
-            let document = json!({ "password": read_password(password_file.as_ref())? });
+            let document = UserDocument { password: Some(read_password(password_file.as_ref())?), scopes: None };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} has a new password"));
         }
-        UserCommand::Ls => {
-            let all = client.ask(Method::GET, "/v1/users").await?;
-            list(&all, "users", &["name", "scopes", "made", "password", "sessions"], as_json);
-        }
+        UserCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/users").await?, as_json, |Users { users }| {
+            let head = ["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS"];
+            print_fields(users, &head, |it| (it.name, it.scopes, it.made, it.password.to_string(), it.sessions));
+        })?,
         UserCommand::Rm { name } => {
             client.ask(Method::DELETE, &path(name)).await?;
             output::note(format_args!("user {name} is removed"));
@@ -151,12 +150,10 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
 }
 
 async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
-    let request = json!({ "user": name, "ttl": ttl });
-    let made = client.tell(Method::POST, "/v1/sign-in-links", &request).await?;
-    let text = |at: &str| made.get(at).and_then(Value::as_str);
-    // A node of an earlier release says the path only.
-    let url = text("url").or(text("path")).unwrap_or_default();
-    let expires = text("expires").unwrap_or_default();
+    let request = LinkDocument { user: name.to_owned(), ttl: Some(ttl.to_owned()) };
+    let LinkMade { url, path, expires } = read(&client.tell(Method::POST, "/v1/sign-in-links", &request).await?)?;
+    // Release 0.1.0 gives only the path.
+    let url = if url.is_empty() { path } else { url };
     if as_json {
         output::json(&json!({ "url": url, "expires": expires }));
     } else {
@@ -176,11 +173,11 @@ pub async fn claim_code(client: &Client, as_json: bool) -> Done {
         output::json(&document);
         return Ok(());
     }
-    let Some(code) = document.get("code").and_then(Value::as_str) else {
+    let Claim { code: Some(code), url } = read(&document)? else {
         let message = "this cluster has a user already, so there is no code; `ringfort user link NAME` signs one in";
         return Err(Failure::new(Exit::NoInput, message));
     };
-    let page = document.get("url").and_then(Value::as_str).unwrap_or("the console");
+    let page = if url.is_empty() { "the console" } else { &url };
     output::line(code);
     output::note(format_args!("open {page} in a browser and enter it there to make the first user"));
     Ok(())
@@ -197,23 +194,4 @@ fn read_password(file: Option<&PathBuf>) -> Result<String, Failure> {
         None => prompt::new_password()?,
     };
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())
-}
-
-pub(super) fn list(document: &Value, name: &str, columns: &[&str], as_json: bool) {
-    if as_json {
-        output::json(document);
-        return;
-    }
-    let cell = |row: &Value, column: &str| match row.get(column) {
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Array(list)) if list.is_empty() => "-".to_owned(),
-        Some(Value::Array(list)) => list.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
-        Some(Value::Null) | None => "-".to_owned(),
-        Some(other) => other.to_string(),
-    };
-    let mut rows = vec![columns.iter().map(|column| column.to_uppercase()).collect::<Vec<_>>()];
-    for row in document.get(name).and_then(Value::as_array).into_iter().flatten() {
-        rows.push(columns.iter().map(|column| cell(row, column)).collect());
-    }
-    output::table(&rows);
 }

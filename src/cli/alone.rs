@@ -18,9 +18,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::alone::guard::Guard;
 use crate::client::Connection;
-use crate::output::Failure;
+use crate::output::{Failure, read};
 use crate::place::RunArguments;
 use crate::{Global, connect, output};
+use ringfort_api::tasks::{LeaseView, TaskBeat, TaskReport};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::{PATIENCE_MS, TASK_POLL};
 use ringfort_base::{rng, time};
@@ -194,8 +195,8 @@ impl TaskClient<'_> {
             let body = document.map(|it| it.to_string()).unwrap_or_default();
             let answer = connection.send(Method::POST, &path, &[], full(body)).await?.json().await?;
             self.connection = Some(connection);
-            let number = |field| answer.get(field).and_then(Value::as_u64);
-            Ok(number("fence").zip(number("good_for_ms")).map(|(fence, ms)| Turn { fence, until_ms: sent_ms + ms }))
+            let lease: Option<LeaseView> = read(&answer)?;
+            Ok(lease.map(|it| Turn { fence: it.fence, until_ms: sent_ms + it.good_for_ms }))
         };
         let answered = timeout(REQUEST_TIMEOUT, Box::pin(request)).await;
         answered.unwrap_or_else(|_late| Err(Failure::new(Exit::Unavailable, "Ringfort does not answer")))
@@ -232,7 +233,7 @@ impl TaskClient<'_> {
         // At least once a second, so that a pause takes effect soon.
         let every = Duration::from_millis((self.life.patience_ms / 10).min(1000));
         loop {
-            match self.post("beat", Some(json!({ "fence": fence }))).await {
+            match self.post("beat", Some(json!(TaskBeat { fence }))).await {
                 Ok(turn) => {
                     until_ms.set(until_ms.get().max(turn.map_or(0, |turn| turn.until_ms)));
                     sleep(every).await;
@@ -245,7 +246,7 @@ impl TaskClient<'_> {
 
     /// Gives the turn back. Where that fails, the others take it after the patience.
     async fn report(&mut self, turn: Turn, outcome: Outcome, note: &str) {
-        let report = json!({ "fence": turn.fence, "outcome": outcome.name(), "note": note });
+        let report = json!(TaskReport { fence: turn.fence, outcome: outcome.name().into(), note: Some(note.into()) });
         // The kept connection may be one that the node has closed.
         self.connection = None;
         let _unreported = self.post("done", Some(report)).await;

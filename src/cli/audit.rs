@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use hyper::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
+use ringfort_admin::access::audit::{AuditPage, AuditPosition};
 use ringfort_base::exit::Exit;
 use ringfort_proto::access::audit::{Chain, EntryDocument};
 use ringfort_proto::diagnostics::logline::text;
@@ -29,20 +28,6 @@ pub struct AuditArguments {
     /// Only entries behind this number
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     after: u64,
-}
-
-#[derive(Deserialize)]
-struct AuditPosition {
-    seq: u64,
-    hash: String,
-}
-
-#[derive(Deserialize)]
-struct Page {
-    anchor: AuditPosition,
-    entries: Vec<EntryDocument>,
-    head: AuditPosition,
-    next: Option<u64>,
 }
 
 /// Where the walk along the chain has come to; nothing is known before the first entry.
@@ -81,9 +66,7 @@ impl Walk {
     async fn on(&mut self, client: &Client) -> Result<Vec<EntryDocument>, Failure> {
         let mut all = Vec::new();
         loop {
-            let page: Value = client.ask(Method::GET, &self.path()).await?;
-            let page: Page = serde_json::from_value(page)
-                .map_err(|error| Failure::new(Exit::BadData, format!("the node's answer is not an audit: {error}")))?;
+            let page: AuditPage = client.get(&self.path()).await?;
             let start = self.start(&page)?;
             self.check(start, &page)?;
             all.extend(page.entries);
@@ -98,7 +81,7 @@ impl Walk {
     }
 
     /// What the first entry of a page must follow, where that is known.
-    fn start(&mut self, page: &Page) -> Result<Option<AuditPosition>, Failure> {
+    fn start(&mut self, page: &AuditPage) -> Result<Option<AuditPosition>, Failure> {
         match self.last.take() {
             Some(last) if last.seq < page.anchor.seq => Err(Failure::new(
                 Exit::CheckFailed,
@@ -119,7 +102,7 @@ impl Walk {
         }
     }
 
-    fn check(&mut self, start: Option<AuditPosition>, page: &Page) -> Done {
+    fn check(&mut self, start: Option<AuditPosition>, page: &AuditPage) -> Done {
         let broken = |seq: u64| {
             Failure::new(
                 Exit::CheckFailed,

@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use hyper::Method;
-use serde_json::Value;
 
 use crate::client::Client;
-use crate::output::{Done, Failure};
+use crate::output::{Done, read};
 use crate::transfer::source::Source;
 use crate::transfer::{Receiving, Sending};
 use crate::{output, transfer};
 use ringfort_base::file::Privacy;
 use ringfort_base::{time, user_file};
+use ringfort_diagnostics::status::Status;
+use ringfort_features::backup::restore::RestoreReport;
 use ringfort_proto::kv::backup;
 
 /// `ringfort backup`.
@@ -39,9 +39,7 @@ pub struct RestoreArguments {
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
-            let status = client.ask(Method::GET, "/v1/status").await?;
-            let node = status.get("name").and_then(Value::as_str).unwrap_or("cluster");
-            to.join(backup::name_of(node, time::wall_ms()))
+            to.join(backup::name_of(&client.get::<Status>("/v1/status").await?.name, time::wall_ms()))
         }
         to => to.to_owned(),
     };
@@ -56,31 +54,20 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
     let path = transfer::with_query("/v1/restore", &query);
     let sending =
         Sending { path, source: Source::open(&arguments.file)?, what: "the backup", plain: false, rejected: None };
-    let report: Value = transfer::send(client, sending).await?;
+    let report = transfer::send(client, sending).await?;
     if as_json {
         output::json(&report);
     }
-    let number = |name: &str| report.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let list = |name: &str| -> Vec<String> {
-        let all = report.get(name).and_then(Value::as_array).into_iter().flatten();
-        all.filter_map(Value::as_str).map(str::to_owned).collect()
-    };
-    let made = report.get("made").and_then(Value::as_str).unwrap_or_default();
-    let buckets = list("buckets").join(", ");
-    output::note(format_args!("restored the backup of {made}: {} values in {buckets}", number("stored")));
+    let RestoreReport { made, buckets, stored, expired, users, tokens, kept, notes } = read(&report)?;
+    output::note(format_args!("restored the backup of {made}: {stored} values in {}", buckets.join(", ")));
     if arguments.bucket.is_none() {
-        let many = |name, one| match number(name) {
-            1 => format!("1 {one}"),
-            count => format!("{count} {name}"),
-        };
-        output::note(format_args!("{} and {} are back", many("users", "user"), many("tokens", "token")));
+        let many = |count, one| format!("{count} {one}{}", if count == 1 { "" } else { "s" });
+        output::note(format_args!("{} and {} are back", many(users, "user"), many(tokens, "token")));
     }
-    for name in list("kept") {
-        output::note(format_args!("{name} was there already and stays as it is"));
+    kept.iter().for_each(|name| output::note(format_args!("{name} was there already and stays as it is")));
+    notes.iter().for_each(output::note);
+    if expired > 0 {
+        output::note(format_args!("{expired} values were left out, as their time is over"));
     }
-    list("notes").into_iter().for_each(output::note);
-    if number("expired") > 0 {
-        output::note(format_args!("{} values were left out, as their time is over", number("expired")));
-    }
-    Ok::<(), Failure>(())
+    Ok(())
 }

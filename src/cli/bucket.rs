@@ -1,12 +1,16 @@
 //! `ringfort bucket`.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, choice, escape};
 use crate::output;
-use crate::output::Done;
+use crate::output::{Done, Failure};
+use crate::table::print_fields;
+use ringfort_api::bucket::{BucketDocument, BucketView, Buckets};
 use ringfort_base::units;
 
 /// `ringfort bucket`.
@@ -67,23 +71,17 @@ fn field(given: &str) -> Result<(String, String), &'static str> {
 }
 
 impl DefinitionArguments {
-    fn document(&self) -> Value {
-        let mut document = Map::new();
-        let fields = [
-            ("kind", self.kind.clone().map(Value::from)),
-            ("n", self.n.map(Value::from)),
-            ("r", self.r.map(Value::from)),
-            ("w", self.w.map(Value::from)),
-            ("ttl", self.ttl.clone().map(|ttl| if ttl == "none" { Value::Null } else { ttl.into() })),
-            ("class", self.class.clone().map(Value::from)),
-            ("fields", (!self.fields.is_empty()).then(|| self.fields.iter().cloned().collect())),
-        ];
-        for (name, value) in fields {
-            if let Some(value) = value {
-                document.insert(name.to_owned(), value);
-            }
-        }
-        document.into()
+    fn document(&self) -> Result<BucketDocument, Failure> {
+        let fields: BTreeMap<_, _> = self.fields.iter().cloned().collect();
+        Ok(BucketDocument {
+            kind: self.kind.clone(),
+            n: self.n,
+            r: self.r,
+            w: self.w,
+            ttl: self.ttl.clone().map(|ttl| (ttl != "none").then_some(ttl)),
+            class: choice("--class", &self.class)?,
+            fields: choice("--field", (!fields.is_empty()).then_some(fields))?,
+        })
     }
 }
 
@@ -93,50 +91,31 @@ fn path(name: &str) -> String {
 
 /// Runs `ringfort bucket`.
 pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> Done {
-    match command {
-        BucketCommand::Create(arguments) => {
-            let made = client.tell(Method::PUT, &path(&arguments.name), &arguments.document()).await?;
-            show(&[made], as_json);
-        }
+    let put = async |it: &DefinitionArguments| client.tell(Method::PUT, &path(&it.name), &it.document()?).await;
+    let buckets = match command {
+        BucketCommand::Create(arguments) => vec![put(arguments).await?],
         BucketCommand::Set(arguments) => {
             client.ask(Method::GET, &path(&arguments.name)).await?;
-            let changed = client.tell(Method::PUT, &path(&arguments.name), &arguments.document()).await?;
-            show(&[changed], as_json);
+            vec![put(arguments).await?]
         }
-        BucketCommand::Show { name } => show(&[client.ask(Method::GET, &path(name)).await?], as_json),
-        BucketCommand::Ls => {
-            let all = client.ask(Method::GET, "/v1/buckets").await?;
-            show(all.get("buckets").and_then(Value::as_array).map_or(&[], Vec::as_slice), as_json);
-        }
+        BucketCommand::Show { name } => vec![client.ask(Method::GET, &path(name)).await?],
+        BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,
         BucketCommand::Rm { name } => {
             client.ask(Method::DELETE, &path(name)).await?;
             output::note(format_args!("bucket {name} and all its data are removed"));
+            return Ok(());
         }
-    }
-    Ok(())
+    };
+    output::answer(&buckets.into(), as_json, show)
 }
 
-fn show(buckets: &[Value], as_json: bool) {
-    if as_json {
-        output::json(&buckets.to_vec().into());
-        return;
-    }
-    let columns = ["name", "kind", "n", "r", "w", "ttl", "class"];
-    let cell = |bucket: &Value, column: &str| match bucket.get(column) {
-        Some(Value::String(text)) if column == "ttl" => shortened(text),
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Null) | None => "-".to_owned(),
-        Some(other) => other.to_string(),
-    };
-    let mut rows = vec![columns.map(str::to_uppercase).to_vec()];
-    rows.extend(buckets.iter().map(|bucket| columns.map(|column| cell(bucket, column)).to_vec()));
-    output::table(&rows);
-    for bucket in buckets {
-        let strong: Vec<&str> =
-            bucket["fields"].as_object().into_iter().flat_map(Map::keys).map(String::as_str).collect();
-        if !strong.is_empty() {
-            output::line(format_args!("strong fields of {}: {}", cell(bucket, "name"), strong.join(", ")));
-        }
+fn show(buckets: Vec<BucketView>) {
+    print_fields(buckets.iter().collect(), &["NAME", "KIND", "N", "R", "W", "TTL", "CLASS"], |it| {
+        (&it.name, &it.kind, it.n, it.r, it.w, it.ttl.as_deref().map(shortened), it.class)
+    });
+    for bucket in buckets.into_iter().filter(|it| !it.fields.is_empty()) {
+        let strong: Vec<String> = bucket.fields.into_keys().collect();
+        output::line(format_args!("strong fields of {}: {}", bucket.name, strong.join(", ")));
     }
 }
 

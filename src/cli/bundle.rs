@@ -9,14 +9,15 @@ use std::{fs, io};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use ringfort_base::limits::PEM_BYTES_MAX;
-use ringfort_diagnostics::bundle::sealed;
+use ringfort_diagnostics::bundle::{BundleOptions, BundleView, sealed};
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
 use crate::client::{Client, escape};
-use crate::cluster::{cell, rows};
 use crate::output;
 use crate::output::{Done, Failure};
+use crate::table::{print_fields, shown};
+use ringfort_api::bundle::Bundles;
 use ringfort_base::exit::Exit;
 use ringfort_base::{checksum, compressed, user_file};
 use ringfort_net::client::full;
@@ -117,32 +118,31 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
 }
 
 /// The bundle that is meant; a new one where none is named.
-async fn chosen(client: &Client, choice: &Choice) -> Result<Value, Failure> {
+async fn chosen(client: &Client, choice: &Choice) -> Result<BundleView, Failure> {
     let Some(id) = &choice.id else {
         output::note("asking all machines ...");
-        let options = json!({ "small": choice.small, "hide_names": choice.hide_names });
-        return client.tell(Method::POST, "/v1/debug/bundle", &options).await;
+        let options = BundleOptions { small: choice.small, hide_names: choice.hide_names };
+        return output::read(&client.tell(Method::POST, "/v1/debug/bundle", &options).await?);
     };
-    let kept = client.ask(Method::GET, "/v1/debug/bundles").await?;
-    let mut kept = kept.get("bundles").and_then(Value::as_array).into_iter().flatten();
+    let kept: Bundles = client.get("/v1/debug/bundles").await?;
     let missing = || Failure::new(Exit::NoInput, format!("this machine does not keep bundle {id}; make a new one"));
-    kept.find(|bundle| cell(bundle, "/id") == *id).cloned().ok_or_else(missing)
+    kept.bundles.into_iter().find(|bundle| bundle.id == *id).ok_or_else(missing)
 }
 
 async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Option<&Path>) -> Done {
     let made = chosen(client, choice).await?;
-    let id = cell(&made, "/id");
+    let id = &made.id;
     if let Some(copy) = copy {
-        download(client, &id, copy).await?;
+        download(client, id, copy).await?;
     }
     keep_names(&made, copy)?;
     let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
     client.ask(Method::POST, &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes()))).await?;
     let say = if copy.is_some_and(user_file::is_stdout) { output::note } else { output::line };
-    let listed = client.ask(Method::GET, "/v1/debug/bundles").await.unwrap_or_default();
-    let to = listed.pointer("/sends_to/to").and_then(Value::as_str).map(|to| format!(" to {to}")).unwrap_or_default();
+    let sends_to = client.get::<Bundles>("/v1/debug/bundles").await.ok().and_then(|it| it.sends_to);
+    let to = sends_to.as_ref().map(|it| format!(" to {}", it.to)).unwrap_or_default();
     say(format!("bundle {id} is on its way{to}"));
-    if listed.pointer("/sends_to/is_vendor") == Some(&Value::Bool(false)) {
+    if sends_to.is_some_and(|it| !it.is_vendor) {
         output::note(
             "no support address is set, so it goes to those who get alarms; set `support_mail` or `support_url`",
         );
@@ -151,26 +151,23 @@ async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Optio
 }
 
 async fn history(client: &Client, as_json: bool) -> Done {
-    let listed = client.ask(Method::GET, "/v1/debug/bundles").await?;
+    let Bundles { history, .. } = client.get("/v1/debug/bundles").await?;
     if as_json {
-        output::json(&json!({ "history": listed.get("history") }));
+        output::json(&json!({ "history": history }));
     } else {
-        output::table(&rows(
-            &listed,
-            "/history",
-            &[("WHEN", "/at"), ("WHO", "/by"), ("FROM", "/from"), ("WHAT", "/what")],
-        ));
+        print_fields(history, &["WHEN", "WHO", "FROM", "WHAT"], |it| (it.at, it.by, it.from, it.what));
     }
     Ok(())
 }
 
 async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
     let made = chosen(client, &arguments.choice).await?;
-    let id = cell(&made, "/id");
-    let path = arguments.output.clone().unwrap_or_else(|| {
-        PathBuf::from(format!("ringfort-{id}.{}", if cell(&made, "/encrypted") == "yes" { "zip.age" } else { "zip" }))
-    });
-    download(client, &id, &path).await?;
+    let id = &made.id;
+    let path = arguments
+        .output
+        .clone()
+        .unwrap_or_else(|| PathBuf::from(format!("ringfort-{id}.{}", if made.encrypted { "zip.age" } else { "zip" })));
+    download(client, id, &path).await?;
     keep_names(&made, Some(&path))?;
     if user_file::is_stdout(&path) {
         return Ok(());
@@ -191,12 +188,14 @@ async fn download(client: &Client, id: &str, to: &Path) -> Done {
 }
 
 /// Writes what the pseudonyms stand for, where there are any: without it nobody understands the vendor's answer.
-fn keep_names(made: &Value, beside: Option<&Path>) -> Done {
-    let Some(table) = made.get("names").filter(|table| **table != json!({})) else { return Ok(()) };
+fn keep_names(made: &BundleView, beside: Option<&Path>) -> Done {
+    if made.names.is_empty() {
+        return Ok(());
+    }
     let stem = beside.filter(|path| !user_file::is_stream(path)).map(|path| path.with_extension(""));
-    let stem = stem.unwrap_or_else(|| format!("ringfort-{}", cell(made, "/id")).into());
+    let stem = stem.unwrap_or_else(|| format!("ringfort-{}", made.id).into());
     let names = user_file::with_suffix(&stem, ".names.json");
-    let table = table.to_string();
+    let table = json!(made.names).to_string();
     if !fs::read_to_string(&names).is_ok_and(|kept| kept == table) {
         write_new(&names, table.as_bytes())?;
     }
@@ -210,17 +209,16 @@ fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 
 async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: bool) -> Done {
     let made = chosen(client, choice).await?;
-    output::note(format_args!("with `--id {}`, preview, create and send take this same bundle", cell(&made, "/id")));
+    output::note(format_args!("with `--id {}`, preview, create and send take this same bundle", made.id));
     if let Some(file) = file {
-        let path =
-            format!("/v1/debug/bundles/{}?file={}", escape(cell(&made, "/id").as_bytes()), escape(file.as_bytes()));
+        let path = format!("/v1/debug/bundles/{}?file={}", escape(made.id.as_bytes()), escape(file.as_bytes()));
         let bytes = client.send(Method::GET, &path, &[], full("")).await?.bytes().await?;
         return output::raw(&bytes).map_err(|error| Failure::io("standard output", &error));
     }
     if as_json {
-        output::json(&made);
+        output::json(&json!(made));
     } else {
-        output::table(&rows(&made, "/files", &[("FILE", "/path"), ("BYTES", "/bytes"), ("MISSING", "/missing")]));
+        print_fields(made.files, &["FILE", "BYTES", "MISSING"], |it| (it.path, it.bytes, it.missing));
     }
     Ok(())
 }
@@ -249,8 +247,8 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
     let manifest: Value = serde_json::from_slice(&listing).map_err(|error| bad(error.to_string()))?;
     let mut files = vec![("manifest.json".to_owned(), listing)];
     for listed in manifest.pointer("/files").and_then(Value::as_array).into_iter().flatten() {
-        let name = cell(listed, "/path");
-        let wanted = cell(listed, "/sha256");
+        let name = shown(listed.get("path"));
+        let wanted = shown(listed.get("sha256"));
         if wanted.is_empty() {
             continue;
         }

@@ -10,14 +10,17 @@ use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rustls::pki_types::ServerName;
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::output::Failure;
+use crate::output::{Failure, read};
 use crate::trust;
 use crate::trust::Trust;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
+use ringfort_http::problem::ProblemDocument;
 use ringfort_net::client::{RequestBody, Response, Stream, full};
 use ringfort_net::{client, resolve};
 
@@ -79,6 +82,12 @@ impl Target {
 /// Percent-encodes bytes for a path segment or a query value.
 pub fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, SEGMENT).to_string()
+}
+
+/// Reads the value of a flag as the enum of a request. A wrong one has the exit status of a node's refusal.
+pub(crate) fn choice<T: DeserializeOwned>(flag: &str, given: impl Serialize) -> Result<T, Failure> {
+    T::deserialize(json!(given))
+        .map_err(|error| Failure::new(Exit::BadData, format!("{flag}: {error}; nothing was changed")))
 }
 
 /// An answer with its head read.
@@ -220,17 +229,21 @@ impl Client {
     ///
     /// # Errors
     /// As [`Answer::json`].
-    pub async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
+    pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
         self.send(method, path, &[], full("")).await?.json().await
+    }
+
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        read(&self.ask(Method::GET, path).await?)
     }
 
     /// Sends a JSON document and reads a JSON answer.
     ///
     /// # Errors
     /// As [`Answer::json`].
-    pub async fn tell(&self, method: Method, path: &str, document: &Value) -> Result<Value, Failure> {
+    pub(crate) async fn tell(&self, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
         let headers = [("content-type", "application/json")];
-        self.send(method, path, &headers, full(document.to_string())).await?.json().await
+        self.send(method, path, &headers, full(json!(document).to_string())).await?.json().await
     }
 }
 
@@ -313,8 +326,7 @@ impl Answer {
 
 /// A problem document within an answer as a failure.
 pub fn refused(problem: &Value) -> Failure {
-    let status = problem.get("status").and_then(Value::as_u64).and_then(|status| u16::try_from(status).ok());
-    let status = status.and_then(|status| StatusCode::from_u16(status).ok());
+    let status = read(problem).ok().and_then(|it: ProblemDocument| StatusCode::from_u16(it.status).ok());
     refusal(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), problem.to_string().as_bytes())
 }
 
@@ -328,12 +340,10 @@ fn refusal(status: StatusCode, body: &[u8]) -> Failure {
         400..=499 => Exit::BadData,
         _ => Exit::Internal,
     };
-    let problem: Value = serde_json::from_slice(body).unwrap_or_default();
-    let text = |name: &str| problem.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let message = match text("detail") {
-        detail if detail.is_empty() => format!("the node answered {status}"),
-        detail if text("request_id").is_empty() => format!("{detail} ({})", text("code")),
-        detail => format!("{detail} ({}, request {})", text("code"), text("request_id")),
+    let message = match serde_json::from_slice::<ProblemDocument>(body) {
+        Ok(it) if it.request_id.is_empty() => format!("{} ({})", it.detail, it.code),
+        Ok(it) => format!("{} ({}, request {})", it.detail, it.code, it.request_id),
+        Err(_of_a_proxy) => format!("the node answered {status}"),
     };
     Failure::new(exit, message)
 }

@@ -5,16 +5,25 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::{Client, escape};
 use crate::invite::InviteCommand;
-use crate::output::{Done, Failure};
+use crate::output::{Done, Failure, read};
+use crate::table::{print_fields, print_pairs, text};
 use crate::{output, prompt};
+use ringfort_api::cluster::{DrainDocument, Found, InviteDocument, Members, ReplacementDocument, SearchDocument};
+use ringfort_api::ring::PauseDocument;
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::{units, user_file};
-use ringfort_cluster::members::state_for_people;
+use ringfort_cluster::join::Invitation;
+use ringfort_cluster::locate::KeyLocation;
+use ringfort_cluster::members::{MemberView, state_for_people};
+use ringfort_cluster::plan::{PartView, Removal};
+use ringfort_cluster::ring::{HandoffView, HealthCounts, PauseView, Phases, RingView};
+use ringfort_diagnostics::status::Status;
+use ringfort_proto::control::members::MemberState;
 
 /// `ringfort members`.
 #[derive(Args, Debug)]
@@ -141,68 +150,27 @@ pub struct UndrainArguments {
     node: String,
 }
 
-/// A member of a document as it is shown in a table.
-pub(super) fn cell(document: &Value, at: &str) -> String {
-    match document.pointer(at) {
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Array(list)) => list.iter().map(|item| cell(item, "")).collect::<Vec<_>>().join(","),
-        Some(Value::Bool(flag)) => if *flag { "yes" } else { "no" }.to_owned(),
-        Some(Value::Null) | None => "-".to_owned(),
-        Some(other @ (Value::Number(_) | Value::Object(_))) => other.to_string(),
-    }
-}
-
-/// The rows of a list in a document, below a head.
-pub(super) fn rows(document: &Value, list: &str, columns: &[(&str, &str)]) -> Vec<Vec<String>> {
-    let head = columns.iter().map(|(head, _)| (*head).to_owned()).collect();
-    let items = document.pointer(list).and_then(Value::as_array).into_iter().flatten();
-    std::iter::once(head).chain(items.map(|item| columns.iter().map(|(_, at)| cell(item, at)).collect())).collect()
-}
-
 /// Runs `ringfort members`.
 pub async fn members(client: &Client, arguments: &MembersArguments, as_json: bool) -> Done {
     if let Some(MembersOrder::Find { addresses }) = &arguments.order {
         return find(client, addresses, as_json).await;
     }
-    let mut all = client.ask(Method::GET, "/v1/members").await?;
-    if as_json {
-        output::json(&all);
-        return Ok(());
-    }
-    let unreached = mark_unreached(&mut all);
-    let machines = all.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten();
-    for machine in machines {
-        if let Some(Value::String(state)) = machine.get_mut("state") {
-            *state = state_for_people(state).to_owned();
-        }
-        let Some(figures) = machine.get_mut("figures") else { continue };
-        for name in ["disk_free", "stored"] {
-            if let Some(bytes) = figures.get(name).and_then(Value::as_u64) {
-                figures[name] = units::size(bytes).into();
-            }
-        }
-    }
-    output::table(&rows(
-        &all,
-        "/members",
-        &[
-            ("ID", "/id"),
-            ("NAME", "/name"),
-            ("ZONE", "/zone"),
-            ("WEIGHT", "/weight"),
-            ("STATE", "/state"),
-            ("PART", "/part"),
-            ("SERVING", "/serving"),
-            ("VOTER", "/voter"),
-            ("LOAD %", "/figures/load"),
-            ("REQUESTS/S", "/figures/requests_per_s"),
-            ("DISK FREE", "/figures/disk_free"),
-            ("STORED", "/figures/stored"),
-            ("RELEASE", "/release"),
-            ("SINCE", "/since"),
-            ("REASON", "/reason"),
-        ],
-    ));
+    output::answer(&client.ask(Method::GET, "/v1/members").await?, as_json, print_members)
+}
+
+fn print_members(Members { members }: Members) {
+    let is_local = |it: &MemberView| it.loopback_only && it.serving == "yes";
+    let unreached: Vec<String> = members.iter().filter(|it| is_local(it)).map(|it| it.name.clone()).collect();
+    let about = ["ID", "NAME", "ZONE", "WEIGHT", "STATE", "PART", "SERVING", "VOTER"];
+    let head = [&about[..], &["LOAD %", "REQUESTS/S", "DISK FREE", "STORED", "RELEASE", "SINCE", "REASON"]].concat();
+    print_fields(members, &head, |it| {
+        let serving = if is_local(&it) { "local".to_owned() } else { it.serving };
+        let state = state_for_people(&it.state).to_owned();
+        let (load, rate) = it.figures.as_ref().map(|it| (it.load, it.requests_per_s)).unzip();
+        let (free, stored) = it.figures.map(|it| (units::size(it.disk_free), units::size(it.stored))).unzip();
+        let MemberView { id, name, zone, weight, part, voter, release, since, reason, .. } = it;
+        (id, name, zone, weight, state, part, serving, voter, load, rate, free, stored, release, since, reason)
+    });
     if !unreached.is_empty() {
         output::note(format_args!(
             "local: listens on loopback only, so devices on other machines cannot reach {}; `--listen {EVERYWHERE}` changes \
@@ -210,32 +178,15 @@ pub async fn members(client: &Client, arguments: &MembersArguments, as_json: boo
             unreached.join(", ")
         ));
     }
-    Ok(())
-}
-
-/// Says `local` of nodes that serve only devices on their own machine; returns their names.
-fn mark_unreached(all: &mut Value) -> Vec<String> {
-    let members = all.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten();
-    let is_local = |member: &&mut Value| cell(member, "/loopback_only") == "yes" && cell(member, "/serving") == "yes";
-    let mark = |member: &mut Value| {
-        if let Some(serving) = member.get_mut("serving") {
-            *serving = "local".into();
-        }
-        cell(member, "/name")
-    };
-    members.filter(is_local).map(mark).collect()
 }
 
 async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
-    let found = client.tell(Method::POST, "/v1/members/find", &json!({ "addresses": addresses })).await?;
-    let nobody = |one: &&Value| one.pointer("/node").is_none_or(Value::is_null);
-    let missing = found.pointer("/addresses").and_then(Value::as_array).into_iter().flatten().filter(nobody).count();
-    if as_json {
-        output::json(&found);
-    } else {
-        let columns = [("ADDRESS", "/address"), ("NODE", "/node"), ("NAME", "/name"), ("REASON", "/reason")];
-        output::table(&rows(&found, "/addresses", &columns));
-    }
+    let found =
+        client.tell(Method::POST, "/v1/members/find", &SearchDocument { addresses: addresses.to_vec() }).await?;
+    output::answer(&found, as_json, |Found { addresses }| {
+        print_fields(addresses, &["ADDRESS", "NODE", "NAME", "REASON"], |it| (it.address, it.node, it.name, it.reason));
+    })?;
+    let missing = read::<Found>(&found)?.addresses.iter().filter(|it| it.node.is_none()).count();
     if missing > 0 {
         let reason = format!("no node of this cluster was found at {missing} of {} addresses", addresses.len());
         return Err(Failure::new(Exit::Unavailable, reason));
@@ -251,67 +202,41 @@ pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> 
     if let Some(order) = &arguments.order {
         return order_ring(client, order).await;
     }
-    let ring = client.ask(Method::GET, "/v1/ring").await?;
-    if as_json {
-        output::json(&ring);
-        return Ok(());
-    }
-    let text = |at: &str| cell(&ring, at);
-    let row = |name: &str, value: String| vec![name.to_owned(), value];
-    let [settled, both, read_next] = ["settled", "both", "read_next"].map(|phase| text(&format!("/phases/{phase}")));
-    output::table(&[
-        row("layout", format!("version {}, owners decided in version {}", text("/version"), text("/planned"))),
-        row(
-            "partitions",
-            format!(
-                "{settled} settled, {both} written to old and new owners, {read_next} read from the new ones as well"
-            ),
-        ),
-        row("buckets that always read the newest value", health(&ring, "strict")),
-        row("buckets that may read older values", health(&ring, "weak")),
-        row("copying", handoff(&ring)),
+    output::answer(&client.ask(Method::GET, "/v1/ring").await?, as_json, |ring| print_ring(ring, arguments.partitions))
+}
+
+fn print_ring(ring: RingView, with_partitions: bool) {
+    let Phases { settled, both, read_next } = ring.phases;
+    let moving = format!("{both} written to old and new owners, {read_next} read from the new ones as well");
+    print_pairs(&[
+        ("layout", format!("version {}, owners decided in version {}", ring.version, ring.planned)),
+        ("partitions", format!("{settled} settled, {moving}")),
+        ("buckets that always read the newest value", health(ring.strict)),
+        ("buckets that may read older values", health(ring.weak)),
+        ("copying", handoff(ring.handoff)),
     ]);
-    if ring.get("pause").is_some_and(|pause| !pause.is_null()) {
-        let until = text("/pause/until");
-        let reason = text("/pause/reason");
+    if let Some(PauseView { until, reason, .. }) = ring.pause {
         output::note(format_args!("copying is paused until {until}: {reason}; `ringfort ring resume` continues it"));
     }
-    let transfers = [
-        ("TO", "/to"),
-        ("NAME", "/name"),
-        ("UP", "/up"),
-        ("PARTITIONS LEFT", "/partitions"),
-        ("BYTES/S", "/bytes_per_s"),
-        ("SECONDS LEFT", "/eta_s"),
-    ];
-    if ring.get("transfers").and_then(Value::as_array).is_some_and(|all| !all.is_empty()) {
-        output::table(&rows(&ring, "/transfers", &transfers));
+    if !ring.transfers.is_empty() {
+        let head = ["TO", "NAME", "UP", "PARTITIONS LEFT", "BYTES/S", "SECONDS LEFT"];
+        print_fields(ring.transfers, &head, |it| (it.to, it.name, it.up, it.partitions, it.bytes_per_s, it.eta_s));
     }
-    let nodes = [("ID", "/id"), ("NAME", "/name"), ("ZONE", "/zone"), ("OWNS", "/owns"), ("COMES", "/comes")];
-    output::table(&rows(&ring, "/nodes", &[&nodes[..], &[("ADOPTED", "/adopted")]].concat()));
-    if arguments.partitions {
-        output::table(&rows(
-            &ring,
-            "/partitions",
-            &[
-                ("PARTITION", "/id"),
-                ("EPOCH", "/epoch"),
-                ("PHASE", "/phase"),
-                ("STANDS", "/strict"),
-                ("OWNERS", "/now/owners"),
-                ("SYNCED", "/now/synced"),
-                ("NEXT", "/next/owners"),
-                ("NEXT SYNCED", "/next/synced"),
-            ],
-        ));
+    let head = ["ID", "NAME", "ZONE", "OWNS", "COMES", "ADOPTED"];
+    print_fields(ring.nodes, &head, |it| (it.id, it.name, it.zone, it.owns, it.comes, it.adopted));
+    if with_partitions {
+        let head = ["PARTITION", "EPOCH", "PHASE", "STANDS", "OWNERS", "SYNCED", "NEXT", "NEXT SYNCED"];
+        print_fields(ring.partitions, &head, |it| {
+            let (next, next_synced) = it.next.map(|next| (next.owners, next.synced)).unzip();
+            (it.id, it.epoch, it.phase, it.strict, it.now.owners, it.now.synced, next, next_synced)
+        });
     }
-    Ok(())
 }
 
 async fn order_ring(client: &Client, order: &RingOrder) -> Done {
     match order {
         RingOrder::Pause { reason, lasts } => {
-            let document = json!({ "reason": reason, "for": lasts });
+            let document = PauseDocument { reason: reason.clone(), lasts: lasts.clone().into() };
             client.tell(Method::POST, "/v1/ring/pause", &document).await?;
             output::note(format_args!(
                 "copying is paused on all machines for {lasts}; `ringfort ring resume` continues it"
@@ -325,29 +250,17 @@ async fn order_ring(client: &Client, order: &RingOrder) -> Done {
     Ok(())
 }
 
-fn health(ring: &Value, of: &str) -> String {
-    let [whole, below, lost] = ["whole", "below", "lost"].map(|word| cell(ring, &format!("/{of}/{word}")));
-    match ring.get(of) {
-        Some(Value::Object(_)) => format!(
-            "{whole} partitions with all copies, {below} with fewer copies, {lost} with too \
-                                           few copies to work"
-        ),
-        Some(_) | None => "none".to_owned(),
-    }
+fn health(counts: Option<HealthCounts>) -> String {
+    let Some(HealthCounts { whole, below, lost }) = counts else { return "none".to_owned() };
+    format!("{whole} partitions with all copies, {below} with fewer copies, {lost} with too few copies to work")
 }
 
-fn handoff(ring: &Value) -> String {
-    let number = |at: &str| ring.pointer(at).and_then(Value::as_u64);
-    let node = cell(ring, "/handoff/node");
-    let came = number("/handoff/bytes").unwrap_or(0) >> 20;
-    match (number("/handoff/partitions").unwrap_or(0), number("/handoff/eta_s")) {
-        (0, _) => format!("machine {node} has all its data"),
-        (left, None) => format!("machine {node} waits for {left} partitions, {came} MiB were copied"),
-        (left, Some(eta)) => format!(
-            "machine {node} waits for {left} partitions, {came} MiB were copied, about {eta} s \
-                                      left"
-        ),
+fn handoff(HandoffView { node, partitions, bytes, eta_s }: HandoffView) -> String {
+    if partitions == 0 {
+        return format!("machine {node} has all its data");
     }
+    let left = text(eta_s.map(|eta| format!(", about {eta} s left")));
+    format!("machine {node} waits for {partitions} partitions, {} MiB were copied{left}", bytes >> 20)
 }
 
 /// Runs `ringfort where`.
@@ -355,34 +268,15 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
     let WhereArguments { bucket, key } = arguments;
     let path = format!("/v1/where/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()));
     let found = client.ask(Method::GET, &path).await?;
-    if as_json {
-        output::json(&found);
-        return Ok(());
-    }
-    let text = |at: &str| cell(&found, at);
-    output::line(format_args!(
-        "partition {} of hash {}, epoch {}, {}",
-        text("/partition"),
-        text("/hash"),
-        text("/epoch"),
-        text("/phase")
-    ));
-    output::table(&rows(
-        &found,
-        "/owners",
-        &[
-            ("NODE", "/node"),
-            ("NAME", "/name"),
-            ("LISTS", "/lists"),
-            ("SYNCED", "/synced"),
-            ("VALUES", "/holds/values"),
-            ("BYTES", "/holds/size"),
-            ("CONTEXT", "/holds/context"),
-            ("HINT WAITS", "/hint_pending"),
-            ("NO ANSWER", "/why"),
-        ],
-    ));
-    Ok(())
+    output::answer(&found, as_json, |KeyLocation { hash, partition, epoch, phase, owners }| {
+        output::line(format_args!("partition {} of hash {hash}, epoch {epoch}, {phase}", partition.0));
+        let head = ["NODE", "NAME", "LISTS", "SYNCED", "VALUES", "BYTES", "CONTEXT", "HINT WAITS", "NO ANSWER"];
+        print_fields(owners, &head, |it| {
+            let (values, size) = it.holds.as_ref().map(|held| (held.values, held.size)).unzip();
+            let context = it.holds.and_then(|held| held.context);
+            (it.node, it.name, it.lists, it.synced, values, size, context, it.hint_pending, it.why)
+        });
+    })
 }
 
 /// Runs `ringfort invite`.
@@ -394,74 +288,62 @@ pub async fn invite(client: &Client, arguments: &InviteArguments, as_json: bool)
     if arguments.if_missing && arguments.save.as_ref().is_some_and(is_saved) {
         return Ok(());
     }
-    let made = client.tell(Method::POST, "/v1/invites", &json!({ "ttl": arguments.ttl })).await?;
+    let document = InviteDocument { ttl: arguments.ttl.clone().into(), replaces: None, gone_for_good: false };
+    let made: Invitation = read(&client.tell(Method::POST, "/v1/invites", &document).await?)?;
     let Some(path) = &arguments.save else {
         show_invite(made, as_json);
         return Ok(());
     };
-    user_file::write_new_secret(path, cell(&made, "/token").as_bytes())
-        .map_err(|error| Failure::io(path.display(), &error))
+    user_file::write_new_secret(path, made.token.as_bytes()).map_err(|error| Failure::io(path.display(), &error))
 }
 
-/// A node of an earlier release leaves the line to whoever asks.
-fn show_invite(mut made: Value, as_json: bool) {
-    let command = format!("ringfort run --join {}", cell(&made, "/token"));
-    if let Value::Object(members) = &mut made {
-        members.entry("command").or_insert(command.into());
+fn show_invite(mut made: Invitation, as_json: bool) {
+    // Release 0.1.0 gives only the token.
+    if made.command.is_empty() {
+        made.command = format!("ringfort run --join {}", made.token);
     }
     if as_json {
-        output::json(&made);
-        return;
+        return output::json(&json!(made));
     }
-    output::line(cell(&made, "/command"));
+    output::line(&made.command);
     output::note(format_args!(
         "run this command on the new machine; it lets in one machine, until {}, and is shown once",
-        cell(&made, "/expires_at")
+        made.expires_at
     ));
-    if cell(&made, "/command").contains("ringfort install") {
+    if made.command.contains("ringfort install") {
         output::note("run it as root; it begins with `ringfort` for the Debian package, `./ringfort` for a download");
     }
-    if let Some(id) = made.get("id") {
+    if let Some(id) = made.id {
         output::note(format_args!("keep it as secret as an admin's password; `ringfort invite rm {id}` cancels it"));
     }
     output::note(format_args!(
         "firewall: the new machine must reach {} over TCP, and all of them must reach the new machine at TCP port 7400 (or \
          the port of its --peer-listen); if it is behind NAT, add --advertise ADDRESS",
-        cell(&made, "/seeds").replace(',', ", ")
+        made.seeds.join(", ")
     ));
-    if let Some(devices) = made.get("devices").and_then(Value::as_str) {
-        output::note(devices);
+    if !made.devices.is_empty() {
+        output::note(made.devices);
     }
-}
-
-/// The node that answers.
-async fn asked(client: &Client) -> Result<String, Failure> {
-    Ok(cell(&client.ask(Method::GET, "/v1/status").await?, "/node"))
 }
 
 fn path(node: &str, what: &str) -> String {
     format!("/v1/members/{}/{what}", escape(node.as_bytes()))
 }
 
-fn show_part(part: &Value, as_json: bool) {
-    if as_json {
-        output::json(part);
-        return;
-    }
-    let text = |at: &str| cell(part, at);
-    let state = match text("/part").as_str() {
-        "removed" => "is removed",
-        "leaving" => "leaves",
-        "joining" => "joins",
-        _ => "takes part",
+fn show_part(PartView { name, part, reason, plan, .. }: PartView) {
+    let state = match part {
+        MemberState::Removed => "is removed",
+        MemberState::Leaving => "leaves",
+        MemberState::Joining => "joins",
+        MemberState::Member => "takes part",
     };
-    output::note(format_args!("{} {state}: {}", text("/name"), text("/reason")));
-    if text("/part") == "leaving" {
+    output::note(format_args!("{name} {state}: {reason}"));
+    if part == MemberState::Leaving {
         output::note(
             "do not stop it until `ringfort members` no longer shows it: it may have the only copy of some data",
         );
     }
-    if let Some(plan) = part.get("plan").and_then(Value::as_u64) {
+    if let Some(plan) = plan {
         output::note(format_args!(
             "nothing is copied yet: check the plan with `ringfort plan show`, then start it with `ringfort plan commit \
              {plan}`"
@@ -470,10 +352,9 @@ fn show_part(part: &Value, as_json: bool) {
 }
 
 /// A node by its number or name, as `/v1/members` shows it.
-pub(crate) async fn find_member(client: &Client, node: &str) -> Result<Option<Value>, Failure> {
-    let all = client.ask(Method::GET, "/v1/members").await?;
-    let mut members = all.get("members").and_then(Value::as_array).into_iter().flatten();
-    Ok(members.find(|member| cell(member, "/id") == node || cell(member, "/name") == node).cloned())
+pub(crate) async fn find_member(client: &Client, node: &str) -> Result<Option<MemberView>, Failure> {
+    let Members { members } = client.get("/v1/members").await?;
+    Ok(members.into_iter().find(|member| member.id.to_string() == node || member.name == node))
 }
 
 /// Asks at a terminal whether this is the node that is meant.
@@ -481,7 +362,7 @@ async fn confirm(client: &Client, node: &str, becomes: &str) -> Done {
     if !prompt::can_ask() {
         return Ok(());
     }
-    let name = find_member(client, node).await?.map_or_else(|| node.to_owned(), |member| cell(&member, "/name"));
+    let name = find_member(client, node).await?.map_or_else(|| node.to_owned(), |member| member.name);
     prompt::confirm(&format!("{name} {becomes}."), &name)
 }
 
@@ -489,35 +370,24 @@ async fn confirm(client: &Client, node: &str, becomes: &str) -> Done {
 pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -> Done {
     let node = match &arguments.node {
         Some(node) => node.clone(),
-        None => asked(client).await?,
+        None => client.get::<Status>("/v1/status").await?.node.to_string(),
     };
     confirm(client, &node, "leaves for good when its data is copied").await?;
-    show_part(&client.ask(Method::POST, &path(&node, "leave")).await?, as_json);
-    Ok(())
+    output::answer(&client.ask(Method::POST, &path(&node, "leave")).await?, as_json, show_part)
 }
 
 /// Runs `ringfort remove`.
 pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool) -> Done {
     let RemoveArguments { node, gone_for_good, accept_loss } = arguments;
     confirm(client, node, "is removed for ever: if it comes back, the cluster refuses it").await?;
-    let document = with_word(json!({ "accept_loss": accept_loss }), *gone_for_good);
-    show_part(&client.tell(Method::POST, &path(node, "remove"), &document).await?, as_json);
-    Ok(())
-}
-
-/// Adds that a machine never comes back, where that was said: one of an earlier release does not know the word.
-fn with_word(mut document: Value, gone_for_good: bool) -> Value {
-    if let Some(members) = document.as_object_mut().filter(|_| gone_for_good) {
-        members.insert("gone_for_good".to_owned(), true.into());
-    }
-    document
+    let document = Removal { accept_loss: *accept_loss, gone_for_good: *gone_for_good };
+    output::answer(&client.tell(Method::POST, &path(node, "remove"), &document).await?, as_json, show_part)
 }
 
 /// The node that answers, where it owns nothing.
 async fn newcomer(client: &Client) -> Result<Option<String>, Failure> {
-    let status = client.ask(Method::GET, "/v1/status").await?;
-    let owns = status.get("partitions").and_then(Value::as_u64) != Some(0);
-    Ok((!owns).then(|| cell(&status, "/node")))
+    let status: Status = client.get("/v1/status").await?;
+    Ok((status.partitions == 0).then(|| status.node.to_string()))
 }
 
 /// Runs `ringfort replace`.
@@ -531,49 +401,37 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
         None => newcomer(client).await?,
     };
     let Some(new) = new else {
-        let document = with_word(json!({ "ttl": ttl, "replaces": old }), *gone_for_good);
-        let made = client.tell(Method::POST, "/v1/invites", &document).await?;
-        show_invite(made, as_json);
+        let document =
+            InviteDocument { ttl: ttl.clone().into(), replaces: Some(old.clone()), gone_for_good: *gone_for_good };
+        show_invite(read(&client.tell(Method::POST, "/v1/invites", &document).await?)?, as_json);
         if !as_json {
             output::note(format_args!("it takes the place of `{old}`, which leaves when its data is copied"));
         }
         return Ok(());
     };
-    let Some(by) = find_member(client, &new).await?.and_then(|member| member.get("id").cloned()) else {
+    let Some(by) = find_member(client, &new).await?.map(|member| member.id) else {
         return Err(Failure::new(Exit::NoInput, format!("there is no machine `{new}`; nothing was changed")));
     };
     confirm(client, old, &format!("goes for good when {new} has all that it had")).await?;
-    show_part(
-        &client.tell(Method::POST, &path(old, "replace"), &with_word(json!({ "by": by }), *gone_for_good)).await?,
-        as_json,
-    );
-    Ok(())
+    let document = ReplacementDocument { by, gone_for_good: *gone_for_good };
+    output::answer(&client.tell(Method::POST, &path(old, "replace"), &document).await?, as_json, show_part)
 }
 
 /// Runs `ringfort drain`.
 pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -> Done {
     let DrainArguments { node, reason, lasts } = arguments;
-    let document = json!({ "reason": reason, "for": lasts });
+    let document = DrainDocument { reason: reason.clone(), lasts: lasts.clone() };
     let part = client.tell(Method::POST, &path(node, "drain"), &document).await?;
-    if as_json {
-        output::json(&part);
-        return Ok(());
-    }
-    let name = cell(&part, "/name");
-    output::note(format_args!(
-        "{name} asks devices to use other machines: its /readyz says 503, and connections close after an answer; \
+    output::answer(&part, as_json, |PartView { name, .. }| {
+        output::note(format_args!(
+            "{name} asks devices to use other machines: its /readyz says 503, and connections close after an answer; \
          `ringfort undrain {name}` ends it",
-    ));
-    Ok(())
+        ));
+    })
 }
 
 /// Runs `ringfort undrain`.
 pub async fn undrain(client: &Client, arguments: &UndrainArguments, as_json: bool) -> Done {
     let part = client.ask(Method::POST, &path(&arguments.node, "undrain")).await?;
-    if as_json {
-        output::json(&part);
-        return Ok(());
-    }
-    output::note(format_args!("{} takes devices again", cell(&part, "/name")));
-    Ok(())
+    output::answer(&part, as_json, |PartView { name, .. }| output::note(format_args!("{name} takes devices again")))
 }

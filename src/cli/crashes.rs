@@ -4,11 +4,14 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, escape};
-use crate::cluster::{cell, rows};
+use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
+use crate::table::{print_fields, shown};
+use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
+use ringfort_diagnostics::crashes::view::{CrashView, CrashesView, SilentNode};
+use ringfort_proto::diagnostics::crash::Report;
 
 /// `ringfort crashes …`.
 #[derive(Subcommand, Debug)]
@@ -55,15 +58,7 @@ pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json:
     match command {
         None => list(client, &ListArguments::default(), as_json).await,
         Some(CrashesCommand::List(arguments)) => list(client, arguments, as_json).await,
-        Some(CrashesCommand::Show { id }) => {
-            let report = one(client, id).await?;
-            if as_json {
-                output::json(&report)
-            } else {
-                show(&report)
-            }
-            Ok(())
-        }
+        Some(CrashesCommand::Show { id }) => output::answer(&one(client, id).await?, as_json, show),
         Some(CrashesCommand::Export { id }) => {
             output::json(&one(client, id).await?);
             Ok(())
@@ -80,32 +75,18 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
         ("regex", &arguments.grep),
         ("text", &arguments.text),
     ];
-    let given = named.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes()))));
-    let query = given.collect::<Vec<_>>().join("&");
-    let path = if query.is_empty() { "/v1/crashes".to_owned() } else { format!("/v1/crashes?{query}") };
-    let crashes = client.ask(Method::GET, &path).await?;
-    if as_json {
-        output::json(&crashes);
-        return Ok(());
-    }
-    let columns = [
-        ("WHEN", "/at"),
-        ("NODE", "/name"),
-        ("KIND", "/kind"),
-        ("CAUSE", "/fingerprint"),
-        ("ID", "/id"),
-        ("REASON", "/reason"),
-    ];
-    output::table(&rows(&crashes, "/crashes", &columns));
-    for unheard in crashes.get("unheard").and_then(Value::as_array).into_iter().flatten() {
-        let node = cell(unheard, "/node");
-        let reason = cell(unheard, "/reason");
-        output::note(format_args!("node {node} did not tell all ({reason}); what only it keeps is missing"));
-    }
-    for damaged in crashes.get("damaged").and_then(Value::as_array).into_iter().flatten() {
-        output::note(format_args!("{damaged} on the node that was asked is damaged and not shown"));
-    }
-    Ok(())
+    let path = with_query("/v1/crashes", &named.map(|(name, value)| (name, value.as_deref())));
+    output::answer(&client.ask(Method::GET, &path).await?, as_json, |CrashesView { crashes, unheard, damaged }| {
+        print_fields(crashes, &["WHEN", "NODE", "KIND", "CAUSE", "ID", "REASON"], |CrashView { crash, .. }| {
+            (crash.at, crash.name, crash.kind, crash.fingerprint, crash.id, crash.reason)
+        });
+        for SilentNode { node, reason } in unheard {
+            output::note(format_args!("node {node} did not tell all ({reason}); what only it keeps is missing"));
+        }
+        for file in damaged {
+            output::note(format_args!("{file:?} on the node that was asked is damaged and not shown"));
+        }
+    })
 }
 
 async fn one(client: &Client, id: &str) -> Result<Value, Failure> {
@@ -115,31 +96,24 @@ async fn one(client: &Client, id: &str) -> Result<Value, Failure> {
     client.ask(Method::GET, &format!("/v1/crashes/{id}")).await
 }
 
-fn show(report: &Value) {
-    let text = |at: &str| cell(report, at);
-    output::line(format_args!("{} on node {} ({}): {}", text("/kind"), text("/node"), text("/name"), text("/reason")));
-    output::line(format_args!(
-        "{}, release {} ({}), cause {}",
-        text("/at"),
-        text("/release"),
-        text("/build"),
-        text("/fingerprint")
-    ));
-    output::line(format_args!("thread {}, task {}, had run {} ms", text("/thread"), text("/task"), text("/uptime_ms")));
+fn show(report: Report) {
+    let Report { kind, node, name, reason, at, release, build, fingerprint, thread, task, uptime_ms, .. } = report;
+    output::line(format_args!("{} on node {node} ({name}): {reason}", kind.name()));
+    output::line(format_args!("{at}, release {release} ({build}), cause {fingerprint}"));
+    output::line(format_args!("thread {}, task {}, had run {uptime_ms} ms", shown(thread), shown(task)));
     let parts = [
-        ("Backtrace, innermost first", "/backtrace"),
-        ("Threads", "/threads"),
-        ("Kernel", "/kernel"),
-        ("Members as it saw them", "/members"),
-        ("Last events", "/events"),
-        ("Last lines of its log", "/log"),
-        ("Cut", "/cut"),
+        ("Backtrace, innermost first", report.backtrace),
+        ("Threads", report.threads),
+        ("Kernel", report.kernel),
+        ("Members as it saw them", report.members),
+        ("Last events", report.events),
+        ("Last lines of its log", report.log),
+        ("Cut", report.cut),
     ];
-    for (name, at) in parts {
-        let lines: Vec<&Value> = report.pointer(at).and_then(Value::as_array).into_iter().flatten().collect();
+    for (name, lines) in parts {
         if !lines.is_empty() {
             output::line(format_args!("\n{name}"));
-            lines.iter().filter_map(|line| line.as_str()).for_each(|line| output::line(format_args!("  {line}")));
+            lines.iter().for_each(|line| output::line(format_args!("  {line}")));
         }
     }
 }

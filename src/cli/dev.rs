@@ -25,16 +25,24 @@ use tokio::signal::unix::SignalKind;
 
 use crate::client::{Client, Target, escape};
 use crate::dev::log::Log;
-use crate::output::{Done, Failure};
+use crate::output::{Done, Failure, read};
 use crate::transfer::ImportArguments;
 use crate::transfer::source::ImportFile;
 use crate::{Global, output, transfer};
+use ringfort_api::admin::{LinkDocument, LinkMade, TokenDocument, TokenMade, UserDocument};
+use ringfort_api::bucket::Buckets;
+use ringfort_api::cluster::{InviteDocument, Members};
+use ringfort_api::lists::ListPage;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{program, time};
+use ringfort_cluster::join::Invitation;
 use ringfort_config as config;
+use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::supervisor;
 use ringfort_net::client::full;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_store::data_dir;
 
 mod log;
@@ -333,9 +341,9 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
         let Some((first, rest)) = nodes.split_first_mut() else { return Ok(()) };
         let Some(node) = rest.get_mut(at - 1).filter(|node| node.child.is_none()) else { continue };
         let token = arguments.data.join(format!("n{}.join", node.number));
-        let invite = first.local().tell(Method::POST, "/v1/invites", &json!({ "ttl": "10m" })).await?;
-        let text = invite.get("token").and_then(Value::as_str).unwrap_or_default();
-        data_dir::write_whole(&token, text.as_bytes()).map_err(failed)?;
+        let request = InviteDocument { ttl: Some("10m".to_owned()), replaces: None, gone_for_good: false };
+        let invite: Invitation = read(&first.local().tell(Method::POST, "/v1/invites", &request).await?)?;
+        data_dir::write_whole(&token, invite.token.as_bytes()).map_err(failed)?;
         node.start(Some(&token), verbose).map_err(failed)?;
         serving(node).await?;
         node.remember().map_err(failed)?;
@@ -344,9 +352,8 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
     }
     settled(nodes).await?;
     if let [first, _, ..] = nodes {
-        let status = first.local().ask(Method::GET, "/v1/status").await?;
-        let may_be_lost = status.pointer("/survives/machines").and_then(Value::as_u64).unwrap_or(0);
-        text::together(nodes.len(), may_be_lost).iter().for_each(output::note);
+        let status: Status = first.local().get("/v1/status").await?;
+        text::together(nodes.len(), status.survives.machines.into()).iter().for_each(output::note);
     }
     Ok(())
 }
@@ -392,16 +399,11 @@ async fn settled(nodes: &[DevNode]) -> Done {
 
 async fn is_settled(node: &DevNode, count: usize) -> Result<bool, Failure> {
     let local = node.local();
-    let members = local.ask(Method::GET, "/v1/members").await?;
-    let up = members.get("members").and_then(Value::as_array).into_iter().flatten();
-    let up = up.filter(|member| member.get("state").is_some_and(|state| state == "up")).count();
-    let status = local.ask(Method::GET, "/v1/status").await?;
-    let number = |pointer: &str| status.pointer(pointer).and_then(Value::as_u64);
-    let owners = status.pointer("/ring/nodes").and_then(Value::as_array).map_or(0, Vec::len);
+    let up = local.get::<Members>("/v1/members").await?.members.iter().filter(|it| it.state == "up").count();
+    let Status { ring, .. } = local.get("/v1/status").await?;
     // A second node owns nothing until there is a third.
     let wanted = if count == 2 { 1 } else { count };
-    let at_rest = number("/ring/moving") == Some(0) && number("/ring/behind") == Some(0);
-    Ok(up >= count && owners >= wanted && at_rest)
+    Ok(up >= count && ring.nodes.len() >= wanted && ring.moving == 0 && ring.behind == 0)
 }
 
 /// The tokens of the last run. Its `dev.json` goes out of the way: who waits for the file must not find an old one. It
@@ -463,14 +465,14 @@ async fn prepare(
     let (admin_token, device_token) = match known {
         Some(tokens) => tokens,
         None => (
-            make_token(&local, "dev-admin", &["admin"]).await?,
-            make_token(&local, "dev-device", &["device:read", "device:write"]).await?,
+            make_token(&local, "dev-admin", &[Scope::Admin]).await?,
+            make_token(&local, "dev-device", &[Scope::DeviceRead, Scope::DeviceWrite]).await?,
         ),
     };
     for (import, file) in arguments.import.iter().zip(files) {
         let report = transfer::upload(&local, &ImportArguments { plain: verbose, ..import.clone() }, file).await;
         let named = |Failure { exit, message }| Failure::new(exit, format!("{}: {message}", import.file.display()));
-        let said = text::imported(import, &report.map_err(named)?);
+        let said = text::imported(import, &read(&report.map_err(named)?)?);
         output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);
     }
     let sign_in = sign_in_path(&local).await?;
@@ -489,12 +491,12 @@ async fn prepare(
 }
 
 async fn describe(node: &DevNode) -> Result<Value, Failure> {
-    let status = node.local().ask(Method::GET, "/v1/status").await?;
+    let status: Status = node.local().get("/v1/status").await?;
     Ok(json!({
-        "id": status.get("node"),
-        "name": status.get("name"),
+        "id": status.node,
+        "name": status.name,
         "pid": node.pid(),
-        "worker_pid": status.get("worker_pid"),
+        "worker_pid": status.worker_pid,
         // Whoever reads it may be somewhere else.
         "data": std::path::absolute(&node.data).map_err(|error| Failure::io(node.data.display(), &error))?,
         "url": node.url,
@@ -516,10 +518,9 @@ async fn wait_until_ready(local: &Client, pid: Option<u32>) -> Result<(), Failur
 /// Whether the node that answers is ready, and the one that we started: another one on the same data answers too.
 async fn ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
     local.send(Method::GET, "/readyz", &[], full("")).await?.bytes().await?;
-    let status = local.ask(Method::GET, "/v1/status").await?;
-    let worker = status.get("worker_pid").and_then(Value::as_i64).and_then(|worker| i32::try_from(worker).ok());
-    let alarms = status.get("alarms").and_then(Value::as_array).into_iter().flatten();
-    if alarms.filter_map(|alarm| alarm.get("code")).any(|code| code == "removed") {
+    let status: Status = local.get("/v1/status").await?;
+    let worker = i32::try_from(status.worker_pid).ok();
+    if status.alarms.iter().any(|alarm| alarm.code == Code::Removed.name()) {
         let what_to_do = "start fewer nodes (`--nodes`), or remove its directory, and a new one joins in its place";
         return Err(Failure::new(Exit::Denied, format!("it was removed from the cluster; {what_to_do}")));
     }
@@ -540,8 +541,8 @@ async fn is_valid(url: &str, token: &str) -> Result<bool, Failure> {
 }
 
 /// A token of this name, replacing one whose secret is lost.
-async fn make_token(local: &Client, name: &str, scopes: &[&str]) -> Result<String, Failure> {
-    let document = json!({ "name": name, "scopes": scopes });
+async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<String, Failure> {
+    let document = TokenDocument { name: name.to_owned(), scopes: scopes.to_vec(), only: Vec::new(), ttl: None };
     let made = match local.tell(Method::POST, "/v1/tokens", &document).await {
         Ok(made) => made,
         Err(_taken) => {
@@ -549,16 +550,15 @@ async fn make_token(local: &Client, name: &str, scopes: &[&str]) -> Result<Strin
             local.tell(Method::POST, "/v1/tokens", &document).await?
         }
     };
-    let token = made.get("token").and_then(Value::as_str);
-    token.map(str::to_owned).ok_or_else(|| Failure::new(Exit::Internal, "the node made no token"))
+    Ok(read::<TokenMade>(&made)?.token)
 }
 
 /// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not there.
 async fn sign_in_path(local: &Client) -> Result<String, Failure> {
-    let user = json!({ "scopes": ["admin"] });
+    let user = UserDocument { password: None, scopes: Some(vec![Scope::Admin]) };
     local.tell(Method::PUT, &format!("/v1/users/{DEV_USER}"), &user).await?;
-    let link = local.tell(Method::POST, "/v1/sign-in-links", &json!({ "user": DEV_USER, "ttl": "24h" })).await?;
-    Ok(link.get("path").and_then(Value::as_str).unwrap_or("/").to_owned())
+    let link = LinkDocument { user: DEV_USER.to_owned(), ttl: Some("24h".to_owned()) };
+    Ok(read::<LinkMade>(&local.tell(Method::POST, "/v1/sign-in-links", &link).await?)?.path)
 }
 
 /// Where to look, and a command that works when it is pasted.
@@ -588,13 +588,11 @@ async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
 /// A key to try, of what was imported if there is one.
 async fn some_key(local: &Client, imports: &[ImportArguments]) -> Option<(String, String)> {
     let mut buckets: Vec<String> = imports.iter().map(|import| import.bucket.clone()).collect();
-    let known = local.ask(Method::GET, "/v1/buckets").await.ok()?;
-    let known = known.get("buckets").and_then(Value::as_array).into_iter().flatten();
-    buckets.extend(known.filter_map(|bucket| Some(bucket.get("name")?.as_str()?.to_owned())));
+    buckets.extend(local.get::<Buckets>("/v1/buckets").await.ok()?.buckets.into_iter().map(|bucket| bucket.name));
     for bucket in buckets {
-        let page = local.ask(Method::GET, &format!("/v1/kv/{}?limit=1", escape(bucket.as_bytes()))).await.ok()?;
-        if let Some(key) = page.pointer("/keys/0/key").and_then(Value::as_str) {
-            return Some((bucket, key.to_owned()));
+        let page: ListPage = local.get(&format!("/v1/kv/{}?limit=1", escape(bucket.as_bytes()))).await.ok()?;
+        if let Some(key) = page.keys.into_iter().find_map(|row| row.key) {
+            return Some((bucket, key));
         }
     }
     None

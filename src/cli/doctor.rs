@@ -4,12 +4,13 @@ use std::io::BufRead;
 
 use clap::Args;
 use hyper::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::client::{Client, Target};
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
+use crate::table::shown;
 use ringfort_base::exit::Exit;
 use ringfort_diagnostics::doctor::offline::OfflineError;
 use ringfort_diagnostics::doctor::{Examination, Verdict, offline};
@@ -36,53 +37,22 @@ pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
         return accept_loss(&data).await;
     }
     match offline::examine(&data) {
-        Ok(examination) => {
-            report(&serde_json::to_value(&examination).unwrap_or_default(), as_json, examination.verdict())
-        }
+        Ok(examination) => report(&json!(examination), as_json),
         Err(OfflineError::InUse) => {
             let running = Client::new(Target::Socket(config.control_socket()), None);
-            let document = running.ask(Method::GET, "/v1/doctor").await?;
-            let verdict = worst(&document);
-            report(&document, as_json, verdict)
+            report(&running.ask(Method::GET, "/v1/doctor").await?, as_json)
         }
         Err(OfflineError::Failed(message)) => Err(Failure::new(Exit::Io, message)),
     }
 }
 
-fn worst(document: &Value) -> Verdict {
-    let has = |verdict: &str| {
-        let checks = document.get("checks").and_then(Value::as_array);
-        checks.into_iter().flatten().any(|check| check.get("verdict").and_then(Value::as_str) == Some(verdict))
-    };
-    if has("fail") {
-        Verdict::Fail
-    } else if has("warn") {
-        Verdict::Warn
-    } else {
-        Verdict::Ok
-    }
-}
-
-fn report(document: &Value, as_json: bool, verdict: Verdict) -> Done {
-    if as_json {
-        output::json(document);
-    } else {
-        let text = |value: &Value, name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-        let rows = |name: &str| document.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
-        let checks = rows("checks");
-        let row =
-            |check: &Value| vec![text(check, "verdict").to_uppercase(), text(check, "name"), text(check, "detail")];
-        output::table(&checks.iter().map(row).collect::<Vec<_>>());
-        for key in rows("damaged") {
-            output::line(format_args!(
-                "  corrupt: {}/{}: {}",
-                text(&key, "bucket"),
-                text(&key, "key"),
-                text(&key, "reason")
-            ));
-        }
-    }
-    match verdict {
+fn report(document: &Value, as_json: bool) -> Done {
+    output::answer(document, as_json, |Examination { checks, damaged }| {
+        let rows = checks.into_iter().map(|it| vec![shown(it.verdict).to_uppercase(), it.name, it.detail]);
+        output::table(&rows.collect::<Vec<_>>());
+        damaged.iter().for_each(|it| output::line(format_args!("  corrupt: {}/{}: {}", it.bucket, it.key, it.reason)));
+    })?;
+    match read::<Examination>(document)?.verdict() {
         Verdict::Ok => Ok(()),
         Verdict::Warn => Err(Failure::new(Exit::CheckWarned, "")),
         Verdict::Fail => Err(Failure::new(Exit::CheckFailed, "")),
@@ -99,8 +69,7 @@ async fn accept_loss(data: &std::path::Path) -> Done {
         output::note("nothing is lost; nothing was changed");
         return Ok(());
     }
-    let document = serde_json::to_value(&examination).unwrap_or_default();
-    let _shown = report(&document, false, examination.verdict());
+    let _shown = report(&json!(examination), false);
     output::note(format_args!("\nWhat is listed above is lost. To go on without it, type: {}", offline::CONFIRMATION));
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("standard input", &error))?;

@@ -8,11 +8,13 @@ use serde_json::Value;
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure};
-use crate::tasks::{print_table, text};
+use crate::table::{print_table, text};
 use crate::transfer::with_query;
 use crate::{output, secret};
+use ringfort_api::documents::{DocumentReceipt, Documents};
+use ringfort_api::routing::RouteTrial;
 use ringfort_base::{compressed, units};
-use ringfort_features::documents::view::{DocumentView, VersionView};
+use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView};
 use ringfort_net::client::full;
 use ringfort_proto::documents::routes;
 
@@ -151,7 +153,9 @@ fn path_of(name: &str) -> String {
 /// Runs `ringfort document`.
 pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
     match command {
-        DocumentCommand::Ls => show(&client.ask(Method::GET, "/v1/documents").await?, as_json, print_documents),
+        DocumentCommand::Ls => {
+            output::answer(&client.ask(Method::GET, "/v1/documents").await?, as_json, print_documents)
+        }
         DocumentCommand::Put { name, upload } => put(client, &path_of(name), upload, as_json).await,
         DocumentCommand::Get { name, which } => get(client, &path_of(name), which).await,
         DocumentCommand::Versions { name, page } => versions(client, &path_of(name), page, as_json).await,
@@ -190,22 +194,9 @@ pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Do
         RouteCommand::Cancel { number } => cancel(client, ROUTES, *number).await,
         RouteCommand::Try { path, at } => {
             let path = with_query("/v1/routes/try", &[("path", Some(path)), ("at", at.as_deref())]);
-            show(&client.ask(Method::GET, &path).await?, as_json, print_trial)
+            output::answer(&client.ask(Method::GET, &path).await?, as_json, print_trial)
         }
     }
-}
-
-fn show(answer: &Value, as_json: bool, print: fn(&Value) -> Done) -> Done {
-    if as_json {
-        output::json(answer);
-        return Ok(());
-    }
-    print(answer)
-}
-
-fn field(answer: &Value, at: &str) -> Option<String> {
-    let value = answer.pointer(at).filter(|value| !value.is_null())?;
-    Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
 }
 
 fn print_raw(bytes: &[u8]) -> Done {
@@ -233,20 +224,9 @@ async fn put(client: &Client, path: &str, upload: &Upload, as_json: bool) -> Don
     let receipt =
         change(client, Method::PUT, &path, &upload.terms, (upload.content_type.as_deref().unwrap_or(by_name), body))
             .await?;
-    show(&receipt, as_json, |receipt| {
-        output::line(format_args!(
-            "version {} holds from {}",
-            text(field(receipt, "/version")),
-            text(field(receipt, "/from"))
-        ));
-        receipt
-            .get("notes")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .for_each(output::note);
-        Ok(())
+    output::answer(&receipt, as_json, |DocumentReceipt { version, from, notes, .. }| {
+        output::line(format_args!("version {version} holds from {from}"));
+        notes.iter().for_each(output::note);
     })
 }
 
@@ -267,21 +247,13 @@ async fn get(client: &Client, path: &str, which: &Which) -> Done {
 
 async fn versions(client: &Client, path: &str, page: &Page, as_json: bool) -> Done {
     let path = with_query(&format!("{path}/versions"), &[("before", page.before.as_deref())]);
-    show(&client.ask(Method::GET, &path).await?, as_json, |answer| {
+    output::answer(&client.ask(Method::GET, &path).await?, as_json, |VersionsView { versions, next }| {
         let row = |it: VersionView| {
             let size = if it.removes { "removes it".to_owned() } else { units::size(it.bytes) };
             [it.version.to_string(), it.state, it.from, it.made, it.author, size]
         };
-        print_table(
-            answer.get("versions"),
-            ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"],
-            row,
-            "there are no such versions",
-        )?;
-        field(answer, "/next")
-            .into_iter()
-            .for_each(|next| output::note(format_args!("older versions: add --before {next}")));
-        Ok(())
+        print_table(versions, ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"], row, "there are no such versions");
+        next.inspect(|next| output::note(format_args!("older versions: add --before {next}")));
     })
 }
 
@@ -296,7 +268,7 @@ async fn cancel(client: &Client, path: &str, number: u64) -> Done {
     Ok(())
 }
 
-fn print_documents(answer: &Value) -> Done {
+fn print_documents(Documents { documents }: Documents) {
     let row = |it: DocumentView| {
         let current =
             it.current.as_ref().map(|it| if it.removes { "removed".to_owned() } else { it.version.to_string() });
@@ -305,21 +277,19 @@ fn print_documents(answer: &Value) -> Done {
         [it.name, text(current), text(it.current.map(|current| current.from)), staged.join(", ")]
     };
     print_table(
-        answer.get("documents"),
+        documents,
         ["NAME", "VERSION", "SINCE", "STAGED"],
         row,
         "there are no documents; `ringfort document put` makes one",
     )
 }
 
-fn print_trial(answer: &Value) -> Done {
-    let at = |pointer| text(field(answer, pointer));
-    let by = format!("by rule {} (`{}`) of version {}", at("/rule/number"), at("/rule/path"), at("/version"));
-    output::line(match (field(answer, "/location"), field(answer, "/bucket"), field(answer, "/version")) {
+fn print_trial(RouteTrial { version, rule, location, bucket, key, .. }: RouteTrial) {
+    let by = text(rule.map(|rule| format!("by rule {} (`{}`) of version {}", rule.number, rule.path, text(version))));
+    output::line(match (location, bucket, version) {
         (Some(location), ..) => format!("307 to {location}, {by}"),
-        (_, Some(bucket), _) => format!("key `{}` of bucket {bucket}, {by}", at("/key")),
+        (_, Some(bucket), _) => format!("key `{}` of bucket {bucket}, {by}", text(key)),
         (.., Some(version)) => format!("404: no rule of version {version} fits"),
         (.., None) => "404: no table is in force".to_owned(),
     });
-    Ok(())
 }

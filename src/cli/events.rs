@@ -1,13 +1,13 @@
 //! `ringfort events`: what happened in the cluster, as one node saw it.
 
 use clap::Args;
-use serde_json::Value;
 
 use crate::client::Client;
-use crate::cluster::cell;
 use crate::event_stream::EventStream;
 use crate::output;
-use crate::output::Done;
+use crate::output::{Done, read};
+use crate::table::shown;
+use ringfort_diagnostics::events::EventView;
 
 /// `ringfort events`.
 #[derive(Args, Debug)]
@@ -26,20 +26,14 @@ pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool)
     let mut stream = EventStream::open(client, path, "").await?;
     loop {
         match stream.next().await {
-            Ok(Some(event)) => show(&event.data, as_json),
+            Ok(Some(event)) if as_json => output::line(event.data),
+            Ok(Some(event)) if event.name == "missed" => output::note(shown(event.data.get("text"))),
+            Ok(Some(event)) => {
+                let EventView { at, kind, text, .. } = read(&event.data)?;
+                output::line(format_args!("{at}  {kind:<16}  {text}"));
+            }
             ended if !arguments.follow => return ended.map(drop),
             Ok(None) | Err(_) => stream.reopen(client, path).await?,
         }
-    }
-}
-
-fn show(event: &Value, as_json: bool) {
-    let text = |at: &str| cell(event, at);
-    if as_json {
-        output::line(event);
-    } else if event.get("id").is_none() {
-        output::note(text("/text"));
-    } else {
-        output::line(format_args!("{}  {:<16}  {}", text("/at"), text("/kind"), text("/text")));
     }
 }

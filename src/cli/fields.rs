@@ -110,6 +110,5 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
         vec![("content-type", if is_merge { "application/merge-patch+json" } else { "application/json" })];
     headers.extend(record.idempotency_key.as_deref().map(|id| ("idempotency-key", id)));
     let answer = client.send(Method::PATCH, &kv::path(&record.bucket, &record.key), &headers, full(patch)).await?;
-    kv::told(&answer.json().await?, "changed", as_json);
-    Ok(())
+    kv::told(&answer.json().await?, "changed", as_json)
 }

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure};
-use crate::tasks::{cell, print_table, read};
+use crate::table::{cell, print_table};
 use crate::{output, prompt, secret};
+use ringfort_api::fleets::{BlockedDevices, DeviceIds, Fleets};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::{size, time, units, user_file};
@@ -151,7 +152,7 @@ fn path(name: &str) -> String {
 /// # Errors
 /// Of the files, the node or the way to it.
 pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
-    let (answer, print): (_, fn(&Value) -> Done) = match command {
+    let fleet = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),
         FleetCommand::Token { devices, key, ttl } => return tokens(devices, key, *ttl, as_json),
         FleetCommand::Create { name, key, read, write, rate, volume } => {
@@ -162,17 +163,19 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
                 rate: *rate,
                 volume: *volume,
             };
-            let made = client()?.tell(Method::PUT, &path(name), &json!(document)).await?;
-            output::warnings(&made);
-            (made, print_fleet)
+            let made = client()?.tell(Method::PUT, &path(name), &document).await?;
+            output::warnings(&output::read::<FleetView>(&made)?.warnings);
+            made
         }
-        FleetCommand::Ls => (client()?.ask(Method::GET, "/v1/fleets").await?, print_fleets),
-        FleetCommand::Device { name, id } => (
-            client()?.ask(Method::GET, &format!("{}/devices/{}", path(name), escape(id.as_bytes()))).await?,
-            print_device,
-        ),
-        FleetCommand::Block(devices) => (block(&client()?, devices, "block").await?, print_fleet),
-        FleetCommand::Unblock(devices) => (block(&client()?, devices, "unblock").await?, print_fleet),
+        FleetCommand::Ls => {
+            return output::answer(&client()?.ask(Method::GET, "/v1/fleets").await?, as_json, print_fleets);
+        }
+        FleetCommand::Device { name, id } => {
+            let path = format!("{}/devices/{}", path(name), escape(id.as_bytes()));
+            return output::answer(&client()?.ask(Method::GET, &path).await?, as_json, print_device);
+        }
+        FleetCommand::Block(devices) => block(&client()?, devices, "block").await?,
+        FleetCommand::Unblock(devices) => block(&client()?, devices, "unblock").await?,
         FleetCommand::Blocked { name } => return print_blocked(&client()?, name, as_json).await,
         FleetCommand::Rm { name } => {
             prompt::confirm(
@@ -184,11 +187,7 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
             return Ok(());
         }
     };
-    if as_json {
-        output::json(&answer);
-        return Ok(());
-    }
-    print(&answer)
+    output::answer(&fleet, as_json, |fleet| print_fleets(Fleets { fleets: vec![fleet] }))
 }
 
 /// They are read here, so that a private key is not sent by mistake.
@@ -238,7 +237,7 @@ async fn block(client: &Client, devices: &Devices, verb: &str) -> Result<Value, 
     let ids = devices.read()?;
     let path = path(&devices.name);
     for (done, some) in (0..).step_by(IDS_PER_REQUEST).zip(ids.chunks(IDS_PER_REQUEST)) {
-        let told = client.tell(Method::POST, &format!("{path}/{verb}"), &json!({ "ids": some })).await;
+        let told = client.tell(Method::POST, &format!("{path}/{verb}"), &DeviceIds { ids: some.to_vec() }).await;
         told.inspect_err(|_| {
             if done > 0 {
                 output::note(format_args!("the first {done} ids are done; the same command continues"));
@@ -251,21 +250,17 @@ async fn block(client: &Client, devices: &Devices, verb: &str) -> Result<Value, 
 async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
     let mut after = Some(String::new());
     while let Some(last) = after {
-        let page =
-            client.ask(Method::GET, &format!("{}/blocked?after={}", path(name), escape(last.as_bytes()))).await?;
-        for id in read::<Vec<String>>(page.get("ids"))? {
+        let page: BlockedDevices =
+            client.get(&format!("{}/blocked?after={}", path(name), escape(last.as_bytes()))).await?;
+        for id in page.ids {
             output::line(if as_json { json!({ "id": id }).to_string() } else { id });
         }
-        after = read(page.get("next"))?;
+        after = page.next;
     }
     Ok(())
 }
 
-fn print_fleet(answer: &Value) -> Done {
-    print_fleets(&json!({ "fleets": [answer] }))
-}
-
-fn print_fleets(answer: &Value) -> Done {
+fn print_fleets(Fleets { fleets }: Fleets) {
     let row = |it: FleetView| {
         [
             it.name,
@@ -278,15 +273,14 @@ fn print_fleets(answer: &Value) -> Done {
         ]
     };
     print_table(
-        answer.get("fleets"),
+        fleets,
         ["NAME", "READ", "WRITE", "RATE", "KEYS", "BLOCKED", "VOLUME"],
         row,
         "there are no fleets; `ringfort fleet create` makes one",
     )
 }
 
-fn print_device(answer: &Value) -> Done {
-    let device: DeviceView = read(Some(answer))?;
+fn print_device(device: DeviceView) {
     output::line(format_args!(
         "{} of fleet {} is {}",
         device.id,
@@ -306,5 +300,4 @@ fn print_device(answer: &Value) -> Done {
             .chain(part.error.clone())
             .for_each(|line| output::line(format_args!("  {}", cell(&line))));
     }
-    Ok(())
 }

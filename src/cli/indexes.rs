@@ -7,11 +7,14 @@ use hyper::Method;
 use ringfort_base::exit::Exit;
 use ringfort_proto::control::schemas;
 use ringfort_proto::diagnostics::logline::text::one_line;
-use ringfort_proto::kv::index::Type;
-use serde_json::{Value, json};
+use ringfort_proto::kv::index::{Definition, Type};
+use serde_json::json;
 
 use crate::client::{Client, escape};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, Done, Failure, read};
+use crate::table::print_fields;
+use ringfort_api::indexes::Indexes;
+use ringfort_features::indexes::{IndexView, MachineView};
 
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
@@ -57,19 +60,9 @@ fn path(bucket: &str, name: Option<&str>) -> String {
     format!("/v1/buckets/{}/indexes{name}", escape(bucket.as_bytes()))
 }
 
-fn text(of: &Value, name: &str) -> String {
-    of.get(name)
-        .map(|value| value.as_str().map_or_else(|| value.to_string(), |text| one_line(text).to_string()))
-        .unwrap_or_default()
-}
-
-fn machines(index: &Value) -> impl Iterator<Item = &Value> {
-    index.get("machines").and_then(Value::as_array).into_iter().flatten()
-}
-
-fn error_of(index: &Value) -> Option<String> {
-    let failing = machines(index).find(|machine| machine["error"].is_string() && machine["percent"] != 100)?;
-    Some(format!("{}: {}", text(failing, "name"), text(failing, "error")))
+fn error_of(index: &IndexView) -> Option<String> {
+    let mut building = index.machines.iter().filter(|it| it.percent != Some(100));
+    building.find_map(|it| Some(format!("{}: {}", it.name, one_line(it.error.as_ref()?))))
 }
 
 /// # Errors
@@ -83,35 +76,33 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                 (false, true) => Type::Number,
                 (false, false) => Type::Text,
             };
-            let mut index = client.tell(Method::PUT, &path, &json!({ "field": field, "type": of_type })).await?;
-            output::warnings(&index);
+            let definition = Definition { field: field.clone(), of_type };
+            let mut index: IndexView = read(&client.tell(Method::PUT, &path, &definition).await?)?;
+            output::warnings(&index.warnings);
             let mut told = 0;
-            while !no_wait && text(&index, "state") != "ready" {
+            while !no_wait && index.state != "ready" {
                 if let Some(error) = error_of(&index) {
                     return Err(Failure::new(
                         Exit::CheckWarned,
                         format!("{error}; that machine keeps trying to build the index"),
                     ));
                 }
-                let tenths = index.get("percent").and_then(Value::as_u64).unwrap_or(0) / 10;
+                let tenths = index.percent / 10;
                 if tenths > std::mem::replace(&mut told, tenths) {
                     output::note(format_args!("building: {tenths}0 %"));
                 }
                 tokio::time::sleep(ASK_EVERY).await;
-                index = client.ask(Method::GET, &path).await?;
+                index = client.get(&path).await?;
             }
-            if as_json { output::json(&index) } else { table(&[index]) }
+            if as_json { output::json(&json!(index)) } else { table(&[index]) }
         }
-        IndexCommand::Ls { bucket } => {
-            let all = client.ask(Method::GET, &path(bucket, None)).await?;
-            match all.get("indexes").and_then(Value::as_array).map_or(&[][..], Vec::as_slice) {
-                all if as_json => output::json(&all.into()),
-                [] => output::note(format_args!(
-                    "bucket {bucket} has no index; `ringfort index create {bucket} FIELD` makes one"
-                )),
-                all => table(all),
-            }
-        }
+        IndexCommand::Ls { bucket } => match client.get::<Indexes>(&path(bucket, None)).await?.indexes.as_slice() {
+            all if as_json => output::json(&json!(all)),
+            [] => output::note(format_args!(
+                "bucket {bucket} has no index; `ringfort index create {bucket} FIELD` makes one"
+            )),
+            all => table(all),
+        },
         IndexCommand::Rm { bucket, name } => {
             client.ask(Method::DELETE, &path(bucket, Some(name))).await?;
             output::note(format_args!("index {name} is removed"));
@@ -120,17 +111,14 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
     Ok(())
 }
 
-fn table(indexes: &[Value]) {
-    let columns = ["name", "field", "type", "state"];
-    let machine = |machine: &Value| match machine["percent"].as_u64() {
-        Some(percent) => format!("{} {percent} %", text(machine, "name")),
-        None => format!("{} does not answer", text(machine, "name")),
+fn table(indexes: &[IndexView]) {
+    let machine = |MachineView { name, percent, .. }: &MachineView| match percent {
+        Some(percent) => format!("{name} {percent} %"),
+        None => format!("{name} does not answer"),
     };
-    let mut rows = vec![columns.iter().chain(&["machines"]).map(|column| column.to_uppercase()).collect()];
-    for index in indexes {
-        let progress = machines(index).map(machine).collect::<Vec<_>>().join(", ");
-        rows.push(columns.iter().map(|column| text(index, column)).chain([progress]).collect());
-    }
-    output::table(&rows);
+    print_fields(indexes.iter().collect(), &["NAME", "FIELD", "TYPE", "STATE", "MACHINES"], |it| {
+        let progress = it.machines.iter().map(machine).collect::<Vec<_>>().join(", ");
+        (&it.name, one_line(&it.definition.field).to_string(), it.definition.of_type, &it.state, progress)
+    });
     indexes.iter().filter_map(error_of).take(1).for_each(output::note);
 }

@@ -7,17 +7,19 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use clap::Args;
-use hyper::Method;
 use serde_json::Value;
 
 use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use crate::{Arguments, Global, connect, output};
+use ringfort_api::admin::Claim;
+use ringfort_api::config::Configuration;
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::program;
 use ringfort_config as config;
 use ringfort_config::Config;
+use ringfort_diagnostics::status::Status;
 
 mod data;
 mod package;
@@ -296,24 +298,19 @@ fn go_on_as_before(configured: Option<Vec<u8>>, said: &str) -> Failure {
 /// Where to go on: in a browser.
 async fn welcome(global: &Global) -> Done {
     let client = connect::connect(global, &RunArguments::default().load()?)?;
-    let status = client.ask(Method::GET, "/v1/status").await?;
-    let text = |document: &Value, at: &str| document.pointer(at).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let status: Status = client.get("/v1/status").await?;
     output::line("Ringfort runs on this machine, and starts with it.");
-    let claim = client.ask(Method::GET, "/v1/claim-code").await.unwrap_or_default();
-    let url = text(&claim, "/url");
-    if let Some(code) = claim.get("code").and_then(Value::as_str) {
-        let config = client.ask(Method::GET, "/v1/config").await.unwrap_or_default();
+    if let Ok(Claim { code: Some(code), url }) = client.get("/v1/claim-code").await {
+        let config: Configuration = client.get("/v1/config").await?;
         output::line(format_args!("\n1. Open {url} in a browser."));
         output::line(
             "   It warns once, as the certificate comes from this cluster itself. Its authority has the fingerprint",
         );
-        output::line(format_args!("   {}", text(&config, "/authority/fingerprint")));
+        output::line(format_args!("   {}", config.authority.fingerprint));
         output::line(format_args!("2. Type this claim code there, and make the first user: {code}"));
         output::line("3. The page shows how to add machines, or run `ringfort invite` here.");
     } else {
-        let addresses = status.pointer("/addresses").and_then(Value::as_array).into_iter().flatten();
-        let addresses: Vec<&str> = addresses.filter_map(Value::as_str).collect();
-        output::line(format_args!("Devices and browsers connect to {}", addresses.join(", ")));
+        output::line(format_args!("Devices and browsers connect to {}", status.addresses.join(", ")));
         output::line("`ringfort status` shows the cluster.");
     }
     Ok(())

@@ -4,8 +4,10 @@ use clap::Subcommand;
 use hyper::Method;
 
 use crate::client::Client;
+use crate::output;
 use crate::output::Done;
-use crate::{admin, output};
+use crate::table::print_fields;
+use ringfort_api::cluster::Invites;
 
 /// The subcommands of `ringfort invite`.
 #[derive(Subcommand, Debug)]
@@ -25,8 +27,10 @@ impl InviteCommand {
     pub(super) async fn run(&self, client: &Client, as_json: bool) -> Done {
         match self {
             Self::Ls => {
-                let all = client.ask(Method::GET, "/v1/invites").await?;
-                admin::list(&all, "invites", &["id", "by", "via", "made", "expires", "replaces"], as_json);
+                output::answer(&client.ask(Method::GET, "/v1/invites").await?, as_json, |Invites { invites }| {
+                    let head = ["ID", "BY", "VIA", "MADE", "EXPIRES", "REPLACES"];
+                    print_fields(invites, &head, |it| (it.id, it.by, it.via, it.made, it.expires, it.replaces));
+                })?
             }
             Self::Rm { id } => {
                 client.ask(Method::DELETE, &format!("/v1/invites/{id}")).await?;

@@ -12,7 +12,9 @@ use crate::fields::{self, FieldCommand};
 use crate::lists::{self, FindArguments, ListArguments};
 use crate::output;
 use crate::output::{Done, Failure};
+use ringfort_api::topics::Appended;
 use ringfort_base::exit::Exit;
+use ringfort_kv::requests::Receipt;
 use ringfort_net::client::full;
 
 /// `ringfort kv`.
@@ -115,12 +117,7 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             let value = given(value.as_deref())?;
             let headers = [("content-type", type_of(&value, content_type.as_deref()))];
             let receipt = client.send(Method::POST, &path, &headers, full(value)).await?.json().await?;
-            if as_json {
-                output::json(&receipt);
-            } else {
-                output::line(receipt.get("key").and_then(Value::as_str).unwrap_or_default());
-            }
-            Ok(())
+            output::answer(&receipt, as_json, |appended: Appended| output::line(appended.key))
         }
         KvCommand::Put { bucket, key, value, content_type, ttl, blind, if_match, if_absent } => {
             let value = given(value.as_deref())?;
@@ -131,14 +128,12 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             headers.extend(if_absent.then_some(("if-none-match", "*")));
             let path = format!("{}{ttl}", path(bucket, key));
             let receipt = client.send(Method::PUT, &path, &headers, full(value)).await?.json().await?;
-            told(&receipt, "stored", as_json);
-            Ok(())
+            told(&receipt, "stored", as_json)
         }
         KvCommand::Rm { bucket, key, if_match } => {
             let headers = Vec::from_iter(if_match.as_deref().map(|etag| ("if-match", etag)));
             let receipt = client.send(Method::DELETE, &path(bucket, key), &headers, full("")).await?.json().await?;
-            told(&receipt, "deleted", as_json);
-            Ok(())
+            told(&receipt, "deleted", as_json)
         }
         KvCommand::Ls(asked) => lists::ls(client, asked, as_json).await,
         KvCommand::Find(asked) => lists::find(client, asked, as_json).await,
@@ -178,18 +173,15 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     Ok(())
 }
 
-pub(crate) fn told(receipt: &Value, done: &str, as_json: bool) {
-    if as_json {
-        output::json(receipt);
-    } else {
-        let owners = receipt.get("acked_by").and_then(Value::as_array).into_iter().flatten();
-        let owners = owners.map(Value::to_string).collect::<Vec<_>>().join(", ");
-        let etag = receipt.get("etag").and_then(Value::as_str).map(|etag| format!("; ETag {etag}")).unwrap_or_default();
+pub(crate) fn told(receipt: &Value, done: &str, as_json: bool) -> Done {
+    output::answer(receipt, as_json, |Receipt { acked_by, etag, siblings, .. }| {
+        let owners = acked_by.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let etag = etag.map(|etag| format!("; ETag {etag}")).unwrap_or_default();
         output::note(format_args!("{done}; on the disk of machine {owners}{etag}"));
-        if let Some(count) = receipt.get("siblings") {
+        if let Some(count) = siblings {
             output::note(format_args!(
                 "this key has {count} values side by side now; the next plain write replaces them all"
             ));
         }
-    }
+    })
 }

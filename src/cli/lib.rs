@@ -52,6 +52,7 @@ pub mod sinks;
 pub mod site;
 pub mod sources;
 pub mod status;
+mod table;
 pub mod tasks;
 pub mod timeline;
 pub mod transfer;

@@ -4,11 +4,12 @@ use clap::Args;
 use hyper::Method;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_proto::diagnostics::logline::text::one_line;
-use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use crate::client::{Client, escape};
 use crate::output::{self, Done, Failure};
+use ringfort_api::batch::Reading;
+use ringfort_api::lists::{ListPage, ListRow};
 use ringfort_net::client::full;
 
 #[derive(Args, Debug)]
@@ -52,32 +53,14 @@ pub struct FindArguments {
     starts: Option<String>,
 }
 
-/// Rows stay as they came, so that numbers keep their digits.
-#[derive(Deserialize)]
-struct Page {
-    keys: Vec<Box<RawValue>>,
-    next: Option<String>,
-    next_b64: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Row {
-    key: String,
-    value: Option<Box<RawValue>>,
-    text: Option<String>,
-}
-
 fn print(row: &RawValue, with_value: bool, as_json: bool) {
     let flat = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
-    match serde_json::from_str::<Row>(row.get()).ok().filter(|_| !as_json) {
-        Some(Row { key, .. }) if !with_value => output::line(one_line(&key)),
-        Some(Row { key, value: Some(value), .. }) => {
-            output::line(format_args!("{}\t{}", one_line(&key), one_line(&flat(&value))))
-        }
-        Some(Row { key, text: Some(text), .. }) => {
-            output::line(format_args!("{}\t{}", one_line(&key), one_line(&text)))
-        }
-        Some(_) | None => output::line(flat(row)),
+    let key = serde_json::from_str(row.get()).ok().and_then(|it: ListRow| it.key).filter(|_| !as_json);
+    let value = serde_json::from_str(row.get()).ok().and_then(|it: Reading| it.value.as_deref().map(flat).or(it.text));
+    match (key, value) {
+        (Some(key), _) if !with_value => output::line(one_line(&key)),
+        (Some(key), Some(value)) => output::line(format_args!("{}\t{}", one_line(&key), one_line(&value))),
+        _ => output::line(flat(row)),
     }
 }
 
@@ -103,7 +86,8 @@ async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str
     while left > 0 {
         let path = format!("{path}&limit={}{after}", left.min(LIST_PAGE_MAX));
         let bytes = client.send(Method::GET, &path, &[], full("")).await?.bytes().await?;
-        let page: Page = serde_json::from_slice(&bytes).map_err(|error| Failure::io("the list", &error.into()))?;
+        let page: ListPage<&RawValue> =
+            serde_json::from_slice(&bytes).map_err(|error| Failure::io("the list", &error.into()))?;
         page.keys.iter().for_each(|row| print(row, *values, as_json));
         left = left.saturating_sub(page.keys.len());
         after = match (page.next, page.next_b64) {

@@ -7,7 +7,7 @@ use clap::Args;
 use hyper::body::Bytes;
 use hyper::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
-use ringfort_base::open_files;
+use ringfort_base::{codec, open_files, rng, time};
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
@@ -15,10 +15,11 @@ use crate::load::lanes::{Run, Work};
 use crate::load::plan::{Plan, Shape};
 use crate::load::tally::{Tally, Verdict, milliseconds};
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{Done, Failure, read};
+use ringfort_api::bucket::{BucketDocument, BucketView};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::VALUE_BYTES_MAX;
-use ringfort_base::{codec, rng, time};
+use ringfort_http::problem::ProblemDocument;
 use ringfort_net::client::full;
 
 mod fill;
@@ -224,7 +225,8 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let shown = client.send(Method::GET, &bucket_path, &[], full("")).await?;
     match shown.head.status {
         StatusCode::NOT_FOUND => {
-            client.tell(Method::PUT, &bucket_path, &json!({ "kind": "lww" })).await?;
+            let lww = BucketDocument { kind: Some("lww".to_owned()), ..BucketDocument::default() };
+            client.tell(Method::PUT, &bucket_path, &lww).await?;
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
         }
@@ -236,8 +238,7 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             while let Some(piece) = first.piece().await? {
                 body.extend_from_slice(&piece);
             }
-            let problem: Value = serde_json::from_slice(&body).unwrap_or_default();
-            if problem.get("code").and_then(Value::as_str) == Some("no_such_bucket") {
+            if serde_json::from_slice(&body).is_ok_and(|it: ProblemDocument| it.code == "no_such_bucket") {
                 let message = format!(
                     "there is no bucket {bucket}, and this token may not make one; nothing was changed. Make it as an \
                      owner with: ringfort bucket create {bucket} --kind lww"
@@ -247,8 +248,7 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             Ok(false)
         }
         _shown_or_refused => {
-            let definition = shown.json().await?;
-            if definition.get("kind").and_then(Value::as_str) != Some("lww") {
+            if read::<BucketView>(&shown.json().await?)?.kind != "lww" {
                 let message = format!(
                     "a load run needs a bucket of kind lww, which {bucket} is not; nothing was changed. Name another with \
                      --bucket; a missing one is created"

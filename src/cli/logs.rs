@@ -1,24 +1,19 @@
 //! `ringfort logs` and `ringfort log-level`: the log of all nodes from any of them, and what is logged for a time.
 
-use std::time::Duration;
-
 use clap::Args;
-use hyper::{Method, StatusCode};
-use serde_json::{Value, json};
+use hyper::Method;
+use serde_json::json;
 
-use crate::client::{Answer, Client, escape};
-use crate::cluster::cell;
+use crate::client::{Client, escape};
+use crate::event_stream::EventStream;
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{Done, Failure, read};
+use crate::table::shown;
+use ringfort_api::logs::{LevelChanged, LevelDocument, SilentEvent};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::LOG_PAGE_LINES;
-use ringfort_net::client::full;
-use ringfort_proto::diagnostics::logline::{Record, text};
-
-/// Before a stream that broke off is asked for again.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Bytes of one line: far above the longest.
-const LINE_BYTES_MAX: usize = 256 * 1024;
+use ringfort_diagnostics::logs::merged::{LineView, LogPage, SilentView};
+use ringfort_proto::diagnostics::logline::text;
 
 /// `ringfort logs`.
 #[derive(Args, Debug)]
@@ -85,114 +80,45 @@ pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> 
         named.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes())))),
     );
     let path = format!("/v1/logs?{}", query.join("&"));
-    let page = client.ask(Method::GET, &path).await?;
-    list(&page, "silent").for_each(tell_silent);
-    for line in list(&page, "lines") {
-        show(line, as_json);
-    }
-    if page.get("next").is_some_and(Value::is_string) && !arguments.follow {
+    let page: LogPage = client.get(&path).await?;
+    page.silent.iter().for_each(tell_silent);
+    page.lines.iter().for_each(|line| show(line, as_json));
+    if page.next.is_some() && !arguments.follow {
         output::note("there are more lines before these; ask with --until, or for more with --lines");
     }
-    if arguments.follow {
-        follow(client, &path, page.get("newest").and_then(Value::as_str).unwrap_or_default(), as_json).await
-    } else {
-        Ok(())
-    }
+    if arguments.follow { follow(client, &path, &page.newest.unwrap_or_default(), as_json).await } else { Ok(()) }
 }
 
-async fn follow(client: &Client, path: &str, newest: &str, as_json: bool) -> Done {
+async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done {
     let path = format!("{path}&follow=true");
-    let mut reader = Reader { as_json, last: newest.to_owned(), line: Vec::new() };
-    let mut answer = ask(client, &path, &reader.last).await?;
+    let mut stream = EventStream::open(client, &path, last).await?;
     loop {
-        // Where it breaks off it is asked for again.
-        let _broken = reader.read(answer).await;
-        answer = loop {
-            tokio::time::sleep(AGAIN_AFTER).await;
-            match ask(client, &path, &reader.last).await {
-                Ok(answer) => break answer,
-                Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io) => {}
-                Err(failure) => return Err(failure),
+        match stream.next().await {
+            Ok(Some(event)) if event.name == "silent" => {
+                read::<SilentEvent>(&event.data)?.silent.iter().for_each(tell_silent)
             }
-        };
+            Ok(Some(event)) => show(&read(&event.data)?, as_json),
+            Ok(None) | Err(_) => stream.reopen(client, &path).await?,
+        }
     }
-}
-
-async fn ask(client: &Client, path: &str, last: &str) -> Result<Answer, Failure> {
-    let headers = [("last-event-id", last)];
-    let headers = if last.is_empty() { &[][..] } else { &headers[..] };
-    let answer = client.send(Method::GET, path, headers, full("")).await?;
-    if answer.head.status == StatusCode::OK {
-        return Ok(answer);
-    }
-    let message = format!("the node answered {}", answer.head.status);
-    answer.bytes().await.and(Err(Failure::new(Exit::Internal, message)))
-}
-
-fn list<'v>(document: &'v Value, name: &str) -> impl Iterator<Item = &'v Value> {
-    document.get(name).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// A line for whoever looks: nothing in it steers the terminal.
-fn show(line: &Value, as_json: bool) {
-    if as_json {
-        return output::line(line);
-    }
-    if let Ok(record) = serde_json::from_value::<Record>(line.clone()) {
-        output::line(text::line(&record, &cell(line, "/name")));
-    }
+fn show(line: &LineView, as_json: bool) {
+    output::line(if as_json { json!(line).to_string() } else { text::line(&line.record, &line.name) });
 }
 
-fn tell_silent(silent: &Value) {
-    let name = text::one_line(&cell(silent, "/name"));
-    let reason = text::one_line(&cell(silent, "/reason"));
-    let from = match silent.get("from_box_on_name").and_then(Value::as_str) {
+fn tell_silent(silent: &SilentView) {
+    let name = text::one_line(&silent.name);
+    let reason = text::one_line(&silent.reason);
+    let from = match &silent.from_box_on_name {
         Some(on) => {
-            let until = cell(silent, "/box_until");
+            let until = shown(&silent.box_until);
             format!("its last lines, until {until}, come from the black box on {}", text::one_line(on))
         }
         None => "no other node has lines of it".to_owned(),
     };
     output::note(format_args!("{name} did not answer: {reason}; {from}"));
-}
-
-struct Reader {
-    as_json: bool,
-    last: String,
-    line: Vec<u8>,
-}
-
-impl Reader {
-    async fn read(&mut self, mut answer: Answer) -> Done {
-        self.line.clear();
-        while let Some(piece) = answer.piece().await? {
-            for byte in piece {
-                if byte == b'\n' {
-                    let line = std::mem::take(&mut self.line);
-                    self.take(&String::from_utf8_lossy(&line));
-                } else if self.line.len() < LINE_BYTES_MAX {
-                    self.line.push(byte);
-                } else {
-                    return Err(Failure::new(Exit::BadData, "the node's answer is no stream of lines"));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn take(&mut self, line: &str) {
-        if let Some(id) = line.strip_prefix("id: ") {
-            id.clone_into(&mut self.last);
-        }
-        let Some(data) = line.strip_prefix("data: ").and_then(|data| serde_json::from_str::<Value>(data).ok()) else {
-            return;
-        };
-        if data.get("silent").is_some() {
-            list(&data, "silent").for_each(tell_silent);
-        } else {
-            show(&data, self.as_json);
-        }
-    }
 }
 
 /// Runs `ringfort log-level`.
@@ -204,16 +130,16 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
         let message = "write it as TARGET=LEVEL, such as ringfort::store=debug; nothing was changed";
         return Err(Failure::new(Exit::Usage, message));
     };
-    let document = json!({ "target": target, "level": level, "for": arguments.lasts, "node": arguments.node });
+    let node = Some(json!(arguments.node));
+    let document = LevelDocument { target: target.into(), level: level.into(), lasts: arguments.lasts.clone(), node };
     let done = client.tell(Method::POST, "/v1/log-level", &document).await?;
     if as_json {
         output::json(&done);
     } else {
         output::line(format_args!("{target} is logged as {level} for {}", arguments.lasts));
     }
-    let refused: Vec<String> = list(&done, "refused")
-        .map(|refused| format!("node {}: {}", cell(refused, "/node"), cell(refused, "/reason")))
-        .collect();
+    let LevelChanged { refused, .. } = read(&done)?;
+    let refused: Vec<String> = refused.iter().map(|it| format!("node {}: {}", it.node, it.reason)).collect();
     if refused.is_empty() {
         return Ok(());
     }

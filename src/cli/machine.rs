@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure};
 use crate::{output, secret};
+use ringfort_api::cluster::Members;
+use ringfort_api::machine::CertificateDocument;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_cluster::restart;
+use ringfort_diagnostics::inside::Inside;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// A stop waits for open requests, and a start replays the journal.
@@ -44,8 +46,8 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
     let read = |path: &Path| {
         secret::read_whole(path, PEM_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
     };
-    let files =
-        json!({ "certificate": read(certificate)?, "key": key.as_deref().map(read).transpose()?.unwrap_or_default() });
+    let certificate = read(certificate)?;
+    let files = CertificateDocument { certificate, key: key.as_deref().map(read).transpose()?.unwrap_or_default() };
     let shown = client.tell(Method::PUT, "/v1/certificate", &files).await?;
     if as_json {
         output::json(&shown)
@@ -76,10 +78,9 @@ pub async fn restart(client: &Client, machine: &str) -> Done {
 }
 
 async fn is_back(client: &Client, path: &str, since_order: Duration) -> Option<bool> {
-    let inside = client.ask(Method::GET, &format!("{path}/inside")).await.ok()?;
-    let members = client.ask(Method::GET, "/v1/members").await.ok()?;
-    let member = members.get("members")?.as_array()?.iter().find(|member| member.get("id") == inside.get("node"))?;
-    let is_new = inside.pointer("/process/uptime_s")?.as_u64()? <= since_order.as_secs();
-    let is_drained = member.get("drain").is_some_and(Value::is_object);
-    Some(is_new && member["state"] == "up" && (member["serving"] == "yes" || is_drained))
+    let inside: Inside = client.get(&format!("{path}/inside")).await.ok()?;
+    let Members { members } = client.get("/v1/members").await.ok()?;
+    let member = members.iter().find(|member| member.id.0 == inside.node)?;
+    let is_new = inside.process.uptime_s <= since_order.as_secs();
+    Some(is_new && member.state == "up" && (member.serving == "yes" || member.drain.is_some()))
 }

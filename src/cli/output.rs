@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal, Write};
 
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use ringfort_base::exit::Exit;
@@ -43,6 +44,26 @@ pub fn json(document: &Value) {
     line(format_args!("{document:#}"));
 }
 
+/// Reads an answer as the type that the node wrote it from.
+pub fn read<T: DeserializeOwned>(answer: &Value) -> Result<T, Failure> {
+    T::deserialize(answer).map_err(|error| {
+        Failure::new(
+            Exit::BadData,
+            format!("the answer is not understood: {error}; use the command of the node's release"),
+        )
+    })
+}
+
+/// Prints an answer for people. With `--json` it stays as it came, including fields that only a newer node has.
+pub fn answer<T: DeserializeOwned>(answer: &Value, as_json: bool, print: impl FnOnce(T)) -> Done {
+    if as_json {
+        json(answer)
+    } else {
+        print(read(answer)?)
+    }
+    Ok(())
+}
+
 /// Bytes of the result: unchanged for a file or a pipe, with control characters escaped for a terminal.
 ///
 /// # Errors
@@ -73,9 +94,8 @@ pub fn error(text: impl std::fmt::Display) {
 }
 
 /// Prints the `warnings` of a node's answer.
-pub fn warnings(answer: &serde_json::Value) {
-    let all = answer.get("warnings").and_then(serde_json::Value::as_array).into_iter().flatten();
-    all.filter_map(serde_json::Value::as_str).for_each(|warning| note(format_args!("warning: {warning}")));
+pub fn warnings(all: &[String]) {
+    all.iter().for_each(|warning| note(format_args!("warning: {warning}")));
 }
 
 /// Whether a person sees standard error.

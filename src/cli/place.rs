@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::Client;
 use crate::output;
@@ -18,6 +18,7 @@ use ringfort_base::limits::JOIN_TOKEN_CHARS_MAX;
 use ringfort_base::{file, time};
 use ringfort_config::{Config, ConfigError, DEFAULT_FILE, Row, lenient};
 use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_runtime::settings::Reloaded;
 
 /// Options that say where a node is and how it runs.
 #[derive(Args, Debug, Clone, Default)]
@@ -188,29 +189,19 @@ fn check(config: &Config) -> Done {
 /// # Errors
 /// Of the node, which goes on as before then, or the way to it.
 pub async fn reload(client: &Client, as_json: bool) -> Done {
-    let done = client.ask(Method::POST, "/v1/config/reload").await?;
-    if as_json {
-        output::json(&done);
-        return Ok(());
-    }
-    let words = |name: &str| {
-        let list = done.get(name).and_then(Value::as_array).into_iter().flatten();
-        list.filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
-    };
-    let warnings = done.get("warnings").and_then(Value::as_array).into_iter().flatten();
-    warnings.filter_map(Value::as_str).for_each(output::note);
-    match words("changed") {
-        none if none.is_empty() => output::note("no value changed"),
-        changed => output::note(format_args!("changed: {changed}")),
-    }
-    if done.get("certificate_changed") == Some(&Value::Bool(true)) {
-        output::note("new connections are shown the new certificate");
-    }
-    match words("needs_restart") {
-        none if none.is_empty() => {}
-        waiting => output::note(format_args!("needs a restart: {waiting}")),
-    }
-    Ok(())
+    output::answer(&client.ask(Method::POST, "/v1/config/reload").await?, as_json, |done: Reloaded| {
+        done.warnings.iter().for_each(output::note);
+        match done.changed.as_slice() {
+            [] => output::note("no value changed"),
+            changed => output::note(format_args!("changed: {}", changed.join(", "))),
+        }
+        if done.certificate_changed {
+            output::note("new connections are shown the new certificate");
+        }
+        if !done.needs_restart.is_empty() {
+            output::note(format_args!("needs a restart: {}", done.needs_restart.join(", ")));
+        }
+    })
 }
 
 fn show(config: &Config, as_json: bool) {

@@ -2,12 +2,14 @@
 
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::cluster::{cell, rows};
 use crate::output;
 use crate::output::Done;
+use crate::table::{print_fields, print_pairs, shown};
+use ringfort_api::ring::{CommitDocument, Committed};
+use ringfort_cluster::plan::{Margins, PlansView};
+use ringfort_proto::control::members::LayoutCommit;
 
 /// `ringfort plan`.
 #[derive(Subcommand, Debug)]
@@ -31,8 +33,8 @@ pub enum PlanCommand {
 /// Runs `ringfort plan`.
 pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
     match command {
-        PlanCommand::Show => show(&client.ask(Method::GET, "/v1/plan").await?, as_json),
-        PlanCommand::Stage => show(&client.ask(Method::POST, "/v1/plan").await?, as_json),
+        PlanCommand::Show => output::answer(&client.ask(Method::GET, "/v1/plan").await?, as_json, show)?,
+        PlanCommand::Stage => output::answer(&client.ask(Method::POST, "/v1/plan").await?, as_json, show)?,
         PlanCommand::Commit { number, accept_loss } => commit(client, *number, *accept_loss, as_json).await?,
         PlanCommand::Clear => {
             client.ask(Method::DELETE, "/v1/plan").await?;
@@ -44,56 +46,31 @@ pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done
 
 /// Losses are accepted for those that the node names as removed, as it shows them now.
 async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) -> Done {
-    let removed = match accept_loss {
-        true => client.ask(Method::GET, "/v1/plan").await?.get("removed").cloned().unwrap_or_else(|| json!([])),
-        false => json!([]),
-    };
-    let document = json!({ "version": number, "accept_loss": removed });
-    let done = client.tell(Method::POST, "/v1/plan/commit", &document).await?;
-    if as_json {
-        output::json(&done);
-    } else {
-        output::note(format_args!("plan {number} has begun; `ringfort ring` shows how far it is"));
-    }
-    Ok(())
+    let removed = if accept_loss { client.get::<PlansView>("/v1/plan").await?.removed } else { Vec::new() };
+    let document = CommitDocument { version: number, accept_loss: removed.into_iter().collect() };
+    output::answer(&client.tell(Method::POST, "/v1/plan/commit", &document).await?, as_json, |done: Committed| {
+        output::note(format_args!("plan {} has begun; `ringfort ring` shows how far it is", done.committed));
+    })
 }
 
-fn show(plans: &Value, as_json: bool) {
-    if as_json {
-        output::json(plans);
-        return;
+fn show(PlansView { commit, removed, plan }: PlansView) {
+    if !removed.is_empty() {
+        output::note(format_args!("removed and still in some list: node {}", shown(removed).replace(',', ", node ")));
     }
-    let text = |at: &str| cell(plans, at);
-    if plans.get("removed").and_then(Value::as_array).is_some_and(|removed| !removed.is_empty()) {
-        output::note(format_args!("removed and still in some list: node {}", text("/removed").replace(',', ", node ")));
-    }
-    if plans.get("plan").is_none_or(Value::is_null) {
-        let commits = if text("/commit") == "auto" { "; plans commit themselves here" } else { "" };
-        output::note(format_args!("nothing is staged{commits}"));
-        return;
-    }
-    let moves = plans.pointer("/plan/moves").and_then(Value::as_array).map_or(0, Vec::len);
-    let may_be_lost = |when: &str| {
-        let [machines, zones] = ["machines", "zones"].map(|what| text(&format!("/plan/{when}/{what}")));
-        format!("{machines} machines, {zones} zones")
+    let Some(plan) = plan else {
+        let commits = if commit == LayoutCommit::Auto { "; plans commit themselves here" } else { "" };
+        return output::note(format_args!("nothing is staged{commits}"));
     };
-    let row = |name: &str, value: String| vec![name.to_owned(), value];
-    output::table(&[
-        row("plan", text("/plan/version")),
-        row("to be copied", format!("{moves} partitions")),
-        row("at least", format!("{} bytes, {} s", text("/plan/bytes"), text("/plan/seconds"))),
-        row("may be lost now", may_be_lost("before")),
-        row("may be lost meanwhile", may_be_lost("during")),
-        row("may be lost then", may_be_lost("after")),
+    let may_be_lost = |it: Margins| format!("{} machines, {} zones", shown(it.machines), shown(it.zones));
+    print_pairs(&[
+        ("plan", plan.version.to_string()),
+        ("to be copied", format!("{} partitions", plan.moves.len())),
+        ("at least", format!("{} bytes, {} s", shown(plan.bytes), shown(plan.seconds))),
+        ("may be lost now", may_be_lost(plan.before)),
+        ("may be lost meanwhile", may_be_lost(plan.during)),
+        ("may be lost then", may_be_lost(plan.after)),
     ]);
-    let columns = [
-        ("ID", "/id"),
-        ("NAME", "/name"),
-        ("NOW", "/before"),
-        ("THEN", "/after"),
-        ("GAINS", "/gains"),
-        ("LOSES", "/loses"),
-    ];
-    output::table(&rows(plans, "/plan/nodes", &columns));
-    output::note(format_args!("`ringfort plan commit {}` begins it", text("/plan/version")));
+    let head = ["ID", "NAME", "NOW", "THEN", "GAINS", "LOSES"];
+    print_fields(plan.nodes, &head, |it| (it.id, it.name, it.before, it.after, it.gains, it.loses));
+    output::note(format_args!("`ringfort plan commit {}` begins it", plan.version));
 }

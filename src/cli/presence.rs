@@ -2,14 +2,14 @@
 
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
 use crate::output;
-use crate::output::Done;
-use crate::tasks::{print_table, text};
+use crate::output::{Done, read};
+use crate::table::print_table;
 use crate::transfer::with_query;
-use ringfort_features::presence::view::Present;
+use ringfort_api::presence::PresenceReceipt;
+use ringfort_features::presence::view::{Listing, Present};
 use ringfort_net::client::full;
 
 #[derive(Subcommand, Debug)]
@@ -67,7 +67,7 @@ fn path_of(parts: &[&String]) -> String {
     parts.iter().fold("/v1/presence".to_owned(), |path, part| format!("{path}/{}", escape(part.as_bytes())))
 }
 
-fn print_ids(ids: Option<&Value>) -> Done {
+fn print_ids(ids: Vec<Present>) {
     let row = |it: Present| {
         let value = it.shown();
         [it.id, it.state, it.machines.join(", "), it.since, it.ttl, value]
@@ -95,17 +95,19 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         PresenceCommand::Rm { bucket, id } => (Method::DELETE, path_of(&[bucket, id]), None),
     };
     let answer = client.send(method, &path, &[], full(body.unwrap_or_default())).await?.json().await?;
-    let field = |name| answer.get(name).and_then(Value::as_str);
     match command {
         PresenceCommand::Rm { id, .. } => output::note(format_args!("{id} has departed")),
         _ if as_json => output::json(&answer),
         PresenceCommand::Ls { .. } => {
-            print_ids(answer.get("ids"))?;
-            field("next").inspect(|next| output::note(format_args!("more ids: add --after {next}")));
+            let Listing { ids, next, .. } = read(&answer)?;
+            print_ids(ids);
+            next.inspect(|next| output::note(format_args!("more ids: add --after {next}")));
         }
-        PresenceCommand::Count { .. } => output::line(text(answer.get("count"))),
-        PresenceCommand::Show { .. } => print_ids(Some(&json!([answer])))?,
-        PresenceCommand::Put { id, .. } => output::note(format_args!("{id} is present for {}", text(field("ttl")))),
+        PresenceCommand::Count { .. } => output::line(read::<Listing>(&answer)?.count),
+        PresenceCommand::Show { .. } => print_ids(vec![read(&answer)?]),
+        PresenceCommand::Put { id, .. } => {
+            output::note(format_args!("{id} is present for {}", read::<PresenceReceipt>(&answer)?.ttl))
+        }
     }
     Ok(())
 }

@@ -2,13 +2,14 @@
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::{Client, escape};
 use crate::output;
 use crate::output::{Done, Failure};
-use crate::tasks::{print_table, read, text};
+use crate::table::{print_table, text};
 use crate::transfer::with_query;
+use ringfort_api::register::{RefusedStates, RegisterIds};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_features::register::{IdView, RefusedView};
@@ -85,8 +86,7 @@ impl Kept {
         if let Some(kept) = &self.kept {
             return Ok(escape(kept.as_bytes()));
         }
-        let states = all_pages(client, &self.id.path("/refused"), &[], "refused").await?;
-        match read::<Vec<RefusedView>>(Some(&states))?.as_slice() {
+        match all_refused(client, &self.id.path("/refused")).await?.as_slice() {
             [only] => Ok(only.name.clone()),
             [] => Err(Failure::new(Exit::NoInput, "this id has no refused state; nothing was changed")),
             all => Err(Failure::new(
@@ -105,16 +105,12 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
     match command {
         RegisterCommand::Ls { name, prefix, by } => {
             let filter = [("prefix", prefix.as_deref()), ("by", by.as_deref())];
-            print(&all_pages(client, &path_of(&[name]), &filter, "ids").await?, "ids", as_json, print_ids)
+            let ids = all_ids(client, &path_of(&[name]), &filter).await?;
+            output::answer(&json!({ "ids": ids }), as_json, |all: RegisterIds| print_ids(all.ids))
         }
         RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
         RegisterCommand::Show { id, state: false } => {
-            let view = client.ask(Method::GET, &id.path("")).await?;
-            if as_json {
-                output::json(&view);
-                return Ok(());
-            }
-            print_ids(&json!([view]))
+            output::answer(&client.ask(Method::GET, &id.path("")).await?, as_json, |view| print_ids(vec![view]))
         }
         RegisterCommand::Refused { name, id: Some(id), kept: Some(kept) } => {
             print_state(client, &path_of(&[name, id, "refused", kept])).await
@@ -122,7 +118,7 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
         RegisterCommand::Refused { name, id, .. } => {
             let of_all = || format!("/v1/buckets/{}/refused", escape(name.as_bytes()));
             let path = id.as_ref().map_or_else(of_all, |id| path_of(&[name, id, "refused"]));
-            print(&all_pages(client, &path, &[], "refused").await?, "refused", as_json, print_refused)
+            output::answer(&json!({ "refused": all_refused(client, &path).await? }), as_json, print_refused)
         }
         RegisterCommand::Free(id) => change(client, Method::POST, id.path("/free"), "the id is free").await,
         RegisterCommand::Restore(kept) => {
@@ -136,21 +132,25 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
     }
 }
 
-/// The rows of a whole list. Single pages would mislead, because a filter can leave one empty.
-async fn all_pages(client: &Client, path: &str, filter: &[(&str, Option<&str>)], list: &str) -> Result<Value, Failure> {
-    let mut rows = Vec::new();
-    let mut page = Value::Null;
-    loop {
-        let field = |name| page.get(name).and_then(Value::as_str);
-        let path = with_query(path, &[filter, &[("after", field("next")), ("after_b64", field("next_b64"))]].concat());
-        page = client.ask(Method::GET, &path).await?;
-        if let Some(Value::Array(more)) = page.get_mut(list) {
-            rows.append(more);
-        }
-        if !["next", "next_b64"].iter().any(|name| page.get(name).is_some_and(Value::is_string)) {
-            return Ok(Value::Array(rows));
-        }
+async fn all_ids(client: &Client, path: &str, filter: &[(&str, Option<&str>)]) -> Result<Vec<IdView>, Failure> {
+    let mut all: RegisterIds = client.get(&with_query(path, filter)).await?;
+    while all.next.is_some() || all.next_b64.is_some() {
+        let after = [("after", all.next.as_deref()), ("after_b64", all.next_b64.as_deref())];
+        let page: RegisterIds = client.get(&with_query(path, &[filter, &after].concat())).await?;
+        all.ids.extend(page.ids);
+        all = RegisterIds { ids: all.ids, ..page };
     }
+    Ok(all.ids)
+}
+
+async fn all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Failure> {
+    let RefusedStates { mut refused, mut next } = client.get(path).await?;
+    while next.is_some() {
+        let page: RefusedStates = client.get(&with_query(path, &[("after", next.as_deref())])).await?;
+        refused.extend(page.refused);
+        next = page.next;
+    }
+    Ok(refused)
 }
 
 async fn change(client: &Client, method: Method, path: String, done: &str) -> Done {
@@ -164,28 +164,21 @@ async fn print_state(client: &Client, path: &str) -> Done {
     output::raw(&state).map_err(|error| Failure::io("standard output", &error))
 }
 
-fn print(rows: &Value, list: &str, as_json: bool, as_table: fn(&Value) -> Done) -> Done {
-    if as_json {
-        output::json(&json!({ list: rows }));
-        return Ok(());
-    }
-    as_table(rows)
-}
-
-fn shown(id: Option<String>, base64: Option<String>) -> String {
+fn id_text(id: Option<String>, base64: Option<String>) -> String {
     id.unwrap_or_else(|| format!("base64:{}", text(base64)))
 }
 
-fn print_ids(ids: &Value) -> Done {
+fn print_ids(ids: Vec<IdView>) {
     let row = |it: IdView| {
         let [holder, next] = [it.holder, it.next].map(|program| text(program.map(|it| it.name)));
-        [shown(it.id, it.id_b64), holder, text(it.since), it.fence.to_string(), next, text(it.size.map(units::size))]
+        [id_text(it.id, it.id_b64), holder, text(it.since), it.fence.to_string(), next, text(it.size.map(units::size))]
     };
-    print_table(Some(ids), ["ID", "HOLDER", "SINCE", "FENCE", "NEXT", "STATE"], row, "there are no such ids")
+    print_table(ids, ["ID", "HOLDER", "SINCE", "FENCE", "NEXT", "STATE"], row, "there are no such ids")
 }
 
-fn print_refused(states: &Value) -> Done {
-    let row =
-        |it: RefusedView| [shown(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, units::size(it.size)];
-    print_table(Some(states), ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"], row, "no refused state is kept")
+fn print_refused(states: RefusedStates) {
+    let row = |it: RefusedView| {
+        [id_text(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, units::size(it.size)]
+    };
+    print_table(states.refused, ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"], row, "no refused state is kept")
 }

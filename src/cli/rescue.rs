@@ -6,13 +6,14 @@ use hyper::{Method, StatusCode};
 use serde_json::Value;
 
 use crate::client::{Client, Target};
-use crate::cluster::cell;
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
+use crate::table::shown;
+use ringfort_api::rescue::RescueView;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
-use ringfort_diagnostics::rescue::look::DataLocation;
+use ringfort_diagnostics::rescue::look::{DataLocation, State, Well};
 use ringfort_net::client::full;
 use ringfort_store::data_dir;
 
@@ -37,19 +38,17 @@ pub struct RescueArguments {
 pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
     let config = arguments.place.load()?;
     let seen = look(&config).await?;
-    let state = cell(&seen, "/state");
+    let state = match read(&seen)? {
+        RescueView::Rescued(overview) => overview.state,
+        RescueView::Well(well) => well.state,
+    };
     if arguments.back {
-        return back(&arguments.place.load_to_write()?, &state).await;
+        return back(&arguments.place.load_to_write()?, state).await;
     }
-    if arguments.again {
-        return again(&config, &state, as_json, &seen).await;
+    if arguments.again && state != State::Well {
+        return again(&config, state).await;
     }
-    if as_json {
-        output::json(&seen);
-    } else {
-        show(&seen, &state);
-    }
-    Ok(())
+    output::answer(&seen, as_json, show)
 }
 
 /// Who answers at the socket says it; where nobody does, the files.
@@ -73,23 +72,15 @@ async fn look(config: &Config) -> Result<Value, Failure> {
     serde_json::to_value(seen).map_err(|error| Failure::new(Exit::Internal, error.to_string()))
 }
 
-async fn again(config: &Config, state: &str, as_json: bool, seen: &Value) -> Done {
+async fn again(config: &Config, state: State) -> Done {
     match state {
-        "rescue" => {
+        State::Rescue => {
             let client = Client::new(Target::Socket(config.control_socket()), None);
             client.ask(Method::POST, "/v1/rescue/again").await?;
             output::note("the node is tried again now; where it fails once more its rescue console is back at once");
             Ok(())
         }
-        "well" => {
-            if as_json {
-                output::json(seen);
-            } else {
-                show(seen, state);
-            }
-            Ok(())
-        }
-        _ => Err(Failure::new(
+        State::Well | State::Stopped => Err(Failure::new(
             Exit::Unavailable,
             "nothing of this node runs, so there is nobody to try it again; nothing was changed; start it, as with \
              `systemctl start ringfort`",
@@ -97,18 +88,18 @@ async fn again(config: &Config, state: &str, as_json: bool, seen: &Value) -> Don
     }
 }
 
-async fn back(config: &Config, state: &str) -> Done {
+async fn back(config: &Config, state: State) -> Done {
     let data = config.data();
     match state {
-        "rescue" => {
+        State::Rescue => {
             Client::new(Target::Socket(config.control_socket()), None).ask(Method::POST, "/v1/rescue/back").await?;
             output::note("this machine starts the previous release now");
         }
-        "well" => {
+        State::Well => {
             let instead = "this machine runs; nothing was changed; `ringfort update rollback` takes all machines back";
             return Err(Failure::new(Exit::BadData, instead));
         }
-        _ => {
+        State::Stopped => {
             data_dir::refuse_root(&data).map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
             let previous = DataLocation { data, reserve: 0 }.go_back();
             let previous = previous.map_err(|error| Failure::new(Exit::BadData, error.to_string()))?;
@@ -118,47 +109,30 @@ async fn back(config: &Config, state: &str) -> Done {
     Ok(())
 }
 
-fn show(seen: &Value, state: &str) {
-    let text = |at: &str| cell(seen, at);
-    match state {
-        "well" => {
-            output::line(format_args!("node {} ({}) runs; nothing has to be rescued", text("/node"), text("/name")));
-            return;
+fn show(seen: RescueView) {
+    let seen = match seen {
+        RescueView::Rescued(overview) => *overview,
+        RescueView::Well(Well { node, name, .. }) => {
+            return output::line(format_args!("node {node} ({name}) runs; nothing has to be rescued"));
         }
-        "rescue" => output::line(format_args!(
-            "RESCUE: node {} ({}) failed to start {} times in a row since {}; devices get no answer from it; the next try is \
-             at {}",
-            text("/node"),
-            text("/name"),
-            text("/ends"),
-            text("/since"),
-            text("/next_try")
-        )),
-        _ => output::line(format_args!(
-            "nothing of node {} ({}) answers: it is stopped, or between two starts; this is from its files",
-            text("/node"),
-            text("/name")
-        )),
-    }
-    if seen.pointer("/last").is_some_and(Value::is_object) {
-        output::line(format_args!(
-            "last end: {} at {}: {}",
-            text("/last/kind"),
-            text("/last/at"),
-            text("/last/reason")
-        ));
-    }
-    output::line(text("/means"));
-    let rows = |at: &str| seen.pointer(at).and_then(Value::as_array).cloned().unwrap_or_default();
-    section("How to go on", rows("/steps").iter().map(|step| join(&cell(step, "/words"), &cell(step, "/command"))));
-    let check =
-        |check: &Value| format!("{:<5} {}: {}", cell(check, "/verdict"), cell(check, "/name"), cell(check, "/detail"));
-    section("Disk", rows("/checks").iter().map(check));
-    let crash = |crash: &Value| {
-        format!("{} {} {}: {}", cell(crash, "/at"), cell(crash, "/kind"), cell(crash, "/id"), cell(crash, "/reason"))
     };
-    section("Crash reports, the newest first", rows("/crashes").iter().map(crash));
-    section("What it said last", rows("/log").iter().filter_map(|line| line.as_str().map(str::to_owned)));
+    let who = format!("node {} ({})", shown(seen.node), seen.name);
+    output::line(if seen.state == State::Rescue {
+        let failed = format!("failed to start {} times in a row since {}", seen.ends, shown(seen.since));
+        format!("RESCUE: {who} {failed}; devices get no answer from it; the next try is at {}", shown(seen.next_try))
+    } else {
+        format!("nothing of {who} answers: it is stopped, or between two starts; this is from its files")
+    });
+    if let Some(last) = seen.last {
+        output::line(format_args!("last end: {} at {}: {}", last.kind.name(), last.at, last.reason));
+    }
+    output::line(seen.means);
+    section("How to go on", seen.steps.iter().map(|step| join(&step.words, &step.command)));
+    section("Disk", seen.checks.iter().map(|it| format!("{:<5} {}: {}", shown(it.verdict), it.name, it.detail)));
+    let crashes =
+        seen.crashes.iter().map(|it| format!("{} {} {}: {}", it.at, it.kind.name(), it.id.as_str(), it.reason));
+    section("Crash reports, the newest first", crashes);
+    section("What it said last", seen.log.into_iter());
 }
 
 fn join(words: &str, command: &str) -> String {

@@ -4,18 +4,18 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use hyper::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
-use crate::output::{Done, Failure};
-use crate::{output, prompt, secret, tasks};
+use crate::output::{Done, Failure, read};
+use crate::table::{cell, print_table};
+use crate::{output, prompt, secret};
+use ringfort_api::settings::{SettingChanged, SettingDocument, SettingsTest};
 use ringfort_base::exit::Exit;
 use ringfort_config::shared;
 use ringfort_diagnostics::trial::Trial;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
 use ringfort_runtime::settings::release_keys;
-use ringfort_runtime::settings::shared::Lock;
+use ringfort_runtime::settings::shared::{Lock, SettingView, SettingsView};
 
 #[derive(Subcommand, Debug)]
 pub enum SettingCommand {
@@ -50,29 +50,17 @@ pub enum SettingCommand {
     },
 }
 
-#[derive(Deserialize)]
-struct Setting {
-    key: String,
-    group: String,
-    value: Option<String>,
-    is_set: bool,
-    default: String,
-    locked: Vec<Lock>,
+fn in_short(setting: &SettingView) -> String {
+    match &setting.value {
+        Some(value) => shared::short(value),
+        None if setting.is_set => "(set, and never shown)".to_owned(),
+        None => setting.default.clone(),
+    }
 }
 
-impl Setting {
-    fn shown(&self) -> String {
-        match &self.value {
-            Some(value) => shared::short(value),
-            None if self.is_set => "(set, and never shown)".to_owned(),
-            None => self.default.clone(),
-        }
-    }
-
-    fn note_locks(&self) {
-        for Lock { machine, value, source } in &self.locked {
-            output::note(tasks::cell(&format!("{machine} keeps its own value, {value}, from {source}")));
-        }
+fn note_locks(setting: &SettingView) {
+    for Lock { machine, value, source } in &setting.locked {
+        output::note(cell(&format!("{machine} keeps its own value, {value}, from {source}")));
     }
 }
 
@@ -83,27 +71,29 @@ fn path(key: &str) -> String {
 /// # Errors
 /// Of the node or the way to it; a test fails on a machine.
 pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Done {
-    let (answer, print): (_, fn(&Value) -> Done) = match command {
+    match command {
         SettingCommand::Set { key, value, file } => {
-            let value = read_value(key, value.as_deref(), file.as_ref())?;
-            (client.tell(Method::PUT, &path(key), &json!({ "value": value })).await?, print_change)
+            let value = read_value(key, value.as_deref(), file.as_ref())?.into();
+            output::answer(
+                &client.tell(Method::PUT, &path(key), &SettingDocument { value }).await?,
+                as_json,
+                print_change,
+            )
         }
-        SettingCommand::Unset { key } => (client.ask(Method::DELETE, &path(key)).await?, print_change),
-        SettingCommand::Get { key } => (client.ask(Method::GET, &path(key)).await?, print_one),
-        SettingCommand::List => (client.ask(Method::GET, "/v1/settings").await?, print_all),
+        SettingCommand::Unset { key } => {
+            output::answer(&client.ask(Method::DELETE, &path(key)).await?, as_json, print_change)
+        }
+        SettingCommand::Get { key } => output::answer(&client.ask(Method::GET, &path(key)).await?, as_json, print_one),
+        SettingCommand::List => output::answer(&client.ask(Method::GET, "/v1/settings").await?, as_json, print_all),
         SettingCommand::Test { group } => {
-            (client.ask(Method::POST, &format!("{}/test", path(group))).await?, print_trials)
+            let test = client.ask(Method::POST, &format!("{}/test", path(group))).await?;
+            output::answer(&test, as_json, print_trials)?;
+            read::<SettingsTest>(&test)?
+                .ok
+                .then_some(())
+                .ok_or_else(|| Failure::new(Exit::CheckFailed, "the test failed"))
         }
-    };
-    if as_json {
-        output::json(&answer)
-    } else {
-        print(&answer)?
     }
-    if answer.get("ok") == Some(&Value::Bool(false)) {
-        return Err(Failure::new(Exit::CheckFailed, "the test failed"));
-    }
-    Ok(())
 }
 
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
@@ -134,41 +124,36 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
     if key == "update_keys" { release_keys::inline(&value).map_err(bad) } else { Ok(value) }
 }
 
-fn print_change(answer: &Value) -> Done {
-    let setting: Setting = tasks::read(answer.get("setting"))?;
+fn print_change(SettingChanged { setting, dropped_password }: SettingChanged) {
     output::note(format_args!(
         "{} is {}",
         setting.key,
         if setting.is_set { "set for the cluster" } else { "not set any more" }
     ));
-    setting.note_locks();
-    if answer.get("dropped_password") == Some(&Value::Bool(true)) {
+    note_locks(&setting);
+    if dropped_password {
         output::note(
             "the password was for the old relay and its authority, so it is removed; set it with `ringfort config set mail_password`",
         );
     }
-    Ok(())
 }
 
-fn print_one(answer: &Value) -> Done {
-    let setting: Setting = tasks::read(Some(answer))?;
-    output::line(setting.value.clone().unwrap_or_else(|| setting.shown()));
-    setting.note_locks();
-    Ok(())
+fn print_one(setting: SettingView) {
+    output::line(setting.value.clone().unwrap_or_else(|| in_short(&setting)));
+    note_locks(&setting);
 }
 
-fn print_all(answer: &Value) -> Done {
-    let row = |it: Setting| {
-        let value = it.shown();
+fn print_all(all: SettingsView) {
+    let row = |it: SettingView| {
+        let value = in_short(&it);
         let locked = it.locked.iter().map(|lock| lock.machine.as_str()).collect::<Vec<_>>().join(", ");
         [it.group, it.key, value, if it.is_set { "cluster" } else { "default" }.to_owned(), locked]
     };
-    tasks::print_table(answer.get("settings"), ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"], row, "")?;
-    crate::monitoring::note_unanswered(answer);
-    Ok(())
+    print_table(all.settings, ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"], row, "");
+    crate::monitoring::note_unanswered(&all.unanswered);
 }
 
-fn print_trials(answer: &Value) -> Done {
+fn print_trials(all: SettingsTest) {
     let row = |it: Trial| [it.machine, if it.ok { "ok" } else { "failed" }.to_owned(), it.text];
-    tasks::print_table(answer.get("machines"), ["MACHINE", "RESULT", "DETAILS"], row, "")
+    print_table(all.machines, ["MACHINE", "RESULT", "DETAILS"], row, "")
 }

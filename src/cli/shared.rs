@@ -3,31 +3,17 @@
 use hyper::Method;
 
 use crate::client::Client;
-use crate::cluster::{cell, rows};
 use crate::output;
 use crate::output::Done;
+use crate::table::{print_fields, shown};
+use ringfort_diagnostics::shared::SharedView;
 
 /// Runs `ringfort shared`.
 pub async fn shared(client: &Client, as_json: bool) -> Done {
-    let shared = client.ask(Method::GET, "/v1/shared").await?;
-    if as_json {
-        output::json(&shared);
-        return Ok(());
-    }
-    output::table(&rows(&shared, "/kinds", &[("KIND", "/kind"), ("PIECES", "/pieces"), ("ONE CHANGE TAKES", "/cost")]));
-    for kind in shared.get("kinds").and_then(serde_json::Value::as_array).into_iter().flatten() {
-        output::note(format_args!("{}: {}", cell(kind, "/kind"), cell(kind, "/now")));
-    }
-    output::table(&rows(
-        &shared,
-        "/pieces",
-        &[
-            ("PIECE", "/name"),
-            ("KIND", "/kind"),
-            ("ENTRIES", "/entries"),
-            ("BYTES", "/bytes"),
-            ("STOPS WITHOUT IT", "/stops"),
-        ],
-    ));
-    Ok(())
+    output::answer(&client.ask(Method::GET, "/v1/shared").await?, as_json, |SharedView { kinds, pieces, .. }| {
+        print_fields(kinds.clone(), &["KIND", "PIECES", "ONE CHANGE TAKES"], |it| (it.kind, it.pieces, it.cost));
+        kinds.iter().for_each(|it| output::note(format_args!("{}: {}", shown(it.kind), it.now)));
+        let head = ["PIECE", "KIND", "ENTRIES", "BYTES", "STOPS WITHOUT IT"];
+        print_fields(pieces, &head, |it| (it.name, it.kind, it.entries, it.bytes, it.stops));
+    })
 }

@@ -5,15 +5,19 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::client::{Client, escape};
-use crate::output::{Done, Failure};
-use crate::tasks::{cell, print_table, read, text};
+use crate::output::{Done, Failure, read};
+use crate::table::{print_pairs, print_table, text};
 use crate::{output, secret};
+use ringfort_api::sinks::{SinkPark, SinkParked, SinkParkedChoice, SinkResend, SinkWaiting, Sinks};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
-use ringfort_features::sinks::view::{Affected, SinkView};
+use ringfort_features::sinks::view::{Affected, ParkedView, SinkView};
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::log::sink::Document;
 
 mod balance;
 mod ids;
@@ -142,13 +146,17 @@ impl Named {
 }
 
 impl CreateArguments {
-    fn document(&self) -> Result<Value, Failure> {
+    fn document(&self) -> Result<Document, Failure> {
         self.secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
         let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
-        Ok(json!({
-            "buckets": self.bucket, "to": self.to, "single": self.single, "keep": self.keep, "behind": self.behind,
-            "secret": secret.as_ref().map(|secret| secret.reveal()),
-        }))
+        Ok(Document {
+            buckets: self.bucket.clone(),
+            to: self.to.clone(),
+            single: self.single,
+            keep: self.keep.clone(),
+            behind: self.behind.clone(),
+            secret: secret.map(|secret| Secret::new(secret.reveal().clone())),
+        })
     }
 }
 
@@ -158,7 +166,7 @@ impl CreateArguments {
 /// Of the node or the way to it; a balance that does not close.
 pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
     let answer = match command {
-        SinkCommand::Ls => client.ask(Method::GET, "/v1/sinks").await?,
+        SinkCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/sinks").await?, as_json, print_sinks),
         SinkCommand::Create(create) => client.tell(Method::PUT, &create.sink.path(""), &create.document()?).await?,
         SinkCommand::Show(sink) => client.ask(Method::GET, &sink.path("")).await?,
         SinkCommand::Pause(sink) => client.ask(Method::POST, &sink.path("/pause")).await?,
@@ -186,11 +194,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
             return Ok(());
         }
     };
-    if as_json {
-        output::json(&answer);
-        return Ok(());
-    }
-    if matches!(command, SinkCommand::Ls) { print_sinks(&answer) } else { print_sink(&answer) }
+    output::answer(&answer, as_json, print_sink)
 }
 
 fn events(count: u64) -> String {
@@ -201,7 +205,8 @@ fn events(count: u64) -> String {
 async fn order_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected, Failure> {
     let mut total = Affected::default();
     for ids in ids.chunks(IDS_PER_ORDER) {
-        let part: Affected = read(Some(&client.tell(Method::POST, path, &json!({ "ids": ids })).await?))?;
+        let ids = ids.iter().map(|id| (*id).to_owned()).collect();
+        let part: Affected = read(&client.tell(Method::POST, path, &SinkPark { ids }).await?)?;
         total = Affected { events: total.events + part.events, gone: total.gone + part.gone };
     }
     Ok(total)
@@ -230,8 +235,8 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
         let ids: Vec<&str> = file.ids()?.into_iter().collect();
         (order_ids(client, &sink.path("/resend"), &ids).await?, ids.len())
     } else {
-        let span = json!({ "from": from, "to": to });
-        (read(Some(&client.tell(Method::POST, &sink.path("/resend"), &span).await?))?, 0)
+        let span = SinkResend { from: from.clone(), to: to.clone(), ids: None };
+        (read(&client.tell(Method::POST, &sink.path("/resend"), &span).await?)?, 0)
     };
     report(affected, (named, "delivered"), "to send again", as_json)
 }
@@ -244,7 +249,7 @@ async fn settle(client: &Client, arguments: &ParkedArguments, (order, done): (&s
     let path = arguments.sink.path(&format!("/parked/{order}"));
     let ids = distinct(&arguments.id);
     let affected = if arguments.all {
-        read(Some(&client.tell(Method::POST, &path, &json!({ "all": true })).await?))?
+        read(&client.tell(Method::POST, &path, &SinkParkedChoice { ids: None, all: true }).await?)?
     } else {
         order_ids(client, &path, &ids).await?
     };
@@ -252,13 +257,18 @@ async fn settle(client: &Client, arguments: &ParkedArguments, (order, done): (&s
 }
 
 /// The first `limit` events of a list, which is `parked` or `waiting`.
-async fn listed(client: &Client, sink: &Named, list: &str, limit: usize) -> Result<Vec<Value>, Failure> {
+async fn listed<Page: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    limit: usize,
+    parts: fn(Page) -> (Vec<ParkedView>, Option<String>),
+) -> Result<Vec<ParkedView>, Failure> {
     let mut all = Vec::new();
     let mut after = String::new();
     while all.len() < limit {
-        let page = client.ask(Method::GET, &sink.path(&format!("/{list}{after}"))).await?;
-        all.extend(read::<Vec<Value>>(page.get(list))?);
-        let Some(next) = page.get("next").and_then(Value::as_str) else { break };
+        let (events, next) = parts(client.get(&format!("{path}{after}")).await?);
+        all.extend(events);
+        let Some(next) = next else { break };
         after = format!("?after={}", escape(next.as_bytes()));
     }
     all.truncate(limit);
@@ -266,26 +276,21 @@ async fn listed(client: &Client, sink: &Named, list: &str, limit: usize) -> Resu
 }
 
 async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> Done {
-    let all = listed(client, sink, "waiting", limit).await?;
-    if as_json {
-        output::json(&json!({ "waiting": all }));
-        return Ok(());
-    }
-    let row = |it: Value| ["id", "bucket", "key"].map(|field| text(it.get(field).and_then(Value::as_str)));
-    print_table(Some(&all.into()), ["ID", "BUCKET", "KEY"], row, "no event waits")
+    let all = listed(client, &sink.path("/waiting"), limit, |it: SinkWaiting| (it.waiting, it.next)).await?;
+    output::answer(&json!({ "waiting": all }), as_json, |SinkWaiting { waiting, .. }| {
+        print_table(waiting, ["ID", "BUCKET", "KEY"], |it| [it.id, it.bucket, it.key], "no event waits");
+    })
 }
 
 async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
-    let all = listed(client, sink, "parked", usize::MAX).await?;
-    if as_json {
-        output::json(&json!({ "parked": all }));
-        return Ok(());
-    }
-    let row = |it: Value| ["id", "bucket", "key", "why"].map(|field| text(it.get(field).and_then(Value::as_str)));
-    print_table(Some(&all.into()), ["ID", "BUCKET", "KEY", "WHY"], row, "no event is parked")
+    let all = listed(client, &sink.path("/parked"), usize::MAX, |it: SinkParked| (it.parked, it.next)).await?;
+    output::answer(&json!({ "parked": all }), as_json, |SinkParked { parked, .. }| {
+        let head = ["ID", "BUCKET", "KEY", "WHY"];
+        print_table(parked, head, |it| [it.id, it.bucket, it.key, it.why], "no event is parked");
+    })
 }
 
-fn print_sinks(answer: &Value) -> Done {
+fn print_sinks(Sinks { sinks }: Sinks) {
     let row = |it: SinkView| {
         let buckets = it.definition.buckets.join(",");
         let waiting = it.waiting.to_string();
@@ -293,14 +298,13 @@ fn print_sinks(answer: &Value) -> Done {
         [it.name, buckets, it.definition.to, it.state, waiting, parked, text(it.oldest), text(it.last_error)]
     };
     let head = ["NAME", "BUCKETS", "TO", "STATE", "WAITING", "PARKED", "OLDEST", "ERROR"];
-    print_table(answer.get("sinks"), head, row, "there are no sinks; `ringfort sink create` makes one")
+    print_table(sinks, head, row, "there are no sinks; `ringfort sink create` makes one")
 }
 
-fn print_sink(answer: &Value) -> Done {
-    let sink: SinkView = read(Some(answer))?;
-    let secret = answer.get("secret").and_then(Value::as_str);
+fn print_sink(sink: SinkView) {
+    let secret = sink.secret.as_deref();
     let left = |hours: u64| if hours < 48 { format!("{hours} hours") } else { format!("{} days", hours / 24) };
-    let mut lines = vec![
+    print_pairs(&[
         ("name", sink.name),
         ("buckets", sink.definition.buckets.join(", ")),
         ("to", sink.definition.to + if sink.definition.single { ", one event a request" } else { "" }),
@@ -316,11 +320,8 @@ fn print_sink(answer: &Value) -> Done {
         ("log", format!("{} of {}", units::size(sink.log_bytes), units::size(sink.log_bytes_max))),
         ("full in", text(sink.hours_left.map(left))),
         ("not counted", sink.silent.join(", ")),
-    ];
-    lines.retain(|(_, value)| !value.is_empty());
-    output::table(&lines.iter().map(|(name, value)| vec![(*name).to_owned(), cell(value)]).collect::<Vec<_>>());
+    ]);
     if secret.is_some() {
         output::note("give the secret to the receiver now: it is not shown again");
     }
-    Ok(())
 }

@@ -2,13 +2,13 @@
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::output::{self, Done, Failure};
-use crate::tasks::{read, text};
+use crate::client::{Client, choice};
+use crate::output::{self, Done, Failure, read};
+use crate::table::text;
 use ringfort_base::exit::Exit;
-use ringfort_features::site::view::{Backlog, Comparison, Invited, SiteView};
+use ringfort_features::site::view::{Backlog, Comparison, InviteRequest, Invited, LinkRequest, SiteView};
+use ringfort_proto::control::secret::Secret;
 
 const DIRECTIONS: [&str; 3] = ["both", "send", "receive"];
 
@@ -77,11 +77,23 @@ pub struct LinkArguments {
 pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done {
     let answer = match command {
         SiteCommand::Invite(InviteArguments { bucket, direction, address, ttl, behind }) => {
-            let asked = json!({ "buckets": bucket, "direction": direction, "addresses": address, "ttl": ttl, "behind": behind });
+            let asked = InviteRequest {
+                buckets: bucket.clone(),
+                direction: choice("--direction", direction)?,
+                addresses: address.clone(),
+                ttl: ttl.clone(),
+                behind: behind.clone(),
+            };
             client.tell(Method::POST, "/v1/site/invite", &asked).await?
         }
         SiteCommand::Link(LinkArguments { invite, bucket, direction, address, merge }) => {
-            let asked = json!({ "invite": invite, "buckets": bucket, "direction": direction, "addresses": address, "merge": merge });
+            let asked = LinkRequest {
+                invite: Secret::new(invite.clone()),
+                buckets: bucket.clone(),
+                direction: choice("--direction", direction)?,
+                addresses: address.clone(),
+                merge: *merge,
+            };
             client.tell(Method::POST, "/v1/site/link", &asked).await?
         }
         SiteCommand::Show => client.ask(Method::GET, "/v1/site").await?,
@@ -98,18 +110,18 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
     match command {
         _ if as_json => output::json(&answer),
         SiteCommand::Invite(_) => {
-            let Invited { line, expires } = read(Some(&answer))?;
+            let Invited { line, expires } = read(&answer)?;
             output::note(format_args!(
                 "Run this on the other cluster. It works once, until {expires}. Keep it secret."
             ));
             output::line(line);
         }
-        SiteCommand::Compare => print_comparison(read(Some(&answer))?),
+        SiteCommand::Compare => print_comparison(read(&answer)?),
         SiteCommand::Link(_) | SiteCommand::Show | SiteCommand::Copy | SiteCommand::Rm { .. } => {
-            print_site(read(Some(&answer))?)
+            print_site(read(&answer)?)
         }
     }
-    if answer.get("equal") == Some(&Value::Bool(false)) {
+    if matches!(command, SiteCommand::Compare) && !read::<Comparison>(&answer)?.equal {
         return Err(Failure::new(
             Exit::CheckFailed,
             "the sites differ; `ringfort site show` says whether changes still wait",

@@ -4,14 +4,16 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
-use serde_json::{Value, json};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, choice, escape};
 use crate::output::{Done, Failure};
-use crate::tasks::{cell, print_table, read, text};
+use crate::table::{print_pairs, print_table, shown, text};
 use crate::{output, secret};
+use ringfort_api::sources::{SourceApproval, Sources};
 use ringfort_base::exit::Exit;
 use ringfort_features::sources::view::{SourceRunView, SourceView};
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::sources::definition::{Document, Mode};
 use ringfort_proto::sources::state::Counts;
 
 #[derive(Subcommand, Debug)]
@@ -107,35 +109,45 @@ impl Named {
 }
 
 impl CreateArguments {
-    fn document(&self) -> Result<Value, Failure> {
+    fn document(&self) -> Result<Document, Failure> {
         self.secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
         let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
-        Ok(json!({
-            "from": self.from, "bucket": self.bucket, "key": self.key,
-            "every": self.every, "cron": self.cron, "zone": self.zone,
-            "mode": if self.mirror { "mirror" } else { "add" }, "max_removed": self.max_removed,
-            "secret": secret.as_ref().map(|secret| secret.reveal().as_str()).or(self.no_secret.then_some("")),
-            "format": self.format, "encoding": self.encoding, "separator": self.separator,
-            "sheet": self.sheet, "skip_lines": self.skip_lines,
-        }))
+        Ok(Document {
+            from: self.from.clone(),
+            bucket: self.bucket.clone(),
+            key: self.key.clone(),
+            every: self.every.clone(),
+            cron: self.cron.clone(),
+            zone: self.zone.clone(),
+            encoding: self.encoding.clone(),
+            separator: self.separator.clone(),
+            sheet: self.sheet.clone(),
+            mode: Some(if self.mirror { Mode::Mirror } else { Mode::Add }),
+            format: choice("--format", &self.format)?,
+            skip_lines: self.skip_lines,
+            max_removed: self.max_removed,
+            secret: secret.map(|secret| secret.reveal().clone()).or(self.no_secret.then(String::new)).map(Secret::new),
+        })
     }
 }
 
 /// Runs `ringfort source`.
 pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
     let answer = match command {
-        SourceCommand::Ls => client.ask(Method::GET, "/v1/sources").await?,
+        SourceCommand::Ls => {
+            return output::answer(&client.ask(Method::GET, "/v1/sources").await?, as_json, print_sources);
+        }
         SourceCommand::Create(create) => client.tell(Method::PUT, &create.source.path(""), &create.document()?).await?,
         SourceCommand::Show(source) => client.ask(Method::GET, &source.path("")).await?,
         SourceCommand::Run(source) => client.ask(Method::POST, &source.path("/run")).await?,
         SourceCommand::Pause(source) => client.ask(Method::POST, &source.path("/pause")).await?,
         SourceCommand::Resume(source) => client.ask(Method::POST, &source.path("/resume")).await?,
         SourceCommand::Approve { source, sha256 } => {
-            let view: SourceView = read(Some(&client.ask(Method::GET, &source.path("")).await?))?;
+            let view: SourceView = client.get(&source.path("")).await?;
             let none =
                 || Failure::new(Exit::BadData, format!("source {} holds no file back; nothing was changed", view.name));
             let sha256 = sha256.as_ref().or(view.held.as_ref()).ok_or_else(none)?;
-            client.tell(Method::POST, &source.path("/approve"), &json!({ "sha256": sha256 })).await?
+            client.tell(Method::POST, &source.path("/approve"), &SourceApproval { sha256: sha256.clone() }).await?
         }
         SourceCommand::Rm(source) => {
             client.ask(Method::DELETE, &source.path("")).await?;
@@ -143,14 +155,10 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
             return Ok(());
         }
     };
-    if as_json {
-        output::json(&answer);
-        return Ok(());
-    }
-    if matches!(command, SourceCommand::Ls) { print_sources(&answer) } else { print_source(&answer) }
+    output::answer(&answer, as_json, print_source)
 }
 
-fn print_sources(answer: &Value) -> Done {
+fn print_sources(Sources { sources }: Sources) {
     let row = |it: SourceView| {
         let last = it.runs.first();
         let mode = it.definition.mode.unwrap_or_default().name().to_owned();
@@ -166,22 +174,25 @@ fn print_sources(answer: &Value) -> Done {
         ]
     };
     let head = ["NAME", "BUCKET", "MODE", "SCHEDULE", "STATE", "LAST", "RESULT"];
-    print_table(answer.get("sources"), head, row, "there are no sources; `ringfort source create` makes one")
+    print_table(sources, head, row, "there are no sources; `ringfort source create` makes one")
 }
 
-fn print_source(answer: &Value) -> Done {
-    let source: SourceView = read(Some(answer))?;
-    let mut lines = vec![("name", source.name.clone())];
-    for field in
-        ["from", "bucket", "key", "mode", "max_removed", "format", "encoding", "separator", "sheet", "skip_lines"]
-    {
-        let applies = field != "max_removed" || answer.pointer("/definition/mode") == Some(&json!("mirror"));
-        let value = answer.pointer(&format!("/definition/{field}")).filter(|value| applies && !value.is_null());
-        lines.extend(value.map(|value| (field, value.as_str().map_or_else(|| value.to_string(), str::to_owned))));
-    }
+fn print_source(source: SourceView) {
+    let it = source.definition;
     let on = text(source.running_on.map(|node| format!(" on {node}")));
     let then = if source.paused && source.state != "paused" { ", then paused" } else { "" };
-    lines.extend([
+    print_pairs(&[
+        ("name", source.name.clone()),
+        ("from", it.from),
+        ("bucket", it.bucket),
+        ("key", text(it.key)),
+        ("mode", text(it.mode.map(shown))),
+        ("max_removed", text(it.max_removed.filter(|_| it.mode == Some(Mode::Mirror)))),
+        ("format", text(it.format.map(shown))),
+        ("encoding", text(it.encoding)),
+        ("separator", text(it.separator)),
+        ("sheet", text(it.sheet)),
+        ("skip_lines", text(it.skip_lines)),
         ("secret", text(source.has_secret.then_some("stored"))),
         ("schedule", source.schedule),
         ("state", format!("{}{on}{then}", source.state)),
@@ -189,8 +200,6 @@ fn print_source(answer: &Value) -> Done {
         ("failure", text(source.failure)),
         ("held", text(source.held.map(|hash| format!("{hash}; `ringfort source approve {}` accepts it", source.name)))),
     ]);
-    lines.retain(|(_, value)| !value.is_empty());
-    output::table(&lines.iter().map(|(name, value)| vec![(*name).to_owned(), cell(value)]).collect::<Vec<_>>());
     output::line("");
     let row = |it: SourceRunView| {
         let Counts { added, changed, removed, unchanged, rejected } = it.counts;
@@ -201,10 +210,5 @@ fn print_source(answer: &Value) -> Done {
         [it.tick, it.outcome, it.by, added, changed, removed, unchanged, rejected, took, remarks]
     };
     let head = ["TICK", "OUTCOME", "BY", "ADDED", "CHANGED", "REMOVED", "UNCHANGED", "REJECTED", "TOOK", "NOTE"];
-    print_table(
-        answer.get("runs"),
-        head,
-        row,
-        &format!("no run has ended yet; see `ringfort source show {}`", source.name),
-    )
+    print_table(source.runs, head, row, &format!("no run has ended yet; see `ringfort source show {}`", source.name))
 }

@@ -3,16 +3,23 @@
 use std::time::Duration;
 
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::{Client, Target};
 use crate::output;
-use crate::output::Done;
+use crate::output::{Done, read};
 use crate::place::RunArguments;
+use crate::table::shown;
+use ringfort_api::cluster::Members;
+use ringfort_api::rescue::RescueView;
+use ringfort_base::id::NodeId;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::units::lasting;
 use ringfort_base::{release, time, units};
-use ringfort_cluster::members::state_for_people;
+use ringfort_cluster::members::{MemberView, state_for_people};
+use ringfort_diagnostics::alarms::AllAlarms;
+use ringfort_diagnostics::status::Status;
+use ringfort_proto::diagnostics::alarm::AlarmDocument;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::logline::text;
 use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
@@ -27,123 +34,99 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         output::json(&status);
         return Ok(());
     }
-    let machines = client.ask(Method::GET, "/v1/members").await?;
-    // Where the others cannot be asked, what this one says is all there is.
-    let all = client.ask(Method::GET, "/v1/alarms").await.unwrap_or_default();
-    let told: Vec<&Value> = match list(&all, "/alarms").filter_map(|told| told.get("alarm")).collect::<Vec<_>>() {
-        told if told.is_empty() => list(&status, "/alarms").collect(),
-        told => told,
-    };
-    let name = |node: &Value| {
-        let mut all = list(&machines, "/members");
-        let found = all.find(|machine| machine.get("id") == Some(node)).map(|machine| word(machine, "/name"));
-        found.unwrap_or_else(|| format!("machine {node}"))
-    };
-    if told.is_empty() {
+    let status: Status = read(&status)?;
+    let Members { members } = client.get("/v1/members").await?;
+    // If the others cannot be asked, this machine's alarms are all that is known.
+    let all = client.ask(Method::GET, "/v1/alarms").await.ok().map(|all| read::<AllAlarms>(&all)).transpose()?;
+    let mut alarms: Vec<_> = all.iter().flat_map(|all| &all.alarms).map(|told| &told.alarm).collect();
+    if alarms.is_empty() {
+        alarms.extend(&status.alarms);
+    }
+    let name = |node| members.iter().find(|it| it.id == node).map_or(format!("machine {node}"), |it| it.name.clone());
+    if alarms.is_empty() {
         output::line("All is well.");
     }
-    let of_alarms: Vec<Value> = told.iter().filter_map(|alarm| alarm.get("node").cloned()).collect();
-    for alarm in told {
-        show_alarm(alarm, &name, verbose);
+    for alarm in alarms.iter().filter(|alarm| verbose || alarm.follows_from.is_none()) {
+        show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);
     }
-    for (node, why) in all.pointer("/unanswered").and_then(Value::as_object).into_iter().flatten() {
-        let node = node.parse::<u64>().map_or(Value::Null, Value::from);
-        if !of_alarms.contains(&node) {
-            output::line(format_args!("{} does not answer: {}.", name(&node), why.as_str().unwrap_or_default()));
+    for (node, why) in all.iter().flat_map(|all| &all.unanswered) {
+        if alarms.iter().all(|alarm| alarm.node != Some(*node)) {
+            output::line(format_args!("{} does not answer: {why}.", name(*node)));
         }
     }
     output::line("");
-    output::table(&table(&machines, status.get("node")));
+    output::table(&table(&members, NodeId(status.node)));
     output::line("");
     show_rest(&status);
     Ok(())
 }
 
 /// What follows from another one is in its sentence.
-fn show_alarm(alarm: &Value, name: &impl Fn(&Value) -> String, verbose: bool) {
-    if !verbose && !word(alarm, "/follows_from").is_empty() {
-        return;
-    }
-    let node = alarm.get("node").filter(|node| !node.is_null()).map(name);
-    let code = Code::named(&word(alarm, "/code"));
-    let summary = code.map_or_else(|| word(alarm, "/cause"), |code| code.summary(node.as_deref()));
-    let severity = word(alarm, "/severity").to_uppercase();
-    output::line(format_args!("{severity}: {summary}, for {}.", ago(alarm, "/since")));
+fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
+    let summary = Code::named(&alarm.code).map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
+    let severity = alarm.severity.name().to_uppercase();
+    output::line(format_args!("{severity}: {summary}, for {}.", ago(&alarm.since)));
     if verbose {
-        output::line(format_args!("  {}", text::with_names(&word(alarm, "/cause"))));
+        output::line(format_args!("  {}", text::with_names(&alarm.cause)));
     }
-    output::line(format_args!("  {}", text::with_names(&word(alarm, "/to_do"))));
+    output::line(format_args!("  {}", text::with_names(&alarm.to_do)));
 }
 
 /// `asked` is the machine that answers. It knows its own uptime, but of the others only when it noticed their state.
-fn table(machines: &Value, asked: Option<&Value>) -> Vec<Vec<String>> {
+fn table(machines: &[MemberView], asked: NodeId) -> Vec<Vec<String>> {
     let head = ["MACHINE", "STATE", "REQUESTS", "LOAD", "DISK FREE", "RELEASE"].map(str::to_owned).to_vec();
-    let row = |machine: &Value| {
-        let is_there = matches!(word(machine, "/state").as_str(), "up" | "suspect");
-        let figure = |at: &str| machine.pointer(at).and_then(Value::as_u64).filter(|_| is_there);
-        let dash = |figure: Option<String>| figure.unwrap_or_else(|| "-".to_owned());
-        let serving = match word(machine, "/serving").as_str() {
-            "yes" => String::new(),
-            _ if !is_there => String::new(),
-            other => format!(", {other}"),
-        };
-        let state = word(machine, "/state");
-        let age = ago(machine, "/since");
-        let lasts = if machine.get("id") == asked { format!("for {age}") } else { format!("(noticed {age} ago)") };
+    let row = |machine: &MemberView| {
+        let is_there = matches!(machine.state.as_str(), "up" | "suspect");
+        let figures = machine.figures.as_ref().filter(|_| is_there);
+        let serving =
+            if is_there && machine.serving != "yes" { format!(", {}", machine.serving) } else { String::new() };
+        let age = ago(&machine.since);
+        let lasts = if machine.id == asked { format!("for {age}") } else { format!("(noticed {age} ago)") };
         vec![
-            word(machine, "/name"),
-            format!("{} {lasts}{serving}", state_for_people(&state)),
-            dash(figure("/figures/requests_per_s").map(|rate| format!("{rate}/s"))),
-            dash(figure("/figures/load").map(|load| format!("{load} %"))),
-            dash(figure("/figures/disk_free").map(units::size)),
-            word(machine, "/release"),
+            machine.name.clone(),
+            format!("{} {lasts}{serving}", state_for_people(&machine.state)),
+            shown(figures.map(|it| format!("{}/s", it.requests_per_s))),
+            shown(figures.map(|it| format!("{} %", it.load))),
+            shown(figures.map(|it| units::size(it.disk_free))),
+            machine.release.clone(),
         ]
     };
-    std::iter::once(head).chain(list(machines, "/members").map(row)).collect()
+    std::iter::once(head).chain(machines.iter().map(row)).collect()
 }
 
-fn show_rest(status: &Value) {
-    let next = word(status, "/survives/next");
-    match status.pointer("/survives/machines").and_then(Value::as_u64) {
-        Some(1) => output::line("If any one machine fails, nothing is lost."),
-        Some(0) | None => output::line(format_args!(
+fn show_rest(status: &Status) {
+    match status.survives.machines {
+        1 => output::line("If any one machine fails, nothing is lost."),
+        0 => output::line(format_args!(
             "The cluster cannot do without any of its machines now. To change that: {}.",
-            text::with_names(&next)
+            text::with_names(&status.survives.next)
         )),
-        Some(more) => output::line(format_args!("If any {more} machines fail, nothing is lost.")),
+        more => output::line(format_args!("If any {more} machines fail, nothing is lost.")),
     }
-    let addresses: Vec<&str> = list(status, "/addresses").filter_map(Value::as_str).collect();
-    let buckets = match status.pointer("/buckets").and_then(Value::as_u64) {
-        Some(0) => "There is no bucket yet.".to_owned(),
-        Some(1) => "There is 1 bucket.".to_owned(),
-        count => format!("There are {} buckets.", count.unwrap_or(0)),
+    let buckets = match status.buckets {
+        0 => "There is no bucket yet.".to_owned(),
+        1 => "There is 1 bucket.".to_owned(),
+        count => format!("There are {count} buckets."),
     };
-    output::line(format_args!("{buckets} Devices and browsers connect to {}", addresses.join(", ")));
-    if status.get("loopback_only") == Some(&Value::Bool(true)) {
+    output::line(format_args!("{buckets} Devices and browsers connect to {}", status.addresses.join(", ")));
+    if status.loopback_only {
         output::line(format_args!(
             "Only programs on this machine reach it: `--listen {EVERYWHERE}` opens it to others."
         ));
     }
 }
 
-fn word(document: &Value, at: &str) -> String {
-    document.pointer(at).and_then(Value::as_str).unwrap_or_default().to_owned()
-}
-
-fn ago(document: &Value, at: &str) -> String {
-    let since_ms = time::parse_rfc3339(&word(document, at)).unwrap_or_default();
-    lasting(time::wall_ms().saturating_sub(since_ms))
-}
-
-fn list<'v>(value: &'v Value, at: &str) -> impl Iterator<Item = &'v Value> {
-    value.pointer(at).and_then(Value::as_array).into_iter().flatten()
+fn ago(since: &str) -> String {
+    lasting(time::wall_ms().saturating_sub(time::parse_rfc3339(since).unwrap_or_default()))
 }
 
 /// The release of the service on this machine. After an update it is not that of the installed program.
 async fn running_release() -> Option<String> {
     let client = Client::new(Target::Socket(RunArguments::default().load().ok()?.control_socket()), None);
-    let seen = tokio::time::timeout(VERSION_PATIENCE, client.ask(Method::GET, "/v1/rescue")).await.ok()?.ok()?;
-    Some(seen.get("release")?.as_str()?.to_owned())
+    match tokio::time::timeout(VERSION_PATIENCE, client.get("/v1/rescue")).await.ok()?.ok()? {
+        RescueView::Rescued(overview) => Some(overview.release),
+        RescueView::Well(well) => Some(well.release),
+    }
 }
 
 /// Runs `ringfort version`.
@@ -173,9 +156,16 @@ mod tests {
     /// The column STATE, as machine 1 shows itself and a second machine.
     fn states(second: &str) -> Vec<String> {
         let since = time::rfc3339(time::wall_ms() - 59_000);
-        let machine = |id: u64, state: &str| json!({ "id": id, "state": state, "serving": "yes", "since": since });
-        let machines = json!({ "members": [machine(1, "up"), machine(2, second)] });
-        super::table(&machines, Some(&json!(1))).iter().skip(1).map(|row| row[1].clone()).collect()
+        let machine = |id: u64, state: &str| {
+            let machine = json!({ "id": id, "state": state, "serving": "yes", "since": since, "name": "", "zone": "",
+                "weight": 1, "part": "member", "link": "good", "release": "", "reason": "", "addresses": [], "voter": true });
+            serde_json::from_value(machine).unwrap()
+        };
+        super::table(&[machine(1, "up"), machine(2, second)], super::NodeId(1))
+            .iter()
+            .skip(1)
+            .map(|row| row[1].clone())
+            .collect()
     }
 
     #[test]

@@ -2,15 +2,15 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, choice, escape};
 use crate::output::{Done, Failure};
+use crate::table::{print_pairs, print_table, shown, text};
 use crate::{output, transfer};
-use ringfort_base::exit::Exit;
+use ringfort_api::tasks::{Programs, Tasks};
+use ringfort_features::tasks::ledger::RunsView;
 use ringfort_features::tasks::view::{ProgramView, RunView, TaskView};
+use ringfort_proto::tasks::definition::Document;
 
 #[derive(Subcommand, Debug)]
 pub enum TaskCommand {
@@ -49,11 +49,10 @@ pub struct Named {
     name: String,
 }
 
-#[derive(Args, Debug, Serialize)]
+#[derive(Args, Debug)]
 #[command(group(ArgGroup::new("schedule").required(true).args(["cron", "every", "always"])))]
 pub struct CreateArguments {
     #[command(flatten)]
-    #[serde(skip)]
     task: Named,
     /// Minute, hour, day, month and weekday, such as "0 2 * * *"
     #[arg(long, value_name = "EXPRESSION")]
@@ -87,6 +86,23 @@ pub struct CreateArguments {
     limit: Option<String>,
 }
 
+impl CreateArguments {
+    fn document(&self) -> Result<Document, Failure> {
+        Ok(Document {
+            every: self.every.clone(),
+            cron: self.cron.clone(),
+            zone: self.zone.clone(),
+            call: self.call.clone(),
+            late: self.late.clone(),
+            limit: self.limit.clone(),
+            always: self.always,
+            on: choice("--on", &self.on)?,
+            overlap: choice("--overlap", &self.overlap)?,
+            tries: self.tries,
+        })
+    }
+}
+
 impl Named {
     fn path(&self, rest: &str) -> String {
         format!("/v1/tasks/{}{rest}", escape(self.name.as_bytes()))
@@ -95,81 +111,40 @@ impl Named {
 
 /// Runs `ringfort task`.
 pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
-    let (answer, print): (_, fn(&Value) -> Done) = match command {
-        TaskCommand::Ls => (client.ask(Method::GET, "/v1/tasks").await?, print_tasks),
-        TaskCommand::Create(create) => {
-            (client.tell(Method::PUT, &create.task.path(""), &json!(create)).await?, print_task)
-        }
-        TaskCommand::Show(task) => (client.ask(Method::GET, &task.path("")).await?, print_task),
+    let task = match command {
+        TaskCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/tasks").await?, as_json, print_tasks),
+        TaskCommand::Create(create) => client.tell(Method::PUT, &create.task.path(""), &create.document()?).await?,
+        TaskCommand::Show(task) => client.ask(Method::GET, &task.path("")).await?,
         TaskCommand::Runs { task, limit, before } => {
             let path =
                 transfer::with_query(&task.path("/runs"), &[("limit", Some(limit)), ("before", before.as_deref())]);
-            (client.ask(Method::GET, &path).await?, print_runs)
+            return output::answer(&client.ask(Method::GET, &path).await?, as_json, print_runs);
         }
-        TaskCommand::Run(task) => (client.ask(Method::POST, &task.path("/run")).await?, print_task),
-        TaskCommand::Pause(task) => (client.ask(Method::POST, &task.path("/pause")).await?, print_task),
-        TaskCommand::Resume(task) => (client.ask(Method::POST, &task.path("/resume")).await?, print_task),
+        TaskCommand::Run(task) => client.ask(Method::POST, &task.path("/run")).await?,
+        TaskCommand::Pause(task) => client.ask(Method::POST, &task.path("/pause")).await?,
+        TaskCommand::Resume(task) => client.ask(Method::POST, &task.path("/resume")).await?,
         TaskCommand::Rm(task) => {
             client.ask(Method::DELETE, &task.path("")).await?;
             output::note(format_args!("task {} is removed", task.name));
             return Ok(());
         }
     };
-    if as_json {
-        output::json(&answer);
-        return Ok(());
-    }
-    print(&answer)
+    output::answer(&task, as_json, print_task)
 }
 
 /// Runs `ringfort programs`.
 pub async fn programs(client: &Client, as_json: bool) -> Done {
-    let answer = client.ask(Method::GET, "/v1/programs").await?;
-    if as_json {
-        output::json(&answer);
-        return Ok(());
-    }
-    let row = |it: ProgramView| {
-        let beat = format!("{} s ago", it.silent_ms / 1000);
-        [it.name, it.node, it.state, beat, it.patience, it.tasks.join(", "), text(it.url)]
-    };
-    let head = ["NAME", "MACHINE", "STATE", "HEARTBEAT", "PATIENCE", "RUNS", "URL"];
-    print_table(answer.get("programs"), head, row, "no program has sent a heartbeat lately")
-}
-
-pub(crate) fn read<T: DeserializeOwned>(answer: Option<&Value>) -> Result<T, Failure> {
-    let read = T::deserialize(answer.unwrap_or(&Value::Null));
-    read.map_err(|error| {
-        Failure::new(Exit::BadData, format!("the answer is not understood: {error}; `--json` shows it"))
+    output::answer(&client.ask(Method::GET, "/v1/programs").await?, as_json, |Programs { programs }| {
+        let row = |it: ProgramView| {
+            let beat = format!("{} s ago", it.silent_ms / 1000);
+            [it.name, it.node, it.state, beat, it.patience, it.tasks.join(", "), text(it.url)]
+        };
+        let head = ["NAME", "MACHINE", "STATE", "HEARTBEAT", "PATIENCE", "RUNS", "URL"];
+        print_table(programs, head, row, "no program has sent a heartbeat lately");
     })
 }
 
-pub(crate) fn text(value: Option<impl ToString>) -> String {
-    value.map(|value| value.to_string()).unwrap_or_default()
-}
-
-/// A note comes from a program, and must not steer the terminal.
-pub(crate) fn cell(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { text.replace(char::is_control, " ") }
-}
-
-pub(crate) fn print_table<T: DeserializeOwned, const N: usize>(
-    list: Option<&Value>,
-    head: [&str; N],
-    row: fn(T) -> [String; N],
-    none: &str,
-) -> Done {
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
-    rows.extend(read::<Vec<T>>(list)?.into_iter().map(|item| row(item).map(|text| cell(&text)).to_vec()));
-    if rows.len() == 1 {
-        output::note(none)
-    } else {
-        output::table(&rows)
-    }
-    Ok(())
-}
-
-fn print_tasks(answer: &Value) -> Done {
+fn print_tasks(Tasks { tasks }: Tasks) {
     let row = |it: TaskView| {
         let by = text(it.by());
         let last = it.last.as_ref();
@@ -179,11 +154,10 @@ fn print_tasks(answer: &Value) -> Done {
         [it.name, it.schedule, it.state, by, text(it.next), text(tick), text(result), text(took)]
     };
     let head = ["NAME", "SCHEDULE", "STATE", "BY", "NEXT", "LAST", "OUTCOME", "TOOK"];
-    print_table(answer.get("tasks"), head, row, "there are no tasks; `ringfort task create` makes one")
+    print_table(tasks, head, row, "there are no tasks; `ringfort task create` makes one")
 }
 
-fn print_task(answer: &Value) -> Done {
-    let task: TaskView = read(Some(answer))?;
+fn print_task(task: TaskView) {
     let run = |run: RunView| {
         let by = text(run.by.as_ref().zip(run.fence).map(|(by, fence)| format!("by {by} with fence {fence}")));
         let parts = [run.tick.clone(), text(run.outcome.as_ref().map(|_| run.result())), by, run.remarks()];
@@ -192,16 +166,13 @@ fn print_task(answer: &Value) -> Done {
     let state = if task.paused && task.state != "paused" { format!("{}, then paused", task.state) } else { task.state };
     let mut lines = vec![("name", task.name), ("schedule", task.schedule), ("state", state), ("next", text(task.next))];
     lines.extend([("run", text(task.run.map(run))), ("last", text(task.last.map(run)))]);
-    for field in ["call", "late", "overlap", "tries", "limit"] {
-        let value = answer.pointer(&format!("/definition/{field}")).filter(|value| !value.is_null());
-        lines.extend(value.map(|value| (field, value.as_str().map_or_else(|| value.to_string(), str::to_owned))));
-    }
-    lines.retain(|(_, value)| !value.is_empty());
-    output::table(&lines.iter().map(|(name, value)| vec![(*name).to_owned(), cell(value)]).collect::<Vec<_>>());
-    Ok(())
+    let Document { call, late, overlap, tries, limit, .. } = task.definition;
+    lines.extend([("call", text(call)), ("late", text(late)), ("overlap", text(overlap.map(shown)))]);
+    lines.extend([("tries", text(tries)), ("limit", text(limit))]);
+    print_pairs(&lines);
 }
 
-fn print_runs(answer: &Value) -> Done {
+fn print_runs(RunsView { runs, next, incomplete }: RunsView) {
     let row = |it: RunView| {
         [
             it.tick.clone(),
@@ -213,15 +184,9 @@ fn print_runs(answer: &Value) -> Done {
             it.remarks(),
         ]
     };
-    print_table(
-        answer.get("runs"),
-        ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"],
-        row,
-        "no run has ended yet",
-    )?;
-    if let Some(next) = answer.get("next").and_then(Value::as_str) {
+    print_table(runs, ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"], row, "no run has ended yet");
+    if let Some(next) = next {
         output::note(format_args!("older runs: add --before {next}"));
     }
-    answer.get("incomplete").and_then(Value::as_str).into_iter().for_each(output::note);
-    Ok(())
+    incomplete.into_iter().for_each(output::note);
 }

@@ -26,6 +26,8 @@ use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
 use ringfort_features::export::table::as_formula;
 use ringfort_features::import::rows::Format;
+use ringfort_features::import::{ImportProgress, ImportReport, RowError};
+use ringfort_http::lines::Line;
 use ringfort_net::client::{RequestBody, full};
 
 pub mod source;
@@ -155,33 +157,23 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
     if as_json {
         output::json(&report);
     }
-    let number = |name: &str| report.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let list = |name: &str| report.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
-    if report.get("bucket_made").and_then(Value::as_bool) == Some(true) {
+    let report: ImportReport = output::read(&report)?;
+    let ImportReport { rows, stored, unchanged, rejected, replaced, expired, errors, .. } = report;
+    if report.bucket_made {
         output::note(format_args!("bucket {} is new", arguments.bucket));
     }
-    list("notes").iter().filter_map(Value::as_str).for_each(output::note);
-    let errors = list("errors");
-    for error in errors.iter().take(ERRORS_SHOWN) {
-        let at = |name: &str| error.get(name).and_then(Value::as_u64).unwrap_or(0);
-        let reason = error.get("reason").and_then(Value::as_str).unwrap_or_default();
-        output::note(format_args!("line {} column {}: {reason}", at("line"), at("column")));
+    report.notes.iter().for_each(output::note);
+    for RowError { line, column, reason } in errors.iter().take(ERRORS_SHOWN) {
+        output::note(format_args!("line {line} column {column}: {reason}"));
     }
-    let rejected = number("rejected");
-    let more = (rejected + number("replaced")).saturating_sub(errors.len().min(ERRORS_SHOWN) as u64);
+    let more = (rejected + replaced).saturating_sub(errors.len().min(ERRORS_SHOWN) as u64);
     if more > 0 {
         output::note(format_args!("and {more} more"));
     }
-    let mut summary = format!(
-        "{} rows: {} stored, {} there already, {rejected} rejected",
-        number("rows"),
-        number("stored"),
-        number("unchanged")
-    );
-    for (name, words) in [("replaced", "replaced by a later row with the same key"), ("expired", "whose time was over")]
-    {
-        if number(name) > 0 {
-            summary.push_str(&format!(", {} {words}", number(name)));
+    let mut summary = format!("{rows} rows: {stored} stored, {unchanged} there already, {rejected} rejected");
+    for (count, words) in [(replaced, "replaced by a later row with the same key"), (expired, "whose time was over")] {
+        if count > 0 {
+            summary.push_str(&format!(", {count} {words}"));
         }
     }
     output::note(summary);
@@ -256,17 +248,12 @@ async fn follow(mut answer: Answer, progress: &mut Progress, rejected: &mut Reje
         while let Some(end) = ready.iter().position(|byte| *byte == b'\n') {
             let rest = ready.split_off(end + 1);
             let line = std::mem::replace(&mut ready, rest);
-            let mut word: Value = serde_json::from_slice(&line)
-                .map_err(|error| Failure::new(Exit::BadData, format!("the answer is not JSON: {error}")))?;
-            if let Some(told) = word.get("progress") {
-                let number = |name: &str| told.get(name).and_then(Value::as_u64).unwrap_or(0);
-                progress.stands_at(number("done"), number("rows"));
-            } else if let Some(row) = word.get("rejected") {
-                rejected.note(row);
-            } else if let Some(problem) = word.get("problem") {
-                return Err(client::refused(problem));
-            } else if let Some(report) = word.get_mut("report") {
-                return Ok(report.take());
+            let unreadable = |error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}"));
+            match serde_json::from_slice(&line).map_err(unreadable)? {
+                Line::Progress(ImportProgress::Progress { done, rows }) => progress.stands_at(done, rows),
+                Line::Progress(ImportProgress::Rejected { error, row }) => rejected.note(&error, &row),
+                Line::Problem(problem) => return Err(client::refused(&problem)),
+                Line::Report(report) => return Ok(report),
             }
         }
     }
@@ -283,22 +270,17 @@ struct Rejected {
 }
 
 impl Rejected {
-    fn note(&mut self, row: &Value) {
+    fn note(&mut self, error: &RowError, row: &str) {
         let Some(file) = &self.file else { return };
-        let text = |name: &str| match row.get(name) {
-            // People open this file in a spreadsheet, which would calculate it.
-            Some(Value::String(text)) if text.starts_with(['=', '+', '-', '@', '\t']) => as_formula(text),
-            Some(Value::String(text)) => text.clone(),
-            Some(other) => other.to_string(),
-            None => String::new(),
-        };
-        let record = ["line", "column", "reason", "row"];
+        // People open this file in a spreadsheet, which would calculate it.
+        let text = |it: &str| if it.starts_with(['=', '+', '-', '@', '\t']) { as_formula(it) } else { it.to_owned() };
+        let record = [error.line.to_string(), error.column.to_string(), text(&error.reason), text(row)];
         let written = match &mut self.rows {
-            Some(rows) => rows.write_record(record.map(text)),
+            Some(rows) => rows.write_record(record),
             None => Output::create(file, Privacy::Public).map_err(csv::Error::from).and_then(|output| {
                 let mut rows = csv::Writer::from_writer(output);
+                rows.write_record(["line", "column", "reason", "row"])?;
                 rows.write_record(record)?;
-                rows.write_record(record.map(text))?;
                 self.rows = Some(rows);
                 Ok(())
             }),

@@ -8,10 +8,12 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::cluster::{cell, rows};
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
+use crate::table::{print_fields, text};
+use ringfort_admin::update::view::{RolloutView, UpdateView};
+use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
 use ringfort_base::{release, user_file};
 use ringfort_net::client::full;
@@ -74,12 +76,8 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
         Some(UpdateCommand::Finish) => (order(client, "finish").await?, false),
     };
     let view = if follows { follow(client, view).await? } else { view };
-    if as_json {
-        output::json(&view);
-    } else {
-        show(&view);
-    }
-    if follows && cell(&view, "/update/state") == "stopped" {
+    output::answer(&view, as_json, show)?;
+    if follows && read::<UpdateView>(&view)?.update.is_some_and(|it| it.state == "stopped") {
         return Err(Failure::new(Exit::CheckFailed, "the update has stopped; the table names the cause"));
     }
     Ok(())
@@ -91,11 +89,9 @@ async fn order(client: &Client, order: &str) -> Result<Value, Failure> {
 
 /// A release that waits would take the order for itself.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
-    let view = client.ask(Method::GET, "/v1/update").await?;
-    if view.pointer("/update/is_preview") == Some(&Value::Bool(true)) {
-        let release = cell(&view, "/update/release");
-        let way_back = cell(&view, "/way_back");
-        let again = if way_back == "-" { String::new() } else { format!("; run this again to go back to {way_back}") };
+    let UpdateView { update, way_back, .. } = client.get("/v1/update").await?;
+    if let Some(RolloutView { is_preview: true, release, .. }) = update {
+        let again = text(way_back.map(|way_back| format!("; run this again to go back to {way_back}")));
         output::note(format_args!("this cancels the update to {release}, which has not begun{again}"));
     }
     order(client, "rollback").await
@@ -128,18 +124,18 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
 async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     let mut told = Vec::new();
     let mut silent = 0;
-    while ["going", "waiting"].contains(&cell(&view, "/update/state").as_str()) {
-        let steps = machines(&view).map(|machine| format!("{}: {}", cell(machine, "/name"), cell(machine, "/state")));
-        let waits_for = view.pointer("/update/waits_for").and_then(Value::as_str);
+    while let Some(update) = read::<UpdateView>(&view)?.update.filter(|it| matches!(&*it.state, "going" | "waiting")) {
+        let steps = update.machines.iter().map(|machine| format!("{}: {}", machine.name, machine.state));
+        let waits_for = update.waits_for.as_ref();
         // A restart is news already.
-        let restarts = machines(&view).any(|machine| cell(machine, "/state") == "restarting");
+        let restarts = update.machines.iter().any(|machine| machine.state == "restarting");
         for line in steps.chain(waits_for.filter(|_| !restarts).map(|what| format!("waiting for {what}"))) {
             if !told.contains(&line) {
                 output::note(&line);
                 told.push(line);
             }
         }
-        if let Some(down) = left_out_of_rollback(client, &view).await {
+        if let Some(down) = left_out_of_rollback(client, &update).await {
             output::note(format_args!(
                 "the rollback is done, except on {down}; a machine that is down follows when it returns"
             ));
@@ -155,60 +151,40 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     Ok(view)
 }
 
-fn machines(view: &Value) -> impl Iterator<Item = &Value> {
-    view.pointer("/update/machines").and_then(Value::as_array).into_iter().flatten()
-}
-
 /// Judged by the releases, because 0.2.0 may be the one that answers by now.
-fn is_rollback(view: &Value) -> bool {
-    release::is_newer(&cell(view, "/update/before"), &cell(view, "/update/release"))
+fn is_rollback(update: &RolloutView) -> bool {
+    release::is_newer(&update.before, &update.release)
 }
 
 /// The names of the machines that are down, once all others have gone back.
-async fn left_out_of_rollback(client: &Client, view: &Value) -> Option<String> {
-    if !is_rollback(view) {
+async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<String> {
+    if !is_rollback(update) {
         return None;
     }
-    let members = client.ask(Method::GET, "/v1/members").await.ok()?;
-    let is_down = |name: &String| {
-        let mut all = members.get("members").and_then(Value::as_array).into_iter().flatten();
-        all.any(|member| cell(member, "/name") == *name && ["down", "gone"].contains(&cell(member, "/state").as_str()))
-    };
-    let left = machines(view).filter(|machine| cell(machine, "/state") != "updated");
-    let left: Vec<String> = left.map(|machine| cell(machine, "/name")).collect();
+    let Members { members } = client.get("/v1/members").await.ok()?;
+    let is_down = |name: &&str| members.iter().any(|it| it.name == *name && matches!(&*it.state, "down" | "gone"));
+    let left: Vec<&str> = update.machines.iter().filter(|it| it.state != "updated").map(|it| &*it.name).collect();
     left.iter().all(is_down).then(|| left.join(", "))
 }
 
-fn show(view: &Value) {
-    let text = |at: &str| cell(view, at);
-    if view.get("update").is_none_or(Value::is_null) {
-        output::line(format_args!("This machine runs release {}. There was no update yet.", text("/release")));
-        return;
-    }
-    let what = if is_rollback(view) { "Rollback" } else { "Update" };
-    let state = text("/update/state");
-    output::line(format_args!("{what} from {} to {}: {state}", text("/update/before"), text("/update/release")));
-    if view.pointer("/update/is_preview") == Some(&Value::Bool(true)) {
+fn show(UpdateView { release, update, .. }: UpdateView) {
+    let Some(update) = update else {
+        return output::line(format_args!("This machine runs release {release}. There was no update yet."));
+    };
+    let what = if is_rollback(&update) { "Rollback" } else { "Update" };
+    let RolloutView { before, release, state, is_preview, waits_for, machines, .. } = update;
+    output::line(format_args!("{what} from {before} to {release}: {state}"));
+    if is_preview {
         return output::line(
             "It has not begun. `ringfort update resume` begins it, and `ringfort update cancel` drops it.",
         );
     }
     if state == "complete" {
-        output::line(format_args!(
-            "The way back to {} is open until `ringfort update finish`.",
-            text("/update/before")
-        ));
+        output::line(format_args!("The way back to {before} is open until `ringfort update finish`."));
     }
-    if text("/update/state") == "going" && text("/update/waits_for") != "-" {
-        output::line(format_args!("It waits for {}.", text("/update/waits_for")));
+    if let Some(what) = waits_for.filter(|_| state == "going") {
+        output::line(format_args!("It waits for {what}."));
     }
-    let columns = [
-        ("MACHINE", "/name"),
-        ("RELEASE", "/release"),
-        ("STATE", "/state"),
-        ("AWAY MS", "/away_ms"),
-        ("FAILED REQUESTS", "/failed_requests"),
-        ("REASON", "/reason"),
-    ];
-    output::table(&rows(view, "/update/machines", &columns));
+    let head = ["MACHINE", "RELEASE", "STATE", "AWAY MS", "FAILED REQUESTS", "REASON"];
+    print_fields(machines, &head, |it| (it.name, it.release, it.state, it.away_ms, it.failed_requests, it.reason));
 }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::client::{Client, Target, escape};
 use crate::event_stream::{Event, EventStream};
 use crate::output;
 use crate::output::Done;
+use ringfort_features::watch::event::ChangeEvent;
 
 /// Three beats.
 const SILENCE: Duration = Duration::from_secs(15);
@@ -70,12 +72,14 @@ fn line(Event { name, data }: &Event, as_json: bool) -> String {
         members.insert("event".to_owned(), name.as_str().into());
         return format!("{}\n", Value::Object(members));
     }
-    let word = match (name.as_str(), data.get("deleted")) {
-        ("change", Some(Value::Bool(true))) => "deleted",
-        ("change", _) => "changed",
-        (other, _) => other,
+    let Some(change) = ChangeEvent::deserialize(data).ok().filter(|_| name == "change") else {
+        return format!("{name}\n");
     };
+    let word = if change.deleted { "deleted" } else { "changed" };
     // Keys and texts stand in quotes, so that one event is one line whatever they contain.
-    let shown = ["key", "key_b64", "value", "text", "value_b64"].into_iter().filter_map(|member| data.get(member));
+    let [key, text] = [change.key.or(change.key_b64.as_deref()), change.text.or(change.value_b64.as_deref())]
+        .map(|text| text.map(|text| Value::from(text).to_string()));
+    let json = change.content_type.map(|_| change.value.map_or("null".to_owned(), |json| json.to_string()));
+    let shown = key.into_iter().chain(text.or(json));
     shown.fold(word.to_owned(), |line, member| format!("{line} {member}")) + "\n"
 }

@@ -25,7 +25,7 @@ const LAYERS: [(&str, &str); 18] = [
     ("api", "admin base cluster diagnostics features http kv node proto runtime"),
     ("manual", ""),
     ("console", "admin base cluster config diagnostics features http kv manual node proto runtime"),
-    ("cli", "admin base cluster config diagnostics features net proto runtime store"),
+    ("cli", "admin api base cluster config diagnostics features http kv net proto runtime store"),
 ];
 
 fn sources() -> Vec<(String, String)> {

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use serde_json::Value;
-
 use crate::client::escape;
 use crate::transfer::ImportArguments;
+use ringfort_features::import::ImportReport;
 
 /// What begins: with new nodes, with those that were there, or with both.
 pub(super) fn beginning(dir: &Path, there: &[String], new: &[String]) -> String {
@@ -37,11 +36,8 @@ pub(super) fn together(nodes: usize, may_be_lost: u64) -> Option<String> {
 ///
 /// # Errors
 /// The same where nothing could be read of the file.
-pub(super) fn imported(import: &ImportArguments, report: &Value) -> Result<String, String> {
-    let number = |name: &str| report.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let stored = number("stored");
-    let unchanged = number("unchanged");
-    let rejected = number("rejected");
+pub(super) fn imported(import: &ImportArguments, report: &ImportReport) -> Result<String, String> {
+    let ImportReport { stored, unchanged, rejected, .. } = *report;
     let bucket = &import.bucket;
     let file = import.file.display();
     let mut text = format!("{bucket}: {stored} stored from {file}");
@@ -51,9 +47,7 @@ pub(super) fn imported(import: &ImportArguments, report: &Value) -> Result<Strin
     if rejected == 0 {
         return Ok(text);
     }
-    let first = report.pointer("/errors/0");
-    let line = first.and_then(|error| error.get("line")).and_then(Value::as_u64).unwrap_or(0);
-    let reason = first.and_then(|error| error.get("reason")).and_then(Value::as_str).unwrap_or("no reason was given");
+    let (line, reason) = report.errors.first().map_or((0, "no reason was given"), |it| (it.line, &it.reason));
     let which = if rejected == 1 { "it is" } else { "the first is" };
     text.push_str(&format!(", {rejected} rejected; {which} line {line}: {reason}"));
     if stored + unchanged == 0 { Err(text) } else { Ok(text) }
@@ -70,7 +64,7 @@ pub(super) fn read(url: &str, token: &str, bucket: &str, key: &str) -> String {
 mod tests {
     use std::path::Path;
 
-    use serde_json::json;
+    use ringfort_features::import::{ImportReport, RowError};
 
     use super::{beginning, imported, read, together};
     use crate::transfer::ImportArguments;
@@ -91,8 +85,8 @@ mod tests {
     fn rejected_rows_are_told_and_are_a_failure_only_where_nothing_else_was_read() {
         let import = ImportArguments { bucket: "b".to_owned(), file: "f.csv".into(), ..ImportArguments::default() };
         let report = |stored: u64, unchanged: u64, rejected: u64| {
-            let errors = [json!({ "line": 3, "column": 1, "reason": "the key is empty" })];
-            json!({ "stored": stored, "unchanged": unchanged, "rejected": rejected, "errors": errors })
+            let errors = vec![RowError { line: 3, column: 1, reason: "the key is empty".to_owned() }];
+            ImportReport { stored, unchanged, rejected, errors, ..ImportReport::default() }
         };
         assert_eq!(imported(&import, &report(2, 0, 0)).unwrap(), "b: 2 stored from f.csv");
         assert_eq!(imported(&import, &report(0, 2, 0)).unwrap(), "b: 0 stored from f.csv, 2 were there already");

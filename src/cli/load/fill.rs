@@ -7,12 +7,12 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::Method;
 use hyper::body::{Bytes, Frame};
 use indicatif::ProgressBar;
-use serde_json::Value;
 
 use crate::client::{Client, escape};
 use crate::output;
-use crate::output::Failure;
+use crate::output::{Failure, read};
 use ringfort_base::exit::Exit;
+use ringfort_features::import::ImportReport;
 
 /// Rows sent in one piece.
 const ROWS_AT_ONCE: u64 = 500;
@@ -36,7 +36,7 @@ pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> R
     let body = BodyExt::boxed(StreamBody::new(stream::iter(pieces)));
     let report = client.send(Method::POST, &path, &[], body).await?.json().await;
     bar.finish_and_clear();
-    let rejected = report?.get("rejected").and_then(Value::as_u64).unwrap_or(0);
+    let ImportReport { rejected, .. } = read(&report?)?;
     if rejected > 0 {
         let message = format!("the node rejected {rejected} of {devices} values; the others are stored");
         return Err(Failure::new(Exit::BadData, message));

@@ -1,13 +1,13 @@
 //! A fleet for one load run. Its private key exists only in this process.
 
 use hyper::Method;
-use serde_json::json;
 
 use crate::client::{Client, Target};
 use crate::output::{self, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
+use ringfort_features::fleets::manage::Document;
 use ringfort_proto::access::fleet::{ID, RATE_MAX};
 
 pub struct Fleet {
@@ -29,9 +29,9 @@ impl Fleet {
         }
         let factory = Factory::new(keys::generate().map_err(internal)?.reveal().as_bytes()).map_err(internal)?;
         let name = format!("load-{}", factory.public.fingerprint());
-        let own = [format!("{bucket}/{ID}")];
-        let definition =
-            json!({ "keys": [keys::write_public(&factory.public)], "read": own, "write": own, "rate": RATE_MAX });
+        let own = vec![format!("{bucket}/{ID}")];
+        let keys = vec![keys::write_public(&factory.public)];
+        let definition = Document { keys, read: own.clone(), write: own, rate: Some(RATE_MAX), volume: None };
         client.tell(Method::PUT, &format!("/v1/fleets/{name}"), &definition).await?;
         Ok(Self { name, factory })
     }

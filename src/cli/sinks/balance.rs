@@ -11,8 +11,9 @@ use super::ids::IdFile;
 use super::{Named, events};
 use crate::client::{Client, escape};
 use crate::output;
-use crate::output::{Done, Failure};
-use crate::tasks::{print_table, read};
+use crate::output::{Done, Failure, read};
+use crate::table::print_table;
+use ringfort_api::sinks::SinkBalance;
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
 use ringfort_features::sinks::view::{HourView, IdsView};
@@ -46,11 +47,7 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
     let answer =
         client.ask(Method::GET, &sink.path(&format!("/balance?{}", ends.collect::<Vec<_>>().join("&")))).await?;
     if let Some(have) = have {
-        return compare(client, sink, &read::<Vec<_>>(answer.get("hours"))?, &have, as_json).await;
-    }
-    if as_json {
-        output::json(&answer);
-        return Ok(());
+        return compare(client, sink, &read::<SinkBalance>(&answer)?.hours, &have, as_json).await;
     }
     let row = |it: HourView| {
         let [changes, delivered, waiting, parked, dropped] =
@@ -58,7 +55,9 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
         [it.hour, changes, delivered, waiting, parked, dropped, it.sum]
     };
     let head = ["HOUR (UTC)", "CHANGES", "DELIVERED", "WAITING", "PARKED", "DROPPED", "SUM"];
-    print_table(answer.get("hours"), head, row, "there are no changes in these hours")
+    output::answer(&answer, as_json, |SinkBalance { hours }| {
+        print_table(hours, head, row, "there are no changes in these hours")
+    })
 }
 
 /// Only the missing ids go to standard output, so that `resend --ids` can read it.
@@ -100,7 +99,7 @@ async fn missing_in(client: &Client, sink: &Named, hour: &str, have: &BTreeSet<&
     let mut after = String::new();
     loop {
         let path = sink.path(&format!("/ids?hour={}&limit=100000{after}", escape(hour.as_bytes())));
-        let page: IdsView = read(Some(&client.ask(Method::GET, &path).await?))?;
+        let page: IdsView = client.get(&path).await?;
         missing.extend(page.ids.into_iter().filter(|id| !have.contains(id.as_str())));
         let Some(next) = page.next else { return Ok(missing) };
         after = format!("&after={}", escape(next.as_bytes()));

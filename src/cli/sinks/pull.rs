@@ -15,6 +15,7 @@ use super::{Named, events};
 use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
+use ringfort_api::sinks::SinkConfirmation;
 use ringfort_base::exit::Exit;
 use ringfort_base::{rng, time};
 use ringfort_features::sinks::view::{BatchView, SinkView};
@@ -108,7 +109,8 @@ impl Consumer<'_> {
     }
 
     async fn confirm(&mut self, batch: &str) -> Done {
-        match self.request(Method::POST, &|_| "/done".to_owned(), &json!({ "batch": batch }).to_string()).await {
+        let done = json!(SinkConfirmation { batch: batch.to_owned(), refused: None });
+        match self.request(Method::POST, &|_| "/done".to_owned(), &done.to_string()).await {
             Err((Some(StatusCode::CONFLICT), _)) => {
                 output::note("a machine lost its part of the last batch; those events come again")
             }
