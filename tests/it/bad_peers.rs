@@ -20,7 +20,7 @@ use ringfort::store::identity;
 use serde_json::{Value, json};
 
 use crate::cluster::free_ports;
-use crate::support::{Node, call, client, eventually};
+use crate::support::{Ask, Node, call, client, eventually};
 
 fn words<'w>(name: &'w str, join: Option<&'w str>) -> Vec<&'w str> {
     let words = ["--name", name, "--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];

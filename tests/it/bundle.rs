@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
-use crate::support::{Node, call, eventually, ringfort_in};
+use crate::support::{Ask, Node, call, eventually, ringfort_in};
 use crate::tls_files::write_pair;
 
 mod device_text;

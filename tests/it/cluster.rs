@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::support;
-use crate::support::{call, client, eventually, spawn_logged};
+use crate::support::{Ask, call, client, eventually, spawn_logged};
 
 /// After so long a device asks the next node.
 const OP_TIMEOUT: Duration = Duration::from_millis(500);

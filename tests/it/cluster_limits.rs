@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 use ringfort::base::limits::OPERATION_BUDGET;
 use ringfort::cli::client::Client;
 use ringfort::net::client::full;
-use ringfort::runtime::admission::REQUEST_WAIT_MAX;
-use ringfort::runtime::admission::REQUESTS_MAX;
+use ringfort::runtime::admission::{REQUEST_WAIT_MAX, REQUESTS_MAX};
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 
 use crate::cgroups::Group;
 use crate::cluster::{Cluster, rounds};
-use crate::support::{Reply, call, eventually};
+use crate::support::{Ask, Reply, call, eventually};
 use crate::wire::{self, Wire};
 
 /// Time for the answer itself, on a machine that does other things too.

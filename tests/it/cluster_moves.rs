@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::support::{Node, call, eventually};
+use crate::support::{Ask, Node, call, eventually};
 
 async fn start(dir: &Path, name: &str, peers: &str, more: &[&str]) -> Node {
     let mut node = spawn(dir, name, peers, more);

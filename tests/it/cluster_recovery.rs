@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::register::{self, Gate};
 use crate::support;
-use crate::support::{Ended, call, client, eventually};
+use crate::support::{Ask, Ended, call, client, eventually};
 use crate::update::level_once_upgraded;
 
 const KEYS: usize = 200;

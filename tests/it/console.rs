@@ -11,7 +11,7 @@ use ringfort::console;
 use serde_json::json;
 
 use crate::support;
-use crate::support::{Node, Reply, call, send};
+use crate::support::{Ask, Node, Reply, call, send};
 
 const PASSWORD: &str = "tall ships at dawn";
 

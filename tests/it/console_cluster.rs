@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::cluster_status::{cluster, get, invite, owned_by, start};
 use crate::console::Browser;
-use crate::support::{Node, call, eventually};
+use crate::support::{Ask, Node, call, eventually};
 
 /// What stands between two pieces of a page.
 fn between<'h>(html: &'h str, from: &str, to: &str) -> &'h str {

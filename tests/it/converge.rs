@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::support::{assert_speed, call, eventually};
+use crate::support::{Ask, assert_speed, call, eventually};
 use crate::wire::setting;
 
 /// The one bucket of these tests, the first that was made.

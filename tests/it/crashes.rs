@@ -19,7 +19,7 @@ use crate::cgroups::Group;
 use crate::cluster::Cluster;
 use crate::console::{Browser, until_it_says};
 use crate::rescue;
-use crate::support::{Ended, Node, assert_speed, call, command, ended, eventually};
+use crate::support::{Ask, Ended, Node, assert_speed, call, command, ended, eventually};
 
 /// From the supervisor's look to the file on another machine.
 const ELSEWHERE: Duration = Duration::from_secs(5);

@@ -14,7 +14,7 @@ use ringfort::store::index::{Change, Index};
 use ringfort::store::partition::open::Owner;
 use ringfort::store::partition::{StoreError, open};
 
-use crate::support::{BINARY, Node};
+use crate::support::{Ask, BINARY, Node};
 use crate::wire;
 use crate::wire::{Random, Readings, Wire};
 

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, free_ports};
-use crate::support::{BINARY, Node, Reply, assert_speed, call, client, ended, eventually};
+use crate::support::{Ask, BINARY, Node, Reply, assert_speed, call, client, ended, eventually};
 
 const TARIFF: &str = "/v1/documents/tariff";
 

@@ -12,9 +12,8 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::support;
-use crate::support::{assert_speed, call, eventually, spawn_logged};
-use crate::wire;
+use crate::support::{Ask, assert_speed, call, eventually, spawn_logged};
+use crate::{support, wire};
 
 /// The node that fails.
 const VICTIM: usize = 1;

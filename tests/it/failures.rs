@@ -14,14 +14,12 @@ use serde_json::{Value, json};
 
 use crate::cgroups::Group;
 use crate::cluster::Cluster;
-use crate::cluster_losses;
 use crate::cluster_status::invite;
-use crate::crashes;
 use crate::full_disk::{RESERVE, SmallDisk};
-use crate::rescue;
-use crate::support::{Node, Reply, call, eventually};
+use crate::support::{Ask, Node, Reply, call, eventually};
 use crate::timeline::chain;
 use crate::tls_files::write_pair;
+use crate::{cluster_losses, crashes, rescue};
 
 /// The machine that something happens to, and its number.
 const VICTIM: usize = 1;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::{BINARY, Node, call, eventually};
+use crate::support::{Ask, BINARY, Node, call, eventually};
 use crate::wire;
 use crate::wire::{Readings, Wire};
 

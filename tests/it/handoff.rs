@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{free_ports, rounds};
 use crate::support;
-use crate::support::{call, client, eventually};
+use crate::support::{Ask, call, client, eventually};
 
 /// A node of its own, started by hand.
 struct Single {

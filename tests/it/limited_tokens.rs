@@ -9,7 +9,7 @@ use ringfort::http::route::Route;
 use ringfort::proto::access::scope::Scope;
 use serde_json::{Value, json};
 
-use crate::support::{Node, Reply, call, client};
+use crate::support::{Ask, Node, Reply, call, client};
 
 /// A node with two buckets of two sites each.
 async fn start(dir: &tempfile::TempDir) -> Node {

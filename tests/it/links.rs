@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::failure_causes::stopped;
-use crate::support::{call, eventually};
+use crate::support::{Ask, call, eventually};
 
 async fn ready(cluster: &Cluster, node: usize) -> (u16, Value) {
     let answer = call(&cluster.client(node), "GET", "/readyz", &[], "").await;

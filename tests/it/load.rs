@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::support::{Ended, Node, assert_speed, command, ended};
+use crate::support::{Ask, Ended, Node, assert_speed, command, ended};
 
 /// Runs `ringfort load` on a thread of its own, so that the test may act meanwhile.
 async fn load(dir: &Path, url: &str, token: Option<&Path>, words: &[&str]) -> Ended {

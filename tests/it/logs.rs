@@ -19,7 +19,7 @@ use ringfort::store::log_file::{Bounds, Writer};
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::support::{Node, assert_speed, call, eventually};
+use crate::support::{Ask, Node, assert_speed, call, eventually};
 
 async fn page(node: &Node, query: &str) -> Value {
     let reply = call(&node.owner(), "GET", &format!("/v1/logs?{query}"), &[], "").await;

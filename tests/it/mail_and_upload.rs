@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::cluster_status::{cluster, get};
 use crate::settings::set;
-use crate::support::{Ended, Node, call, command, ended, eventually, spawn_logged};
+use crate::support::{Ask, Ended, Node, call, command, ended, eventually, spawn_logged};
 use crate::tls_files::write_pair;
 
 pub const PASSWORD: &str = "tall-ships-and-a-star";

@@ -69,6 +69,7 @@ mod manual;
 mod maps;
 mod million;
 mod monitoring;
+mod odd_answers;
 mod openapi;
 mod presence;
 mod problems;

@@ -1,12 +1,62 @@
-//! What a node answers is what its OpenAPI document says: no member more, none missing, each of its type. Checks every
-//! route that is read without a body, on a node where each list has an entry.
+//! A node's answers fit its OpenAPI document: no field is extra or missing, and each has its type. `support::call` checks
+//! the answers that any test gets. The test here also reads every JSON route, on a node where each list has an entry.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 use ringfort::base::id::NodeId;
 use ringfort::proto::diagnostics::crash::{CrashId, Kind, Report};
 use ringfort::store::crashes::Crashes;
 use serde_json::{Value, json};
 
-use crate::support::{Node, call};
+use crate::support::{Node, Reply, call};
+use ringfort::api::endpoint::is_empty_key;
+use ringfort::api::routes::{build, route_set};
+
+static DOCUMENT: LazyLock<Value> = LazyLock::new(build);
+
+/// The paths as the router matches them. Literal segments sort before `{`, so the first match is the router's.
+static TEMPLATES: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| {
+    let mut all: Vec<_> = route_set().rows.iter().map(|row| (row.method, row.path)).collect();
+    all.sort_unstable();
+    all
+});
+
+fn fits(template: &str, path: &str) -> bool {
+    let Some((literal, rest)) = template.split_once('{') else { return template == path };
+    let Some(path) = path.strip_prefix(literal) else { return false };
+    rest.starts_with('*') || fits(rest.split_once('}').unwrap().1, &path[path.find('/').unwrap_or(path.len())..])
+}
+
+/// Panics unless a success is described with its status and JSON, and a problem document has the common form.
+pub fn check(method: &str, path: &str, reply: &Reply) {
+    // An older release has its own document, and a timed run must not measure this.
+    static IS_OFF: LazyLock<bool> =
+        LazyLock::new(|| ["RINGFORT_OLD", "RINGFORT_TIMED"].iter().any(|name| std::env::var_os(name).is_some()));
+    let path = path.split('?').next().unwrap();
+    if *IS_OFF || !(path.starts_with("/v1/") || path.starts_with("/d/")) {
+        return;
+    }
+    // Few routes share the first letters, and tests make many calls.
+    let mut near = TEMPLATES.iter().filter(|(its, template)| {
+        *its == method && (template.get(..6) == path.get(..6) || template.starts_with("/d/"))
+    });
+    let Some((_, template)) = near.find(|(_, template)| fits(template, path)) else { return };
+    let at = format!("{method} {template} {}: ", reply.status);
+    let media = reply.header("content-type").unwrap_or_default();
+    let schema = if reply.status < 400 {
+        let answer = &DOCUMENT["paths"][template.replace("{*", "{")][method.to_lowercase()]["responses"]
+            [reply.status.to_string()];
+        assert!(answer.is_object(), "{at}the OpenAPI document lacks this status");
+        answer["content"].get("application/json").filter(|_| media == "application/json").map(|it| &it["schema"])
+    } else {
+        (media == "application/problem+json").then(|| &DOCUMENT["components"]["schemas"]["Problem"])
+    };
+    if let Some(schema) = schema {
+        let found = differences(&DOCUMENT, schema, &reply.json(), &at);
+        assert!(found.is_empty(), "the answer differs from the OpenAPI document: {found:#?}");
+    }
+}
 
 /// All ways in which a value differs from a schema, in the words of JSON Schema that the document uses.
 fn differences(document: &Value, schema: &Value, value: &Value, at: &str) -> Vec<String> {
@@ -14,9 +64,8 @@ fn differences(document: &Value, schema: &Value, value: &Value, at: &str) -> Vec
         let schema = document.pointer(reference.trim_start_matches('#')).unwrap();
         return differences(document, schema, value, at);
     }
-    if let Some(choices) = schema["oneOf"].as_array() {
-        let fits = choices.iter().filter(|one| differences(document, one, value, at).is_empty()).count();
-        return if fits == 1 { Vec::new() } else { vec![format!("{at}: {fits} of the choices fit {value}")] };
+    if let Some(choices) = schema["anyOf"].as_array().or(schema["oneOf"].as_array()) {
+        return choices.iter().map(|one| differences(document, one, value, at)).min_by_key(Vec::len).unwrap();
     }
     if schema.get("const").is_some_and(|only| only != value)
         || schema["enum"].as_array().is_some_and(|all| !all.contains(value))
@@ -27,9 +76,10 @@ fn differences(document: &Value, schema: &Value, value: &Value, at: &str) -> Vec
     let mut found = Vec::new();
     for (name, member) in value.as_object().into_iter().flatten() {
         let at = format!("{at}/{name}");
-        match schema["properties"].get(name) {
+        // The document allows further fields, for the sake of later releases. This release must describe all of its own.
+        match schema["properties"].get(name).or(schema.get("additionalProperties").filter(|others| **others != false)) {
             Some(schema) => found.extend(differences(document, schema, member, &at)),
-            None if schema["additionalProperties"] == false => found.push(format!("{at}: not described")),
+            None if schema.get("properties").is_some() => found.push(format!("{at}: not described")),
             None => {}
         }
     }
@@ -62,7 +112,7 @@ fn is_of(types: &Value, value: &Value) -> bool {
 #[test]
 fn the_checker_sees_what_differs() {
     let document = json!({ "components": { "schemas": { "User": {
-        "type": "object", "required": ["name"], "additionalProperties": false,
+        "type": "object", "required": ["name"],
         "properties": { "name": { "type": "string" }, "sessions": { "type": ["integer", "null"] } },
     } } } });
     let list = json!({ "type": "array", "items": { "$ref": "#/components/schemas/User" } });
@@ -72,6 +122,13 @@ fn the_checker_sees_what_differs() {
     assert_eq!(check(json!([{ "sessions": 1 }])), ["/0/name: missing"]);
     assert_eq!(check(json!([{ "name": 7 }])).len(), 1);
     assert_eq!(check(json!({})).len(), 1);
+}
+
+#[test]
+#[should_panic(expected = "PUT /v1/kv/{bucket}/{*key} 200: /context: missing")]
+fn a_wrong_answer_to_a_write_fails_its_test() {
+    let headers = [(hyper::header::CONTENT_TYPE, "application/json".parse().unwrap())].into_iter().collect();
+    check("PUT", "/v1/kv/airports/a/b?w=2", &Reply { status: 200, headers, body: b"{}".to_vec() });
 }
 
 #[tokio::test]
@@ -112,7 +169,7 @@ async fn answers_are_what_the_document_says() {
     crate::fleets::furnish(&owner).await;
     crate::register::furnish(&owner, "1").await;
     let document = call(&owner, "GET", "/v1/openapi.json", &[], "").await.json();
-    let mut checked = 0;
+    assert_eq!(document, *DOCUMENT);
     for (template, methods) in document["paths"].as_object().unwrap() {
         let schema = &methods["get"]["responses"]["200"]["content"]["application/json"]["schema"];
         if schema.is_null() {
@@ -131,8 +188,86 @@ async fn answers_are_what_the_document_says() {
             .replace("/v1/kv/airports", "/v1/kv/airports?values=true");
         let reply = call(&owner, "GET", &path, &[], "").await;
         assert_eq!(reply.status, 200, "{path}: {reply:?}");
-        assert_eq!(differences(&document, schema, &reply.json(), &path), Vec::<String>::new());
-        checked += 1;
+        assert_eq!(reply.header("content-type"), Some("application/json"), "{path}");
     }
-    assert!(checked >= 11, "{checked} routes of JSON documents");
+}
+
+#[test]
+fn no_two_types_have_one_name() {
+    // The generator would number the second.
+    for name in build()["components"]["schemas"].as_object().unwrap().keys() {
+        assert!(!name.ends_with(|last: char| last.is_ascii_digit()), "{name} needs `#[schemars(rename)]`");
+    }
+}
+
+#[test]
+fn every_route_is_described_in_full() {
+    let document = build();
+    for route in route_set().rows.iter().filter(|route| !is_empty_key(route.path)) {
+        let name = format!("{} {}", route.method, route.path);
+        let path = route.path.replace("{*", "{");
+        let operation = &document["paths"][&path][route.method.to_ascii_lowercase()];
+        let responses = operation["responses"].as_object().unwrap();
+        assert!(responses.keys().any(|status| status.starts_with('2') || status == "307"), "{name} never succeeds");
+        for (status, response) in responses {
+            assert!(!response["description"].as_str().unwrap().is_empty(), "{name} {status}");
+            let bare = ["204", "304", "307"].contains(&status.as_str());
+            let content = response["content"].as_object();
+            assert_eq!(content.is_none(), bare, "{name} {status} has no content type");
+            for (media, content) in content.into_iter().flatten() {
+                assert!(content.get("schema").is_some(), "{name} {status} {media} has no schema");
+                let refusal = status.starts_with(['4', '5']);
+                assert_eq!(refusal, media == "application/problem+json", "{name} {status} {media}");
+            }
+        }
+        let parameters = operation["parameters"].as_array().unwrap();
+        let in_path = parameters.iter().filter(|parameter| parameter["in"] == "path").count();
+        assert_eq!(in_path, path.matches('{').count(), "{name} needs a row in `in_path`");
+        for parameter in parameters {
+            let told = ["name", "in", "description"].map(|member| parameter[member].as_str().unwrap_or_default());
+            assert!(told.iter().all(|text| !text.is_empty()), "{name}: {parameter}");
+            let schema = parameter["schema"].as_object().unwrap_or_else(|| panic!("{name}: {parameter}"));
+            assert!(!schema.is_empty() && parameter.get("example").is_some(), "{name}: {parameter}");
+        }
+        for (media, content) in operation["requestBody"]["content"].as_object().into_iter().flatten() {
+            assert!(content.get("schema").is_some(), "{name} {media}");
+            assert!(content.get("example").is_some(), "{name} {media} has no example");
+        }
+    }
+}
+
+#[test]
+fn every_reference_leads_somewhere_and_every_name_is_unique() {
+    fn references(value: &Value, to: &mut BTreeSet<String>) {
+        match value {
+            Value::Object(members) => {
+                to.extend(members.get("$ref").and_then(Value::as_str).map(str::to_owned));
+                members.values().for_each(|member| references(member, to));
+            }
+            Value::Array(items) => items.iter().for_each(|item| references(item, to)),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+        }
+    }
+    let document = build();
+    let mut used = BTreeSet::new();
+    references(&document, &mut used);
+    for reference in &used {
+        let pointer = reference.strip_prefix('#').unwrap();
+        assert!(document.pointer(pointer).is_some(), "{reference}");
+    }
+    for name in document["components"]["schemas"].as_object().unwrap().keys() {
+        assert!(used.contains(&format!("#/components/schemas/{name}")), "{name} is not used");
+    }
+    let operations =
+        document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values());
+    let ids: Vec<_> = operations.map(|operation| operation["operationId"].as_str().unwrap()).collect();
+    assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
+}
+
+#[test]
+fn schemas_have_nothing_that_stops_a_generator_of_clients_or_is_only_for_readers_of_rust() {
+    let text = DOCUMENT["components"]["schemas"].to_string().replace(r#""const":true"#, "");
+    for part in [":true", r#""default":""#, r#""uint"#, "[`"] {
+        assert_eq!(text.find(part).map(|at| &text[at - 60..at + 20]), None);
+    }
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::cgroups::Group;
 use crate::cluster::Cluster;
-use crate::support::{Ended, Node, Reply, call, client, command, ended, eventually, ringfort_in};
+use crate::support::{Ask, Ended, Node, Reply, call, client, command, ended, eventually, ringfort_in};
 
 /// From the first failure to the console (the figure of the wish).
 const RESCUED_WITHIN: Duration = Duration::from_secs(60);

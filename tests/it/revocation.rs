@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 use crate::cluster_status::{cluster, get, invite, owned_by, start};
 use crate::console::Browser;
-use crate::support::{Node, call, client, command, ended, eventually, send};
+use crate::support::{Ask, Node, call, client, command, ended, eventually, send};
 
 /// Sends a request that must succeed.
 async fn ok(client: &Client, method: &str, path: &str, body: &str) -> Value {

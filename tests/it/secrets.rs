@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::cluster_status::{get, invite, owned_by};
 use crate::console::Browser;
-use crate::support::{Ended, Node, call, client, command, ended, eventually};
+use crate::support::{Ask, Ended, Node, call, client, command, ended, eventually};
 use crate::tls_files::write_pair;
 
 /// What may be seen, and is: who looks finds it.

@@ -6,7 +6,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::cluster_status::{cluster, get};
-use crate::support::{Node, call, eventually};
+use crate::support::{Ask, Node, call, eventually};
 
 /// Names the file of drills.
 const CUT_FILE: &str = "RINGFORT_TEST_CUT_FILE";

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use hyper::{Method, StatusCode};
 use ringfort::base::redact::Redacted;
 use ringfort::cli::client::{Answer, Client, Target};
+use ringfort::cli::output::Failure;
 use ringfort::net::client::full;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags};
@@ -244,7 +245,7 @@ impl Reply {
     }
 }
 
-/// A request and its whole answer.
+/// A request and its whole answer, which must fit the OpenAPI document.
 pub async fn call(
     client: &Client,
     method: &str,
@@ -252,7 +253,36 @@ pub async fn call(
     headers: &[(&str, &str)],
     body: impl Into<hyper::body::Bytes>,
 ) -> Reply {
-    Reply::read(send(client, method.parse().unwrap(), path, headers, body).await).await
+    let reply = Reply::read(send(client, method.parse().unwrap(), path, headers, body).await).await;
+    crate::openapi::check(method, path, &reply);
+    reply
+}
+
+/// Requests for JSON that return a refusal as the commands do. The answer must fit the OpenAPI document.
+pub trait Ask {
+    async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure>;
+    async fn tell(&self, method: Method, path: &str, document: &Value) -> Result<Value, Failure>;
+}
+
+impl Ask for Client {
+    async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
+        checked(&method, path, self.send(method.clone(), path, &[], full("")).await?).await
+    }
+
+    async fn tell(&self, method: Method, path: &str, document: &Value) -> Result<Value, Failure> {
+        let headers = [("content-type", "application/json")];
+        checked(&method, path, self.send(method.clone(), path, &headers, full(document.to_string())).await?).await
+    }
+}
+
+async fn checked(method: &Method, path: &str, answer: Answer) -> Result<Value, Failure> {
+    let reply = Reply {
+        status: answer.head.status.as_u16(),
+        headers: answer.head.headers.clone(),
+        body: answer.bytes().await?,
+    };
+    crate::openapi::check(method.as_str(), path, &reply);
+    Ok(if reply.body.is_empty() { Value::Null } else { reply.json() })
 }
 
 /// Asks until there is an answer, and panics after [`PATIENCE`].

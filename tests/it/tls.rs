@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::support::{BINARY, Ended, Node, command, ended, eventually, ringfort_in};
+use crate::support::{Ask, BINARY, Ended, Node, command, ended, eventually, ringfort_in};
 use crate::wire;
 
 /// A network of its own with one address more, and then the program behind it.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rcgen::{CertificateParams, DnType, KeyPair};
 
-use crate::support::{Ended, Node, command, ended, ringfort_in};
+use crate::support::{Ask, Ended, Node, command, ended, ringfort_in};
 
 fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777

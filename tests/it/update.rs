@@ -18,7 +18,7 @@ use zipsign_api::keys::encode_verifying_key;
 use zipsign_api::sign::copy_and_sign_tar;
 
 use crate::support;
-use crate::support::{BINARY, Ended, Node, call, eventually};
+use crate::support::{Ask, BINARY, Ended, Node, call, eventually};
 
 mod cluster;
 mod site;

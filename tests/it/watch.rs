@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
-use crate::support::{Node, call, client, eventually};
+use crate::support::{Ask, Node, call, client, eventually};
 
 mod long_polls;
 pub mod others;

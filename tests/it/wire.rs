@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::support::{Node, PATIENCE};
+use crate::support::{Ask, Node, PATIENCE};
 
 /// One connection, used again for every request.
 pub struct Wire {

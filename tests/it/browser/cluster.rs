@@ -12,7 +12,7 @@ use crate::browser::house::{KEEPER, PASSWORD};
 use crate::browser::inspect::Inspector;
 use crate::cluster_status::{get, invite, owned_by, start};
 use crate::machines::Machines;
-use crate::support::{Node, call, eventually};
+use crate::support::{Ask, Node, call, eventually};
 
 /// From an unclaimed machine to a value in a cluster that survives the loss of one: what a person does, at most.
 const STEPS_MAX: u32 = 12;

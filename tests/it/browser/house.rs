@@ -7,7 +7,7 @@ use ringfort::store::crashes::Crashes;
 use serde_json::json;
 
 use crate::browser::driver::Browser;
-use crate::support::{Node, airports, call, client};
+use crate::support::{Ask, Node, airports, call, client};
 
 /// The user whom tests sign in, and its password.
 pub const KEEPER: &str = "keeper";

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::browser::driver::Browser;
 use crate::browser::house::{House, KEEPER, PASSWORD};
 use crate::browser::inspect::Inspector;
-use crate::support::{call, client};
+use crate::support::{Ask, call, client};
 
 async fn quiet(browser: &Browser) {
     assert_eq!(browser.complaints().await, Vec::<String>::new());

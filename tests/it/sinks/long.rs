@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use super::create;
 use crate::cluster::{Cluster, free_ports};
 use crate::converge::kill;
-use crate::support::{self, Ended, assert_speed, call, eventually, spawn_logged};
+use crate::support::{self, Ask, Ended, assert_speed, call, eventually, spawn_logged};
 use crate::tasks::get;
 
 const KILL_EVERY: Duration = Duration::from_secs(20);

@@ -15,7 +15,7 @@ use super::judge::{Entry, is_linearizable};
 use super::recorder::{Recorder, Recording, read_all};
 use crate::cluster::{Cluster, free_ports};
 use crate::cluster_faults::invite;
-use crate::support::{Node, call, client, eventually};
+use crate::support::{Ask, Node, call, client, eventually};
 use crate::wire::{Random, setting};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::{EXAMPLES, pid, program, sql};
 use crate::machines::Machines;
-use crate::support::{Node, call, ended, eventually, spawn_logged};
+use crate::support::{Ask, Node, call, ended, eventually, spawn_logged};
 use crate::update::{release, trusted};
 
 const PROGRAMS: [&str; 7] = ["meters", "office", "gateway-1", "gateway-2", "gateway-3", "biller-1", "biller-2"];

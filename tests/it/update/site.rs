@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::task::JoinHandle;
 
 use crate::cluster::free_ports;
-use crate::support::{Node, Reply, call, eventually};
+use crate::support::{Ask, Node, Reply, call, eventually};
 use crate::update::{ends, release, trusted};
 use crate::wire::{Wire, prepare, read_all};
 

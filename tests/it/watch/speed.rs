@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::watch;
 use crate::cluster::{Cluster, free_ports};
-use crate::support::{Reply, assert_speed, client, eventually, spawn_logged};
+use crate::support::{Ask, Reply, assert_speed, client, eventually, spawn_logged};
 
 const WRITES: u32 = 10_000;
 const WRITERS: u32 = 50;

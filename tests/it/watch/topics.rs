@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{change, done, watch};
 use crate::cluster::Cluster;
-use crate::support::{call, eventually};
+use crate::support::{Ask, call, eventually};
 
 const TOPIC: &str = "/v1/kv/b?prefix=room-7/";
 
