@@ -151,7 +151,7 @@ impl Campaign {
                 ""
             };
             text += &format!(
-                "\n{}\nreplay it with: cargo run -p ringfort-sim -- --seed {seed}{watched} --trace",
+                "\n{}\nreplay it with: cargo run --profile test -p ringfort-sim -- --seed {seed}{watched} --trace",
                 report.in_words()
             );
         }
