@@ -38,7 +38,8 @@ pub fn speaks(ends: &Arc<Ends>) {
 /// Tells all peers why this process exits, and returns within [`LAST_WORDS`]. It sends from its own thread, which can
 /// hang on a lock without blocking the exit.
 pub fn last_words(reason: &str) {
-    let (Some(ends), reason) = (SPEAKER.get(), cut(reason.to_owned(), LAST_WORDS_BYTES_MAX)) else { return };
+    let Some(ends) = SPEAKER.get() else { return };
+    let reason = cut(reason.to_owned(), LAST_WORDS_BYTES_MAX);
     let (never, silent) = mpsc::sync_channel::<()>(1);
     let said = thread::Builder::new().name("last-words".to_owned()).spawn(move || {
         let word = Notice::LastWords { reason };

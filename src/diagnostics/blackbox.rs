@@ -304,7 +304,7 @@ impl BlackBox {
     }
 }
 
-const READING: &str = "reading the own books";
+const READING: &str = "reading this node's logs";
 
 /// Whether `stamp` is new to a box that ends with `last`. A much lower stamp is new: the sender's clock was set back.
 fn follows(stamp: u64, last: u64) -> bool {
@@ -395,7 +395,7 @@ mod tests {
     use ringfort_proto::diagnostics::logline::{Level, Record};
 
     #[test]
-    fn the_next_two_keep_the_books_and_those_of_other_zones_before_all() {
+    fn the_next_two_keep_the_logs_and_those_of_other_zones_before_all() {
         let next = |me: u64, zone: &str, others: &[(u64, &'static str)]| {
             let others: Vec<_> = others.iter().map(|(node, zone)| (NodeId(*node), *zone)).collect();
             next_of(NodeId(me), zone, &others).into_iter().map(|node| node.0).collect::<Vec<_>>()
@@ -456,7 +456,7 @@ mod tests {
             let mut open = open(&dir.path().join(log), log).unwrap();
             let mut n = 0;
             let mut bytes = 0_u64;
-            let of_book = || -> u64 {
+            let of_log = || -> u64 {
                 let files = std::fs::read_dir(dir.path().join(log)).unwrap();
                 files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
             };
@@ -478,7 +478,7 @@ mod tests {
                 bytes += line.len() as u64;
                 if n % 100 == 0 {
                     open.writer.flush().unwrap();
-                    most = most.max(of_book());
+                    most = most.max(of_log());
                 }
             }
             assert!(most > bound / 2 && most <= bound + BOX_INDEX_BYTES_MAX / 3, "{log}: {most} bytes");

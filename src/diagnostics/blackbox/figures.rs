@@ -126,9 +126,9 @@ impl BlackBox {
         let Some(log) = LOGS.into_iter().find(|known| *known == log) else { return DiagnosisResponse::Nothing };
         let dir = of.map_or_else(|| self.blackbox_dir().join(log), |node| self.box_of(node, log));
         let lines_max = usize::try_from(lines_max).map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
-        let read = worker::block("reading a book", move || {
+        let read = worker::block("reading a log", move || {
             let tail = logs::reader(dir).tail(lines_max);
-            tail.map_err(|source| NodeError::Io { doing: "reading a book", source })
+            tail.map_err(|source| NodeError::Io { doing: "reading a log", source })
         });
         read.await.map_or(DiagnosisResponse::Nothing, |lines| {
             DiagnosisResponse::LogTail(lines.into_iter().map(|line| Blob(line.bytes.into())).collect())

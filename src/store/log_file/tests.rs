@@ -80,7 +80,7 @@ fn time_level_and_marks_select_lines() {
 }
 
 #[test]
-fn a_book_that_is_full_forgets_its_oldest_segment_and_says_so() {
+fn a_log_that_is_full_forgets_its_oldest_segment_and_says_so() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = filled(dir.path(), 100);
     for stamp in 101..60_000 {
@@ -98,7 +98,7 @@ fn a_book_that_is_full_forgets_its_oldest_segment_and_says_so() {
 }
 
 #[test]
-fn a_torn_last_line_is_cut_off_and_the_book_goes_on() {
+fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let at = {
         let mut writer = filled(dir.path(), 10);

@@ -198,7 +198,8 @@ impl<T> Proposer<T> {
     /// Applies the waiting requests to the state that the first round has found, and begins the second.
     fn propose(&mut self, now_ms: u64) {
         let Some(Proposal { start, ballot, best, agreed, .. }) = &mut self.proposal else { return };
-        let (Some(Cell { mut state, .. }), ballot) = (best.take(), *ballot) else { return };
+        let Some(Cell { mut state, .. }) = best.take() else { return };
+        let ballot = *ballot;
         let found = state.clone();
         let mut is_changed = false;
         // A request that came with a higher ballot waits: that one could still take effect after this proposal.

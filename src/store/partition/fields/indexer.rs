@@ -287,7 +287,9 @@ impl Indexer {
 
     /// Removes the next rows of a removed index, or skips over a live one.
     fn sweep(&mut self) -> Result<(), IndexError> {
-        let (Some(from), mut rows, mut next) = (self.sweep_from.take(), Rows::new(), None) else { return Ok(()) };
+        let Some(from) = self.sweep_from.take() else { return Ok(()) };
+        let mut rows = Rows::new();
+        let mut next = None;
         let kept: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
         let mut visit = |key: &[u8], _: &[u8]| {
             let id = key.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));

@@ -1,4 +1,4 @@
-//! The keeper's rows follow the objects through a build, a crash and a removal.
+//! The indexer's rows follow the objects through a build, a crash and a removal.
 
 use std::collections::BTreeSet;
 use std::path::Path;
