@@ -289,7 +289,7 @@ impl Answer {
     /// # Errors
     /// Where the connection breaks off.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
-        self.0.piece().await.map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
+        self.0.strict_piece().await.map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
     }
 
     /// The whole body of a success.

@@ -111,13 +111,14 @@ impl Response {
         }
     }
 
-    /// The next piece of the body; none at its end.
+    /// The next piece of the body; none at its end. A broken connection is always an error.
+    pub async fn strict_piece(&mut self) -> Result<Option<Bytes>, String> {
+        let frame = self.body.frame().await.transpose().map_err(|error| error.to_string())?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    /// The same, but a body without an end may break off, because many servers close without telling TLS.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
-        match self.body.frame().await {
-            Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
-            Some(Err(error)) if self.has_end() => Err(error.to_string()),
-            // Such a body ends with its connection, which many servers close without telling TLS.
-            Some(Err(_)) | None => Ok(None),
-        }
+        self.strict_piece().await.or_else(|error| if self.has_end() { Err(error) } else { Ok(None) })
     }
 }

@@ -27,7 +27,7 @@ use ringfort_proto::access::certificate;
 
 pub mod verify;
 
-/// What both sides say they speak (ALPN), so that nobody is led here who meant to speak something else.
+/// The ALPN name. It keeps out connections that were meant for another protocol.
 const PROTOCOL: &[u8] = b"ringfort-peer";
 
 /// This node's identity and credentials. The strings are PEM.
