@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure, read};
@@ -275,16 +275,21 @@ async fn listed<Page: DeserializeOwned>(
     Ok(all)
 }
 
+/// An older node may embed a value that cannot be written again.
+fn portable(events: &[ParkedView]) -> Result<Value, Failure> {
+    serde_json::to_value(events).map_err(|error| Failure::new(Exit::BadData, format!("an event: {error}")))
+}
+
 async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> Done {
     let all = listed(client, &sink.path("/waiting"), limit, |it: SinkWaiting| (it.waiting, it.next)).await?;
-    output::answer(&json!({ "waiting": all }), as_json, |SinkWaiting { waiting, .. }| {
+    output::answer(&json!({ "waiting": portable(&all)? }), as_json, |SinkWaiting { waiting, .. }| {
         print_table(waiting, ["ID", "BUCKET", "KEY"], |it| [it.id, it.bucket, it.key], "no event waits");
     })
 }
 
 async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
     let all = listed(client, &sink.path("/parked"), usize::MAX, |it: SinkParked| (it.parked, it.next)).await?;
-    output::answer(&json!({ "parked": all }), as_json, |SinkParked { parked, .. }| {
+    output::answer(&json!({ "parked": portable(&all)? }), as_json, |SinkParked { parked, .. }| {
         let head = ["ID", "BUCKET", "KEY", "WHY"];
         print_table(parked, head, |it| [it.id, it.bucket, it.key, it.why], "no event is parked");
     })

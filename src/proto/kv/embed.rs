@@ -9,6 +9,8 @@ pub const DEPTH_MAX: usize = 50;
 pub const NUMBER_BYTES_MAX: usize = 100;
 /// PostgreSQL refuses an exponent of five digits, even a negative one.
 const EXPONENT_DIGITS_MAX: usize = 3;
+/// `serde_json` takes such a name for one of its own.
+const RESERVED: &str = "$serde_json::private::";
 
 #[derive(Debug, Clone, Copy)]
 pub enum Json<'b> {
@@ -57,7 +59,8 @@ fn is_portable(json: &str) -> bool {
                 depth = depth.saturating_sub(1);
                 true
             }
-            text if text.starts_with('"') => !text.contains("\\u") || serde_json::from_str::<String>(text).is_ok(),
+            text if text.starts_with('"') && !text.contains("\\u") => !text.contains(RESERVED),
+            text if text.starts_with('"') => serde_json::from_str(text).is_ok_and(|it: String| !it.contains(RESERVED)),
             number => is_portable_number(number),
         };
         if !fits {
@@ -118,6 +121,8 @@ mod tests {
         {
             assert!(matches!(Json::of(json.as_bytes()), Json::Extreme), "{json:.40}");
         }
+        assert!(matches!(Json::of(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#), Json::Extreme));
+        assert!(matches!(Json::of(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#), Json::Extreme));
         assert!(matches!(Json::of(b"[1"), Json::Invalid));
     }
 }
