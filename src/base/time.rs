@@ -4,7 +4,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use jiff::civil::DateTime;
 use rustix::time::{ClockId, clock_gettime};
+
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// By how many milliseconds a drill moved the wall clock of this process.
 static MOVED_MS: AtomicI64 = AtomicI64::new(0);
@@ -52,83 +55,33 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `2026-11-20T15:36:30.123Z` (RFC 3339, UTC) for milliseconds since 1970. Proleptic Gregorian, after Hinnant's
-/// `civil_from_days`.
+/// `2026-11-20T15:36:30.123Z` (RFC 3339, UTC) for milliseconds since 1970, up to the end of the year 9999.
 #[must_use]
 pub fn rfc3339(wall_ms: u64) -> String {
-    let days = wall_ms / 86_400_000;
-    let in_day = wall_ms % 86_400_000;
-    let z = days + 719_468;
-    let era = z / 146_097;
-    let doe = z % 146_097;
-    let yoe = (doe - doe / 1_460 + doe / 36_524 - doe / 146_096) / 365;
-    let doy = doe - (365 * yoe + yoe / 4 - yoe / 100);
-    let mp = (5 * doy + 2) / 153;
-    let day = doy - (153 * mp + 2) / 5 + 1;
-    let month = if mp < 10 { mp + 3 } else { mp - 9 };
-    let year = yoe + era * 400 + u64::from(month <= 2);
-    let h = in_day / 3_600_000;
-    let m = in_day / 60_000 % 60;
-    let s = in_day / 1000 % 60;
-    let ms = in_day % 1000;
-    format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}.{ms:03}Z")
-}
-
-/// Days from 1970 to a calendar date, after Hinnant's `days_from_civil`. 0 for earlier dates, and `None` if a part is
-/// out of range.
-#[must_use]
-fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) || year > 9999 {
-        return None;
-    }
-    let y = if month <= 2 { year.saturating_sub(1) } else { year };
-    let era = y / 400;
-    let yoe = y % 400;
-    let doy = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let doe = yoe * 365 + yoe / 4 - yoe / 100 + doy;
-    Some((era * 146_097 + doe).saturating_sub(719_468))
+    format!("{:.3}Z", EPOCH.saturating_add(Duration::from_millis(wall_ms)))
 }
 
 /// Milliseconds since 1970 of an instant as [`rfc3339`] writes it; `None` for anything else.
 #[must_use]
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
-    let number = |from: usize, to: usize| text.get(from..to)?.parse::<u64>().ok();
-    let year = number(0, 4)?;
-    let month = number(5, 7)?;
-    let day = number(8, 10)?;
-    let h = number(11, 13)?;
-    let m = number(14, 16)?;
-    let s = number(17, 19)?;
-    let fraction = text.get(19..)?.strip_suffix('Z').or_else(|| text.get(19..)?.strip_suffix("+00:00"))?;
-    let digits = if fraction.is_empty() { "0" } else { fraction.strip_prefix('.')? };
-    let is_number = (1..=9).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());
-    let ms = format!("{digits:0<3}").get(..3).filter(|_| is_number)?.parse::<u64>().ok()?;
-    let days = days_since_1970(year, month, day)?;
-    let wall_ms = ((days * 24 + h) * 60 + m) * 60_000 + s * 1000 + ms;
-    // An invalid date does not survive the round trip.
-    (rfc3339(wall_ms).get(..19) == text.get(..19)).then_some(wall_ms)
+    let utc = text.strip_suffix('Z').or_else(|| text.strip_suffix("+00:00"))?;
+    let wall_ms = u64::try_from(utc.parse::<DateTime>().ok()?.duration_since(EPOCH).as_millis()).ok()?;
+    // jiff reads further forms, such as leap seconds and offsets.
+    let (whole, fraction) = utc.split_at_checked(19)?;
+    let is_fraction = fraction.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit());
+    (is_fraction && rfc3339(wall_ms).starts_with(whole)).then_some(wall_ms)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{days_since_1970, parse_rfc3339, rfc3339};
+    use super::{parse_rfc3339, rfc3339};
 
     #[test]
     fn dates_are_those_of_the_calendar() {
+        assert_eq!(rfc3339(u64::MAX), "9999-12-31T23:59:59.999Z");
         assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(rfc3339(951_782_400_000), "2000-02-29T00:00:00.000Z");
         assert_eq!(rfc3339(1_795_188_990_123), "2026-11-20T15:36:30.123Z");
-    }
-
-    #[test]
-    fn days_are_counted_as_they_are_written() {
-        for days in [0, 58, 59, 60, 365, 10_956, 10_957, 11_016, 11_017, 20_777, 47_482, 2_932_896] {
-            let text = rfc3339(days * 86_400_000);
-            let part = |from: usize, to: usize| text[from..to].parse::<u64>().unwrap();
-            assert_eq!(days_since_1970(part(0, 4), part(5, 7), part(8, 10)), Some(days), "{text}");
-        }
-        assert_eq!((days_since_1970(1969, 12, 31), days_since_1970(0, 1, 1)), (Some(0), Some(0)));
-        assert_eq!((days_since_1970(2000, 13, 1), days_since_1970(2000, 1, 0)), (None, None));
     }
 
     #[test]
