@@ -475,7 +475,15 @@ async fn prepare(
         let said = text::imported(import, &read(&report.map_err(named)?)?);
         output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);
     }
-    let sign_in = sign_in_path(&local).await?;
+    let mut sign_in = sign_in_path(&local).await;
+    // The nodes may still be too busy with the import to answer their leader in time.
+    for _ in 0..10 {
+        if sign_in.as_ref().is_err_and(|failure| failure.exit == Exit::TryAgain) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            sign_in = sign_in_path(&local).await;
+        }
+    }
+    let sign_in = sign_in?;
     let mut described = Vec::new();
     for node in nodes {
         described.push(describe(node).await?);
