@@ -180,7 +180,8 @@ fn completions(shell: clap_complete::Shell) -> Vec<u8> {
 /// One page with all commands.
 pub(crate) fn manual() -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
-    let rendered = clap_mangen::Man::new(Arguments::without_help()).render(&mut page);
+    let more = "Each machine serves the whole manual at /manual/. `ringfort COMMAND --help` describes a command.";
+    let rendered = clap_mangen::Man::new(Arguments::without_help().after_help(more)).render(&mut page);
     rendered.map_err(|error| Failure::io("the manual page", &error))?;
     Ok(page)
 }

@@ -11,6 +11,8 @@ use crate::page::{Page, Section};
 pub const QUERY_CHARS_MAX: usize = 100;
 /// Words of a query that count. Each costs at most one scan of the manual.
 const WORDS_MAX: usize = 8;
+/// People type whole questions, and a section need not contain these words of them.
+const FILLERS: [&str; 12] = ["a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which"];
 /// Results that are shown. Whoever gets more adds a word.
 const HITS_MAX: usize = 30;
 /// Occurrences of a word that raise a section's rank, so that long sections do not always win.
@@ -52,7 +54,10 @@ pub fn find<'m>(pages: &'m [Page], query: &str) -> Results<'m> {
     let phrase = query.to_ascii_lowercase();
     // People paste words with their quotes and full stops.
     let words = phrase.split(' ').map(|word| word.trim_matches(|c: char| !c.is_alphanumeric()));
-    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    if !words.iter().all(|word| FILLERS.contains(word)) {
+        words.retain(|word| !FILLERS.contains(word));
+    }
     let sections = pages.iter().flat_map(|page| page.sections.iter().map(move |section| (page, section)));
     let mut ranked: Vec<_> =
         sections.filter_map(|(page, section)| Some((rank(page, section, &words, &phrase)?, page, section))).collect();

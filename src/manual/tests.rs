@@ -130,6 +130,8 @@ fn a_path_gives_a_page_an_example_or_nothing() {
 fn the_search_puts_the_section_about_a_subject_first() {
     for (query, link) in [
         ("Two of three machines", "operation/cluster#two-of-three-machines-are-gone"),
+        ("How do I restore a backup?", "operation/backup#restore-a-backup"),
+        ("I forgot my password", "operation/access#a-forgotten-password"),
         ("DRAIN", "operation/cluster#draining-a-machine"),
         ("`link_flaps`.", "operation/alarms#network"),
     ] {
