@@ -216,11 +216,11 @@ impl Site {
         .await;
     }
 
-    /// Without the pages of the program's file, which would hide a part of the growth.
-    async fn anonymous_mib(&self) -> [(&'static str, f64); 4] {
+    /// `field` is one of `/proc/PID/status`.
+    async fn memory_mib(&self, field: &str) -> [(&'static str, f64); 4] {
         let mib = |pid: u64| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
+            status.split_once(field).unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
         };
         let of = |name| (name, mib(self.programs[name].id().into()));
         let worker = self.nodes[0].status().await["worker_pid"].as_u64().unwrap();
@@ -257,6 +257,7 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
     site.until("/v1/update", |view| view["update"]["state"] == "complete").await;
     eprintln!("{:.0?}: n4 has joined, and all four run the next release", began.elapsed());
 
+    let mut resident = Vec::new();
     let mut memory = Vec::new();
     for (step, fault) in FAULTS.into_iter().cycle().enumerate() {
         if began.elapsed() > Duration::from_secs(60 * minutes) && step >= FAULTS.len() {
@@ -265,7 +266,9 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
         site.stage_tariff(20 + step).await;
         site.suffer(fault, step % 4 + 1).await;
         site.recovers().await;
-        memory.push(site.anonymous_mib().await);
+        // The pages of the program's file hide a part of the growth.
+        memory.push(site.memory_mib("RssAnon:").await);
+        resident.push(site.memory_mib("VmRSS:").await);
         eprintln!("{:.0?}: {fault:?}, machine {}; MiB: {:.1?}", began.elapsed(), step % 4 + 1, memory[step]);
     }
     let checked = ended(site.role(&["check"]));
@@ -282,8 +285,11 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
             "{name}: at most {before:.1} MiB of anonymous memory in the middle third, and {after:.1} in the last"
         );
         assert!(minutes < LEVEL_MINUTES || after <= before * 1.03, "the memory of {name} still grows");
+        let (earlier, last_quarter) = resident.split_at(resident.len() * 3 / 4);
+        let [before, after] = [earlier, last_quarter].map(|all| all.iter().map(|one| one[at].1).fold(0.0, f64::max));
+        assert!(after <= before * 1.05, "the memory of {name} grows fast: from {before:.1} to {after:.1} MiB");
     }
     if minutes < LEVEL_MINUTES {
-        eprintln!("Memory was not judged: that takes a run of {LEVEL_MINUTES} minutes.");
+        eprintln!("Only fast growth of memory was ruled out. A slow leak takes a run of {LEVEL_MINUTES} minutes.");
     }
 }
