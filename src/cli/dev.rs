@@ -17,7 +17,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::Method;
 use rustix::process::{Pid, Signal};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::signal::unix;
@@ -342,7 +342,7 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
         let Some(node) = rest.get_mut(at - 1).filter(|node| node.child.is_none()) else { continue };
         let token = arguments.data.join(format!("n{}.join", node.number));
         let request = InviteDocument { ttl: Some("10m".to_owned()), replaces: None, gone_for_good: false };
-        let invite: Invitation = read(&first.local().tell(Method::POST, "/v1/invites", &request).await?)?;
+        let invite: Invitation = read(&order(&first.local(), Method::POST, "/v1/invites", &request).await?)?;
         data_dir::write_whole(&token, invite.token.as_bytes()).map_err(failed)?;
         node.start(Some(&token), verbose).map_err(failed)?;
         serving(node).await?;
@@ -475,15 +475,7 @@ async fn prepare(
         let said = text::imported(import, &read(&report.map_err(named)?)?);
         output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);
     }
-    let mut sign_in = sign_in_path(&local).await;
-    // The nodes may still be too busy with the import to answer their leader in time.
-    for _ in 0..10 {
-        if sign_in.as_ref().is_err_and(|failure| failure.exit == Exit::TryAgain) {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            sign_in = sign_in_path(&local).await;
-        }
-    }
-    let sign_in = sign_in?;
+    let sign_in = sign_in_path(&local).await?;
     let mut described = Vec::new();
     for node in nodes {
         described.push(describe(node).await?);
@@ -548,14 +540,25 @@ async fn is_valid(url: &str, token: &str) -> Result<bool, Failure> {
     }
 }
 
+/// Sends a change. On a busy machine the nodes may not answer their leader in time, so this asks again.
+async fn order(local: &Client, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
+    for _ in 0..10 {
+        match local.tell(method.clone(), path, document).await {
+            Err(failure) if failure.exit == Exit::TryAgain => tokio::time::sleep(Duration::from_secs(1)).await,
+            done => return done,
+        }
+    }
+    local.tell(method, path, document).await
+}
+
 /// A token of this name, replacing one whose secret is lost.
 async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<String, Failure> {
     let document = TokenDocument { name: name.to_owned(), scopes: scopes.to_vec(), only: Vec::new(), ttl: None };
-    let made = match local.tell(Method::POST, "/v1/tokens", &document).await {
+    let made = match order(local, Method::POST, "/v1/tokens", &document).await {
         Ok(made) => made,
         Err(_taken) => {
             local.ask(Method::DELETE, &format!("/v1/tokens/{name}")).await?;
-            local.tell(Method::POST, "/v1/tokens", &document).await?
+            order(local, Method::POST, "/v1/tokens", &document).await?
         }
     };
     Ok(read::<TokenMade>(&made)?.token)
@@ -564,9 +567,9 @@ async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<Stri
 /// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not there.
 async fn sign_in_path(local: &Client) -> Result<String, Failure> {
     let user = UserDocument { password: None, scopes: Some(vec![Scope::Admin]) };
-    local.tell(Method::PUT, &format!("/v1/users/{DEV_USER}"), &user).await?;
+    order(local, Method::PUT, &format!("/v1/users/{DEV_USER}"), &user).await?;
     let link = LinkDocument { user: DEV_USER.to_owned(), ttl: Some("24h".to_owned()) };
-    Ok(read::<LinkMade>(&local.tell(Method::POST, "/v1/sign-in-links", &link).await?)?.path)
+    Ok(read::<LinkMade>(&order(local, Method::POST, "/v1/sign-in-links", &link).await?)?.path)
 }
 
 /// Where to look, and a command that works when it is pasted.
