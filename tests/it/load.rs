@@ -272,7 +272,8 @@ async fn answer(
     let about_bucket = request.uri().path().starts_with("/v1/buckets/");
     let _read = request.into_body().collect().await;
     if about_bucket {
-        return Ok(Response::new(Full::from(r#"{"name":"load","kind":"lww"}"#)));
+        let bucket = r#"{"name":"load","kind":"lww","n":3,"r":2,"w":2,"class":"normal","weak":false,"columns":[]}"#;
+        return Ok(Response::new(Full::from(bucket)));
     }
     if moments.first.get_or_init(Instant::now).elapsed() >= STALL_AFTER {
         // It begins with a request, so that one waits for all of it however late that comes.

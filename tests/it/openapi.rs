@@ -267,6 +267,7 @@ fn every_reference_leads_somewhere_and_every_name_is_unique() {
 #[test]
 fn schemas_have_nothing_that_stops_a_generator_of_clients_or_is_only_for_readers_of_rust() {
     let text = DOCUMENT["components"]["schemas"].to_string().replace(r#""const":true"#, "");
+    let text = text.replace(r#""uniqueItems":true"#, "");
     for part in [":true", r#""default":""#, r#""uint"#, "[`"] {
         assert_eq!(text.find(part).map(|at| &text[at - 60..at + 20]), None);
     }

@@ -67,6 +67,7 @@ mod tests {
     use ringfort_proto::diagnostics::crash::{Kind, fingerprint, frames};
 
     #[test]
+    #[inline(never)]
     fn the_frames_of_this_module_are_left_out_of_fingerprints() {
         let all = frames(&std::backtrace::Backtrace::force_capture().to_string());
         assert!(all.iter().any(|frame| frame.contains("ringfort::node::")), "{all:?}");
