@@ -1,6 +1,6 @@
 //! How many instructions the work of a request takes, held against what it took before: a count does not depend on how busy
 //! the machine is, so speed cannot leak away unnoticed. After a change that is meant, `RINGFORT_COUNT_ANEW=1` writes the new
-//! figures into `instructions.txt`. They are those of the dev profile; `tests/run --performance` counts them.
+//! figures into `instructions.txt`. They are those of the test profile; `tests/run --performance` counts them.
 
 use std::path::Path;
 use std::process::Command;
