@@ -217,9 +217,6 @@ fn check_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
 }
 
 /// Reads documents of tokens and users, without a node.
-///
-/// # Errors
-/// As `POST` and `PUT`.
 pub fn read_documents(bytes: &[u8]) -> Result<(), Problem> {
     let user =
         body::from_json::<UserDocument>(bytes).and_then(|document| document.scopes.map(check_scopes).transpose());

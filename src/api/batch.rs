@@ -245,9 +245,6 @@ pub async fn batch(
 }
 
 /// Reads a document and its operations, without a node.
-///
-/// # Errors
-/// As `POST`, and what each operation would be answered.
 pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
     let batch: Batch = body::from_json(bytes)?;
     for op in batch.ops.within_limit()? {

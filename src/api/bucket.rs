@@ -158,9 +158,6 @@ pub async fn make(
 }
 
 /// Reads a document, without a node.
-///
-/// # Errors
-/// As `PUT`.
 pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
     options(body::from_json(bytes)?).map(|_wish| ())
 }

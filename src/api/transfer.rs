@@ -124,9 +124,6 @@ fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
 }
 
 /// Reads the name of an encoding.
-///
-/// # Errors
-/// Where nothing is called so.
 pub fn encoding(name: Option<&str>) -> Result<Option<Encoding>, Problem> {
     let unknown = |name: &str| {
         let examples = "such as utf-8, windows-1252, iso-8859-2 or cp850";

@@ -86,7 +86,6 @@ pub enum UserCommand {
     },
 }
 
-/// Runs `ringfort token`.
 pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Done {
     match command {
         TokenCommand::Create { name, scopes, only, ttl } => {
@@ -115,7 +114,6 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
     Ok(())
 }
 
-/// Runs `ringfort user`.
 pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done {
     match command {
         UserCommand::Add { name, scopes, password_file, no_password } => {

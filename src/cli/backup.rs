@@ -35,7 +35,6 @@ pub struct RestoreArguments {
     pub called: Option<String>,
 }
 
-/// Runs `ringfort backup`.
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
@@ -48,7 +47,6 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     transfer::receive(client, receiving).await
 }
 
-/// Runs `ringfort restore`.
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
     let query = [("bucket", arguments.bucket.as_deref()), ("as", arguments.called.as_deref())];
     let path = transfer::with_query("/v1/restore", &query);

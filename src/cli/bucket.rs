@@ -89,7 +89,6 @@ fn path(name: &str) -> String {
     format!("/v1/buckets/{}", escape(name.as_bytes()))
 }
 
-/// Runs `ringfort bucket`.
 pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> Done {
     let put = async |it: &DefinitionArguments| client.tell(Method::PUT, &path(&it.name), &it.document()?).await;
     let buckets = match command {

@@ -68,10 +68,6 @@ pub enum MailCommand {
     Test,
 }
 
-/// Runs `ringfort mail test`.
-///
-/// # Errors
-/// What the relay says.
 pub async fn mail(client: &Client, MailCommand::Test: &MailCommand) -> Done {
     client.ask(Method::POST, "/v1/mail/test").await?;
     output::line("The relay took the mail.");
@@ -103,9 +99,6 @@ pub struct Choice {
 }
 
 /// Runs the commands of `ringfort bundle` that ask a machine.
-///
-/// # Errors
-/// Of the machine, the way to it, or the file.
 pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> Done {
     match command {
         BundleCommand::Create(arguments) => create(client, arguments, as_json).await,
@@ -225,9 +218,6 @@ async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: 
 
 /// Runs `ringfort bundle open`: unpacks what the list in the bundle names and nothing else, after a look whether it is what was
 /// packed.
-///
-/// # Errors
-/// What is wrong with the file.
 pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Done {
     let paths = in_order(paths).map_err(|why| Failure::new(Exit::BadData, format!("{why}; nothing was unpacked")))?;
     let Some(path) = paths.first() else { return Ok(()) };

@@ -57,10 +57,6 @@ async fn fill(client: &Client, path: &str, ticket: &str, command: &[String]) -> 
     stored.bytes().await.map(|_receipt| Some(result))
 }
 
-/// Runs `ringfort cache`.
-///
-/// # Errors
-/// Of the command, the node or the way to it.
 pub async fn cache(client: &Client, CacheArguments { bucket, id, of, ttl, command }: &CacheArguments) -> Done {
     let mut parameters = vec![("wait", Some("5m")), ("ttl", ttl.as_deref())];
     parameters.extend(of.iter().map(|source| ("of", Some(source.as_str()))));

@@ -150,9 +150,6 @@ impl Client {
     }
 
     /// Sends a request and reads the answer's head.
-    ///
-    /// # Errors
-    /// Where there is no connection or it breaks off.
     pub async fn send(
         &self,
         method: Method,
@@ -164,9 +161,6 @@ impl Client {
     }
 
     /// Opens a connection for many requests, one after the other.
-    ///
-    /// # Errors
-    /// Where nobody listens.
     pub async fn open(&self) -> Result<Connection, Failure> {
         let stream: Box<dyn Stream> = match &self.target {
             Target::Tcp(host, port) => Box::new(self.connect_tcp(host, *port).await?),
@@ -226,9 +220,6 @@ impl Client {
     }
 
     /// Sends a request without a body and reads a JSON answer.
-    ///
-    /// # Errors
-    /// As [`Answer::json`].
     pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
         self.send(method, path, &[], full("")).await?.json().await
     }
@@ -238,9 +229,6 @@ impl Client {
     }
 
     /// Sends a JSON document and reads a JSON answer.
-    ///
-    /// # Errors
-    /// As [`Answer::json`].
     pub(crate) async fn tell(&self, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
         let headers = [("content-type", "application/json")];
         self.send(method, path, &headers, full(json!(document).to_string())).await?.json().await
@@ -255,9 +243,6 @@ pub struct Connection {
 
 impl Connection {
     /// As [`Client::send`]. The answer before must have been read to its end; after an error the connection is spent.
-    ///
-    /// # Errors
-    /// Where the connection breaks.
     pub async fn send(
         &mut self,
         method: Method,
@@ -285,9 +270,6 @@ impl Answer {
     }
 
     /// The next piece of the body; `None` at its end.
-    ///
-    /// # Errors
-    /// Where the connection breaks off.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
         self.0.strict_piece().await.map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
     }
@@ -311,9 +293,6 @@ impl Answer {
     }
 
     /// The body of a success as JSON; null where it is empty.
-    ///
-    /// # Errors
-    /// As [`Answer::bytes`].
     pub async fn json(self) -> Result<Value, Failure> {
         let bytes = self.bytes().await?;
         if bytes.is_empty() {

@@ -150,7 +150,6 @@ pub struct UndrainArguments {
     node: String,
 }
 
-/// Runs `ringfort members`.
 pub async fn members(client: &Client, arguments: &MembersArguments, as_json: bool) -> Done {
     if let Some(MembersOrder::Find { addresses }) = &arguments.order {
         return find(client, addresses, as_json).await;
@@ -197,7 +196,6 @@ async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
     Ok(())
 }
 
-/// Runs `ringfort ring`.
 pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> Done {
     if let Some(order) = &arguments.order {
         return order_ring(client, order).await;
@@ -263,7 +261,6 @@ fn handoff(HandoffView { node, partitions, bytes, eta_s }: HandoffView) -> Strin
     format!("machine {node} waits for {partitions} partitions, {} MiB were copied{left}", bytes >> 20)
 }
 
-/// Runs `ringfort where`.
 pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: bool) -> Done {
     let WhereArguments { bucket, key } = arguments;
     let path = format!("/v1/where/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()));
@@ -279,7 +276,6 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
     })
 }
 
-/// Runs `ringfort invite`.
 pub async fn invite(client: &Client, arguments: &InviteArguments, as_json: bool) -> Done {
     if let Some(command) = &arguments.command {
         return command.run(client, as_json).await;
@@ -366,7 +362,6 @@ async fn confirm(client: &Client, node: &str, becomes: &str) -> Done {
     prompt::confirm(&format!("{name} {becomes}."), &name)
 }
 
-/// Runs `ringfort leave`.
 pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -> Done {
     let node = match &arguments.node {
         Some(node) => node.clone(),
@@ -376,7 +371,6 @@ pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -
     output::answer(&client.ask(Method::POST, &path(&node, "leave")).await?, as_json, show_part)
 }
 
-/// Runs `ringfort remove`.
 pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool) -> Done {
     let RemoveArguments { node, gone_for_good, accept_loss } = arguments;
     confirm(client, node, "is removed for ever: if it comes back, the cluster refuses it").await?;
@@ -417,7 +411,6 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
     output::answer(&client.tell(Method::POST, &path(old, "replace"), &document).await?, as_json, show_part)
 }
 
-/// Runs `ringfort drain`.
 pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -> Done {
     let DrainArguments { node, reason, lasts } = arguments;
     let document = DrainDocument { reason: reason.clone(), lasts: lasts.clone() };
@@ -430,7 +423,6 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
     })
 }
 
-/// Runs `ringfort undrain`.
 pub async fn undrain(client: &Client, arguments: &UndrainArguments, as_json: bool) -> Done {
     let part = client.ask(Method::POST, &path(&arguments.node, "undrain")).await?;
     output::answer(&part, as_json, |PartView { name, .. }| output::note(format_args!("{name} takes devices again")))

@@ -28,9 +28,6 @@ struct DevFile {
 }
 
 /// Finds the node.
-///
-/// # Errors
-/// Where none of the ways leads to one.
 pub fn connect(global: &Global, config: &Config) -> Result<Client, Failure> {
     let (client, how) = find(global, config)?;
     if global.verbose {
@@ -40,9 +37,6 @@ pub fn connect(global: &Global, config: &Config) -> Result<Client, Failure> {
 }
 
 /// The address that the user named, by flag or variable.
-///
-/// # Errors
-/// Where the variable is not text.
 pub fn named(global: &Global) -> Result<Option<String>, Failure> {
     match &global.url {
         Some(url) => Ok(Some(url.clone())),

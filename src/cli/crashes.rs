@@ -53,7 +53,6 @@ pub struct ListArguments {
     text: Option<String>,
 }
 
-/// Runs `ringfort crashes`.
 pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json: bool) -> Done {
     match command {
         None => list(client, &ListArguments::default(), as_json).await,

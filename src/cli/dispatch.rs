@@ -15,9 +15,6 @@ use crate::{
 };
 
 /// Runs the command and returns its exit status. It is not `async`, because the crate that awaits a future compiles it.
-///
-/// # Errors
-/// The command failed.
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;

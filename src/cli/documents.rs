@@ -150,7 +150,6 @@ fn path_of(name: &str) -> String {
     format!("/v1/documents/{}", escape(name.as_bytes()))
 }
 
-/// Runs `ringfort document`.
 pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
     match command {
         DocumentCommand::Ls => {
@@ -184,7 +183,6 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
     }
 }
 
-/// Runs `ringfort route`.
 pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Done {
     match command {
         RouteCommand::Show(which) => get(client, ROUTES, which).await,

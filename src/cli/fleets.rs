@@ -149,8 +149,6 @@ fn path(name: &str) -> String {
     format!("/v1/fleets/{}", escape(name.as_bytes()))
 }
 
-/// # Errors
-/// Of the files, the node or the way to it.
 pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
     let fleet = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),

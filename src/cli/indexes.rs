@@ -65,8 +65,6 @@ fn error_of(index: &IndexView) -> Option<String> {
     building.find_map(|it| Some(format!("{}: {}", it.name, one_line(it.error.as_ref()?))))
 }
 
-/// # Errors
-/// Of the node or the way to it; a machine cannot build the index.
 pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done {
     match command {
         IndexCommand::Create { bucket, field, number, decimal_comma, name, no_wait } => {

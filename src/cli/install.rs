@@ -67,10 +67,6 @@ struct Piece {
     bytes: Vec<u8>,
 }
 
-/// Runs `ringfort install`.
-///
-/// # Errors
-/// What is missing on this machine, or why the service does not start.
 pub async fn install(options: &InstallArguments, global: &Global) -> Done {
     let place = RunArguments { join: options.join.clone(), ..RunArguments::default() };
     let join = place.join_token()?;

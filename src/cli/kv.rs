@@ -107,7 +107,6 @@ pub(crate) fn path(bucket: &str, key: &str) -> String {
     format!("/v1/kv/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()))
 }
 
-/// Runs `ringfort kv`.
 pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
     match command {
         KvCommand::Get { bucket, key, etag } => get(client, bucket, key, *etag).await,

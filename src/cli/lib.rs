@@ -161,9 +161,6 @@ const GROUPS: [(&str, &[&str]); 9] = [
 
 impl Arguments {
     /// Reads the command line.
-    ///
-    /// # Errors
-    /// What is wrong with it, or the help that was asked for.
     pub fn read() -> Result<Self, clap::Error> {
         Self::from_arg_matches(&Self::grouped().try_get_matches()?)
     }

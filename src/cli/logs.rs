@@ -121,10 +121,6 @@ fn tell_silent(silent: &SilentView) {
     output::note(format_args!("{name} did not answer: {reason}; {from}"));
 }
 
-/// Runs `ringfort log-level`.
-///
-/// # Errors
-/// Of the node or the way to it; a node that did not change it.
 pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: bool) -> Done {
     let Some((target, level)) = arguments.change.split_once('=') else {
         let message = "write it as TARGET=LEVEL, such as ringfort::store=debug; nothing was changed";

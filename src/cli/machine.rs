@@ -35,8 +35,6 @@ pub enum CertificateCommand {
     Rm,
 }
 
-/// # Errors
-/// Of the files, the node or the way to it.
 pub async fn certificate(client: &Client, command: &CertificateCommand, as_json: bool) -> Done {
     let CertificateCommand::Upload { certificate, key } = command else {
         client.ask(Method::DELETE, "/v1/certificate").await?;

@@ -73,9 +73,6 @@ impl RunArguments {
     }
 
     /// The configuration with these flags on top.
-    ///
-    /// # Errors
-    /// A configuration failure.
     pub fn load(&self) -> Result<Config, Failure> {
         self.read().map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
@@ -155,9 +152,6 @@ pub enum ConfigCommand {
 }
 
 /// Runs `ringfort config show` and `check`.
-///
-/// # Errors
-/// A configuration failure.
 pub fn config(command: &ConfigCommand, as_json: bool) -> Done {
     match command {
         ConfigCommand::Show(arguments) => {
@@ -223,10 +217,6 @@ fn show(config: &Config, as_json: bool) {
     config.warnings.iter().for_each(output::note);
 }
 
-/// Runs `ringfort paths`.
-///
-/// # Errors
-/// A configuration failure.
 pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
     let config = arguments.load()?;
     let binary = std::env::current_exe().unwrap_or_default();

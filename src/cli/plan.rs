@@ -30,7 +30,6 @@ pub enum PlanCommand {
     Clear,
 }
 
-/// Runs `ringfort plan`.
 pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
     match command {
         PlanCommand::Show => output::answer(&client.ask(Method::GET, "/v1/plan").await?, as_json, show)?,

@@ -75,7 +75,6 @@ fn print_ids(ids: Vec<Present>) {
     print_table(ids, ["ID", "STATE", "MACHINE", "SINCE", "TTL", "VALUE"], row, "no id is present")
 }
 
-/// Runs `ringfort presence`.
 pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool) -> Done {
     let (method, path, body) = match command {
         PresenceCommand::Ls { bucket, prefix, after } => (

@@ -100,7 +100,6 @@ impl Kept {
     }
 }
 
-/// Runs `ringfort register`.
 pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool) -> Done {
     match command {
         RegisterCommand::Ls { name, prefix, by } => {

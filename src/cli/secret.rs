@@ -13,9 +13,6 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{file, user_file};
 
 /// The first line of a file; `-` is standard input, `credential:NAME` one of the service manager's.
-///
-/// # Errors
-/// Where it cannot be read, is too large, is not text, or holds nothing.
 pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
     let bad = |reason| Failure::new(Exit::BadData, format!("{} {reason}; nothing was sent", path.display()));
     let bytes = read_whole(path, SECRET_FILE_BYTES_MAX)?;
@@ -27,9 +24,6 @@ pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
 }
 
 /// A whole file of at most `max` bytes. It may be a pipe, as of `<(…)` in a shell: it is the caller's own choice.
-///
-/// # Errors
-/// Where it cannot be read or is larger.
 pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
     let io = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();

@@ -68,8 +68,6 @@ fn path(key: &str) -> String {
     format!("/v1/settings/{}", escape(key.as_bytes()))
 }
 
-/// # Errors
-/// Of the node or the way to it; a test fails on a machine.
 pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Done {
     match command {
         SettingCommand::Set { key, value, file } => {

@@ -8,7 +8,6 @@ use crate::output::Done;
 use crate::table::{print_fields, shown};
 use ringfort_diagnostics::shared::SharedView;
 
-/// Runs `ringfort shared`.
 pub async fn shared(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/shared").await?, as_json, |SharedView { kinds, pieces, .. }| {
         print_fields(kinds.clone(), &["KIND", "PIECES", "ONE CHANGE TAKES"], |it| (it.kind, it.pieces, it.cost));

@@ -160,10 +160,6 @@ impl CreateArguments {
     }
 }
 
-/// Runs `ringfort sink`.
-///
-/// # Errors
-/// Of the node or the way to it; a balance that does not close.
 pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
     let answer = match command {
         SinkCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/sinks").await?, as_json, print_sinks),

@@ -70,10 +70,6 @@ pub struct LinkArguments {
     merge: bool,
 }
 
-/// Runs `ringfort site`.
-///
-/// # Errors
-/// Of the node or the way to it, or the sites differ.
 pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done {
     let answer = match command {
         SiteCommand::Invite(InviteArguments { bucket, direction, address, ttl, behind }) => {

@@ -131,7 +131,6 @@ impl CreateArguments {
     }
 }
 
-/// Runs `ringfort source`.
 pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
     let answer = match command {
         SourceCommand::Ls => {

@@ -129,7 +129,6 @@ async fn running_release() -> Option<String> {
     }
 }
 
-/// Runs `ringfort version`.
 pub async fn version(as_json: bool) {
     let running = running_release().await;
     if as_json {

@@ -109,7 +109,6 @@ impl Named {
     }
 }
 
-/// Runs `ringfort task`.
 pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
     let task = match command {
         TaskCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/tasks").await?, as_json, print_tasks),
@@ -132,7 +131,6 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
     output::answer(&task, as_json, print_task)
 }
 
-/// Runs `ringfort programs`.
 pub async fn programs(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/programs").await?, as_json, |Programs { programs }| {
         let row = |it: ProgramView| {

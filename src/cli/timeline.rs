@@ -32,7 +32,6 @@ pub struct TimelineArguments {
     limit: Option<u32>,
 }
 
-/// Runs `ringfort timeline`.
 pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: bool) -> Done {
     let node = match &arguments.node {
         Some(node) => Some(number_of(client, node).await?),

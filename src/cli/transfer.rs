@@ -407,7 +407,6 @@ fn export_form<'a>(arguments: &'a ExportArguments, file: &Path) -> Result<(FileF
     Ok((format, arguments.separator.as_deref().or(is_tsv.then_some("tab"))))
 }
 
-/// Runs `ringfort export`.
 pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
     let file = arguments.file.as_deref().unwrap_or(Path::new("-"));
     let (format, separator) = export_form(arguments, file)?;

@@ -34,9 +34,6 @@ pub struct Trust {
 
 impl Trust {
     /// The authorities in a PEM file.
-    ///
-    /// # Errors
-    /// Where it cannot be read or holds none.
     pub fn file(path: &Path) -> Result<Self, Failure> {
         let text = secret::read_whole(path, AUTHORITIES_BYTES_MAX)?;
         let bad =
@@ -54,9 +51,6 @@ impl Trust {
     }
 
     /// The one authority with this fingerprint, which the machine must show as part of its chain.
-    ///
-    /// # Errors
-    /// Where it is none.
     pub fn fingerprint(text: &str) -> Result<Self, Failure> {
         let fingerprint = parse(text).ok_or_else(|| {
             let form = "write the 64 digits that `ringfort ca --fingerprint` prints on the node's machine";

@@ -57,10 +57,6 @@ pub enum UpdateCommand {
     Raise,
 }
 
-/// Runs `ringfort update`.
-///
-/// # Errors
-/// Of the machine, the way to it, or the update.
 pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: bool) -> Done {
     let (view, follows) = match command {
         None | Some(UpdateCommand::Status) => (client.ask(Method::GET, "/v1/update").await?, false),

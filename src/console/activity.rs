@@ -36,9 +36,6 @@ pub struct Search {
 
 impl Search {
     /// As the address says.
-    ///
-    /// # Errors
-    /// A 400 for a time that is none.
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let since = query.text("since")?.filter(|since| !since.is_empty()).unwrap_or("1d").to_owned();
         Filter::instant(&since).map_err(|why| Problem::bad_request("bad_parameter", format!("`since` is {why}")))?;

@@ -84,9 +84,6 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 /// What a live view of it shows.
-///
-/// # Errors
-/// A 400 for a parameter that is none.
 pub async fn live(node: &Node, query: &Query) -> Result<Live, Problem> {
     Ok(Live { view: view(node, query).await? })
 }

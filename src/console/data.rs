@@ -96,17 +96,11 @@ pub fn body_bytes(bucket: &str, key: &Key) -> usize {
 }
 
 /// The bucket in an address.
-///
-/// # Errors
-/// A 400.
 pub fn bucket_of(uri: &Uri) -> Result<String, Problem> {
     path::segment(uri.path(), 1)
 }
 
 /// The key in an address's query.
-///
-/// # Errors
-/// A 400 or 414.
 pub fn key_of(query: &Query) -> Result<Key, Problem> {
     let bytes = query.bytes("k").unwrap_or_default().to_vec();
     Key::new(bytes).map_err(|error| NodeError::from(error).into())

@@ -32,9 +32,6 @@ impl Form {
     }
 
     /// The same of a small form where there is no node that counts what is on its way.
-    ///
-    /// # Errors
-    /// As [`Self::read`].
     pub async fn read_small(headers: &HeaderMap, body: Body) -> Result<Self, Problem> {
         check_media_type(headers)?;
         let bytes = body::small(body, SMALL_BYTES_MAX).await?;
@@ -48,9 +45,6 @@ impl Form {
     }
 
     /// Reads `a=1&b=2`.
-    ///
-    /// # Errors
-    /// A 400 for a bad escape or text that is not UTF-8.
     pub fn parse(text: &str) -> Result<Self, Problem> {
         if text.split('&').count() > FIELDS_MAX {
             let detail = format!("a form has {FIELDS_MAX} fields at most; nothing was changed");

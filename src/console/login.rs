@@ -158,9 +158,6 @@ pub async fn claim(State(node): State<Node>, visit: Visit, request: Request) -> 
 }
 
 /// A new password, typed twice because nobody sees it.
-///
-/// # Errors
-/// A 422 where the two differ.
 pub fn repeated(form: &Form) -> Result<Redacted<String>, Problem> {
     if form.text("password") == form.text("again") {
         return Ok(Redacted::new(form.text("password").to_owned()));

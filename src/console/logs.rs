@@ -191,9 +191,6 @@ pub(super) async fn newest(node: &Node, query: &Query, lines_max: usize) -> Vec<
 }
 
 /// What a live view of it shows.
-///
-/// # Errors
-/// A 400 for a parameter that is none.
 pub async fn live(node: &Node, query: &Query) -> Result<Live, Problem> {
     Ok(Live { view: view(node, query).await? })
 }

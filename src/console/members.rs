@@ -48,9 +48,6 @@ pub struct Choice {
 
 impl Choice {
     /// What a query asks for.
-    ///
-    /// # Errors
-    /// A 400 for a word that is none.
     pub fn of(query: &Query) -> Result<Self, Refused> {
         let trouble = match query.text("show")? {
             None | Some("all") => false,

@@ -154,9 +154,6 @@ pub async fn live(node: &Node, range: Range) -> Live {
 }
 
 /// How far back to look, by one of the names of [`Range`].
-///
-/// # Errors
-/// A 400 for anything else.
 pub fn range(query: &Query) -> Result<Range, Refused> {
     let Some(name) = query.text("range")? else { return Ok(Range::Fine) };
     let known = Range::ALL.into_iter().find(|range| range.name() == name);

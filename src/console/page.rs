@@ -352,17 +352,11 @@ pub fn kind(alarm: &Alarm) -> &'static str {
 }
 
 /// Renders a page, or a named block of it.
-///
-/// # Errors
-/// A 500 where the template fails, which is a mistake of ours.
 pub fn render(template: &impl Template) -> Answer {
     render_as(StatusCode::OK, template)
 }
 
 /// The same with another status, such as 422 for a form with a mistake in it.
-///
-/// # Errors
-/// As [`render`].
 pub fn render_as(status: StatusCode, template: &impl Template) -> Answer {
     let html = template.render().map_err(|error| {
         let detail = format!("this page could not be drawn: {error}; nothing was changed by drawing it");
@@ -372,9 +366,6 @@ pub fn render_as(status: StatusCode, template: &impl Template) -> Answer {
 }
 
 /// Renders a page again with what is wrong on it, as a refusal.
-///
-/// # Errors
-/// As [`render`].
 pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
     let mut response = render_as(problem.status, template)?;
     if let Some(seconds) = problem.retry_after_s {
@@ -384,25 +375,16 @@ pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
 }
 
 /// Renders a page, as a refusal if there is a problem.
-///
-/// # Errors
-/// As [`render`].
 pub fn render_or_refuse(problem: Option<&Problem>, template: &impl Template) -> Answer {
     problem.map_or_else(|| render(template), |problem| render_refused(problem, template))
 }
 
 /// What a page says that was reached after a change, by `?done=`; empty otherwise.
-///
-/// # Errors
-/// A 400 for another parameter or a word that is not known here.
 pub fn done(uri: &Uri, words: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
     done_of(&Query::parse(uri, &["done"])?, words)
 }
 
 /// The same of a query that may say more.
-///
-/// # Errors
-/// A 400 for a word that is not known here.
 pub fn done_of(query: &Query, words: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
     let Some(done) = query.text("done")? else { return Ok("") };
     let known = words.iter().find(|(word, _)| *word == done).map(|(_, sentence)| *sentence);

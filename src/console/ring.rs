@@ -67,9 +67,6 @@ pub struct Choice {
 
 impl Choice {
     /// What a query asks for.
-    ///
-    /// # Errors
-    /// A 400 for what is no number.
     pub fn of(query: &Query) -> Result<Self, Refused> {
         Ok(Self { partition: query.number("p")?, node: query.number("node")? })
     }

@@ -35,9 +35,6 @@ pub fn about(scope: &Scope) -> &'static str {
 }
 
 /// The scopes whose boxes are ticked.
-///
-/// # Errors
-/// A 422 for none at all or a name that is none.
 pub fn scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
     let chosen = form.all("scope").map(Scope::parse).collect::<Option<Vec<_>>>().unwrap_or_default();
     if chosen.is_empty() {

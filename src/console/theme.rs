@@ -17,9 +17,6 @@ pub async fn choose(State(node): State<Node>, request: Request) -> Answer {
 }
 
 /// Keeps what a form chooses.
-///
-/// # Errors
-/// A 422 for what is no theme.
 pub fn chosen(form: &Form) -> Answer {
     let theme = Theme::parse(form.text("theme")).ok_or_else(|| {
         Problem::unprocessable("out_of_range", "theme: choose auto, light or dark; nothing was changed")

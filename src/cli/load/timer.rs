@@ -32,9 +32,6 @@ impl Timer {
     }
 
     /// Returns at `due`, at once where that is over.
-    ///
-    /// # Errors
-    /// Of the kernel; none is known.
     pub async fn until(&self, due: Instant) -> io::Result<()> {
         let left = due.saturating_duration_since(time::mono());
         // Zero would disarm it.

@@ -20,8 +20,6 @@ pub struct Source {
 }
 
 impl Source {
-    /// # Errors
-    /// The file cannot be opened.
     pub fn open(path: &Path) -> Result<Self, Failure> {
         let file = user_file::open(path).map_err(|error| Failure::io(path.display(), &error))?;
         let len = file.metadata().ok().filter(|_| !user_file::is_stream(path)).map(|about| about.len());
@@ -37,9 +35,6 @@ pub struct ImportFile {
 
 impl ImportFile {
     /// Takes the format from `--format`, else from the extension, else from the first character.
-    ///
-    /// # Errors
-    /// The file cannot be opened, or its format is unknown.
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = Source::open(&arguments.file)?;

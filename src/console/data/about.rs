@@ -77,9 +77,6 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 }
 
 /// Draws the page of a bucket.
-///
-/// # Errors
-/// Where the bucket is gone.
 pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin: &str, said: PageNotes) -> Answer {
     let view = node.control.bucket_here(bucket)?;
     let definition = &view.definition;

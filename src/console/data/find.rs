@@ -38,9 +38,6 @@ impl Column {
 }
 
 /// Those of the bucket's imports, or else of its first values, and those with an index.
-///
-/// # Errors
-/// There is no such bucket.
 pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
     let Bucket { id, columns: mut names, .. } = node.control.bucket_view(bucket).await?;
     if names.is_empty() {
@@ -133,8 +130,6 @@ impl Filter<'_> {
         }
     }
 
-    /// # Errors
-    /// Of the read.
     pub async fn find(&self, node: &Node, limit: usize) -> Result<(Found, Method), NodeError> {
         if let Some((name, of_type)) = self.index(node).filter(|_| !self.scans) {
             match node.indexes.query(self.bucket, &self.query(name.clone(), of_type, limit)).await {

@@ -79,8 +79,6 @@ struct OneId {
     may_operate: bool,
 }
 
-/// # Errors
-/// There is no such bucket.
 pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
     Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::Register)
 }
@@ -94,9 +92,6 @@ fn link(bucket: &str, id: &[u8]) -> Link {
 }
 
 /// `GET /data/{bucket}` of a register.
-///
-/// # Errors
-/// A bad parameter, or no quorum.
 pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
     let [prefix, after] = ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
@@ -138,9 +133,6 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 }
 
 /// `GET /data/{bucket}/key` of a register.
-///
-/// # Errors
-/// A bad parameter, or no quorum.
 pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["k", "after", "done"])?;
     let id = data::key_of(&query)?;

@@ -183,9 +183,6 @@ fn done(what: &str) -> Option<Notice> {
 }
 
 /// Draws the page of a key.
-///
-/// # Errors
-/// Where the bucket is gone.
 pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<&Value>) -> Answer {
     let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
     let place = node.keys.key_owners(bucket, key)?;

@@ -58,9 +58,6 @@ pub struct Choice {
 
 impl Choice {
     /// As the address says.
-    ///
-    /// # Errors
-    /// A 400 for what is none.
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let text = |name| query.text(name).map(|text| text.unwrap_or_default().to_owned());
         let since = text("since")?;

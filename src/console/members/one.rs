@@ -106,9 +106,6 @@ struct View {
 }
 
 /// The machine that a path names.
-///
-/// # Errors
-/// A 404 where there is none.
 pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
     let found = node.membership.list().into_iter().find(|member| member.id.to_string() == id);
     found.ok_or_else(|| NodeError::NotFound { what: "machine", name: id.to_owned() }.into())

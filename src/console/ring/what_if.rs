@@ -30,9 +30,6 @@ pub struct WhatIf {
 
 impl WhatIf {
     /// What a query asks.
-    ///
-    /// # Errors
-    /// A 400 for what is no question.
     pub fn of(node: &Node, query: &Query) -> Result<Self, Refused> {
         let bad = |detail: String| Refused(Problem::bad_request("bad_parameter", detail));
         let what = query.text("if")?.unwrap_or("lost").to_owned();

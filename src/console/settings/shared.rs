@@ -57,8 +57,6 @@ struct Whole {
 }
 
 impl Outcome {
-    /// # Errors
-    /// A 400 for an unknown parameter.
     pub fn of(uri: &Uri) -> Result<Self, page::Refused> {
         Ok(Self {
             done: page::done(uri, &[("saved", "The settings are saved. They hold on all machines now.")])?,
