@@ -96,7 +96,6 @@ struct View {
     crashes: Vec<Group>,
 }
 
-/// `GET /activity?text=&since=&node=`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let search = Search::of(&Query::parse(&uri, &["text", "since", "node"])?)?;
     let live = format!("/live?view=activity&{}", search.query());

@@ -38,7 +38,6 @@ pub fn url(name: &str) -> String {
     format!("/static/{version}/{name}")
 }
 
-/// `GET /static/{version}/{file}`.
 pub async fn show(request: Request) -> Result<Response, Refused> {
     let answer = answer(request.uri().path(), request.headers());
     std::future::ready(answer).await

@@ -72,7 +72,6 @@ pub(super) struct Group {
     pub(super) rows: Vec<CrashView>,
 }
 
-/// `GET /crashes`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &crashes::PARAMETERS)?;
     let view = view(&node, &query).await?;
@@ -118,7 +117,6 @@ impl View {
     }
 }
 
-/// `GET /crashes/{id}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let report = node.crash_reports.report(&path::segment(uri.path(), 1)?).await.map_err(Problem::from)?;
     let parts = parts(&report);

@@ -116,12 +116,10 @@ fn draw_list(node: &Node, visit: &Visit, status: StatusCode, editor: Editor) -> 
     page::render_as(status, &List { page: Page::new(node, visit, Section::Data, "Documents"), documents, editor })
 }
 
-/// `GET /documents`.
 pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
     std::future::ready(draw_list(&node, &visit, StatusCode::OK, Editor::default())).await
 }
 
-/// `POST /documents`.
 pub async fn make(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let editor = Editor::of(&form, form.text("name").trim());

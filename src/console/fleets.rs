@@ -104,12 +104,10 @@ fn document(form: &Form) -> Result<Document, NodeError> {
     Ok(Document { keys: vec![form.text("keys").to_owned()], read: lines("read"), write: lines("write"), rate, volume })
 }
 
-/// `GET /fleets`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Fleets { done: page::done(&uri, DONE)?, ..Fleets::of(&node, &visit, None, "").await? })
 }
 
-/// `GET /fleets/{name}?after=`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let query = Query::parse(&uri, &["after", "done"])?;
@@ -119,7 +117,6 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-/// `POST /fleets`.
 pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let name = form.text("name").trim().to_owned();
@@ -135,7 +132,6 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     }
 }
 
-/// `POST /fleets/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
@@ -147,7 +143,6 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     }
 }
 
-/// `POST /fleets/{name}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
@@ -160,7 +155,6 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     Ok(page::see_other(&format!("{LIST}?done=remove")))
 }
 
-/// `GET /fleets/{name}/device?id=`.
 pub async fn device(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let query = Query::parse(&uri, &["id", "done"])?;

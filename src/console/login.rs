@@ -37,7 +37,6 @@ struct Claim {
     wrong: String,
 }
 
-/// `GET /sign-in?next=`.
 pub async fn ask(State(node): State<Node>, visit: Visit, headers: HeaderMap, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
@@ -62,7 +61,6 @@ fn whole_page(headers: &HeaderMap) -> Response {
     [(HeaderName::from_static("hx-redirect"), to)].into_response()
 }
 
-/// `POST /sign-in`.
 pub async fn sign_in(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
@@ -107,7 +105,6 @@ fn is_opened_by_hand(request: &Request, visit: &Visit) -> bool {
     by_hand && request.method() == Method::GET
 }
 
-/// `POST /sign-in/link/{code}`.
 pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     follow_link(&node, &visit, &uri).await
 }
@@ -124,7 +121,6 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     Ok(signed_in(node, visit, &session, "/"))
 }
 
-/// `GET /claim`.
 pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
     let answer = if node.access.is_unclaimed() {
         let page = Page::new(&node, &visit, Section::Outside, "Welcome");
@@ -135,7 +131,6 @@ pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
     std::future::ready(answer).await
 }
 
-/// `POST /claim`.
 pub async fn claim(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
@@ -172,7 +167,6 @@ pub fn signed_in(node: &Node, visit: &Visit, session: &Session, next: &str) -> R
     response
 }
 
-/// `POST /sign-out`.
 pub async fn sign_out(State(node): State<Node>, visit: Visit) -> Answer {
     node.access.sign_out(&visit.caller).await?;
     let mut response = page::see_other("/sign-in");

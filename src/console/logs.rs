@@ -201,7 +201,6 @@ pub fn parameters() -> Vec<&'static str> {
     FILTERS.into_iter().chain(["before"]).collect()
 }
 
-/// `GET /logs`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &parameters())?;
     let view = view(&node, &query).await?;

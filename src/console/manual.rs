@@ -18,7 +18,6 @@ pub const HOME: &str = ringfort_manual::HOME;
 /// Any other page, or an example.
 pub const PAGE: &str = "/manual/{*page}";
 
-/// `GET /manual`.
 pub async fn add_slash() -> Response {
     std::future::ready(page::see_other(HOME)).await
 }

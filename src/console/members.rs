@@ -419,7 +419,6 @@ fn blank(node: &Node, visit: &Visit, choice: Choice) -> Members {
     }
 }
 
-/// `GET /members?show=&find=&after=`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["show", "find", "after", "done"])?;
     let words = [("removed", "The machine is removed.")];

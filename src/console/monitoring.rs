@@ -23,7 +23,6 @@ struct Availability {
     view: AvailabilityView,
 }
 
-/// `GET /refused`.
 pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {
     page::render(&Refusals {
         page: Page::new(&node, &visit, Section::Activity, "Refused requests"),
@@ -31,7 +30,6 @@ pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {
     })
 }
 
-/// `GET /availability`.
 pub async fn availability(State(node): State<Node>, visit: Visit) -> Answer {
     page::render(&Availability {
         page: Page::new(&node, &visit, Section::Activity, "Availability"),

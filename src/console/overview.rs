@@ -138,7 +138,6 @@ impl FirstSteps {
     }
 }
 
-/// `GET /?range=`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let range = range(&Query::parse(&uri, &["range"])?)?;
     let may = visit.caller.may(Need::Admin);

@@ -26,7 +26,6 @@ struct Online {
     next: Option<String>,
 }
 
-/// `GET /presence`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["bucket", "prefix", "after"])?;
     let buckets = node.presence.bucket_names();

@@ -271,7 +271,6 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     Ok(Ring { page, view, asked, what_if, wrong: String::new(), done: "" })
 }
 
-/// `GET /ring?p=&node=&bucket=&key=&if=`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &[&["p", "node", "bucket", "key", "done"][..], &what_if::PARAMETERS].concat())?;
     let mut choice = Choice::of(&query)?;
@@ -315,13 +314,11 @@ fn answer(node: &Node, visit: &Visit, changed: Result<&'static str, Problem>) ->
     }
 }
 
-/// `POST /ring/stage`.
 pub async fn stage(State(node): State<Node>, visit: Visit) -> Answer {
     let staged = node.ring.stage_plan(&visit.caller).await;
     answer(&node, &visit, staged.map(|_plans| "staged").map_err(Problem::from))
 }
 
-/// `POST /ring/clear`.
 pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
     let cleared = node.ring.clear_plan(&visit.caller).await;
     answer(&node, &visit, cleared.map(|()| "cleared").map_err(Problem::from))
@@ -350,7 +347,6 @@ async fn try_commit(node: &Node, visit: &Visit, form: &Form) -> Result<&'static 
     Ok("committed")
 }
 
-/// `POST /ring/pause`.
 pub async fn pause(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
@@ -368,7 +364,6 @@ async fn try_pause(node: &Node, visit: &Visit, form: &Form) -> Result<&'static s
     Ok("paused")
 }
 
-/// `POST /ring/resume`.
 pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
     let resumed = node.handoff.set_pause(&visit.caller, None).await;
     answer(&node, &visit, resumed.map(|()| "resumed").map_err(Problem::from))

@@ -179,13 +179,11 @@ impl Frame {
     }
 }
 
-/// `GET /sinks`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?.to_owned();
     page::render(&Frame { done, ..Frame::of(&node, &visit, None, &Query::default()).await? })
 }
 
-/// `GET /sinks/{name}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["done", "events", "gone", "from", "to", "after"])?;
     let events = query.number::<u64>("events")?.map(|events| format!(" {}.", units::count(events)));
@@ -194,13 +192,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Frame { done, gone, ..Frame::of(&node, &visit, Some(&name(&uri, 1)?), &query).await? })
 }
 
-/// `POST /sinks`.
 pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     define(&node, visit, None, &form).await
 }
 
-/// `POST /sinks/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = name(&uri, 1)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
@@ -234,7 +230,6 @@ async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Fo
     }
 }
 
-/// `POST /sinks/{name}/{action}`.
 pub async fn act(State(node): State<Node>, mut visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = name(&uri, 1)?;
     let action = path::segment(uri.path(), 2)?;

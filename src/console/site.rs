@@ -88,12 +88,10 @@ fn words(form: &Form, field: &str) -> Vec<String> {
     form.text(field).replace(',', " ").split_whitespace().map(str::to_owned).collect()
 }
 
-/// `GET /site`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit).await })
 }
 
-/// `POST /site/invite`.
 pub async fn invite(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let buckets = words(&form, "buckets");
@@ -106,7 +104,6 @@ pub async fn invite(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     }
 }
 
-/// `POST /site/link`.
 pub async fn link(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let linked = async {
@@ -123,7 +120,6 @@ pub async fn link(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
     }
 }
 
-/// `POST /site/compare`.
 pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
     match node.site.compare(&visit.caller).await {
         Ok(comparison) => page::render(&Frame { comparison: Some(comparison), ..Frame::of(&node, &visit).await }),
@@ -131,13 +127,11 @@ pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
     }
 }
 
-/// `POST /site/copy`.
 pub async fn copy(State(node): State<Node>, visit: Visit) -> Answer {
     node.site.copy(&visit.caller).await?;
     Ok(page::see_other("/site?done=copy"))
 }
 
-/// `POST /site/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     match node.site.remove(&visit.caller, !form.text("accept_loss").is_empty()).await {

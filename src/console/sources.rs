@@ -124,18 +124,15 @@ impl Frame {
     }
 }
 
-/// `GET /sources`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit, None).await? })
 }
 
-/// `GET /sources/{name}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit, Some(&name)).await? })
 }
 
-/// `POST /sources`.
 pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let name = form.text("name").trim();
@@ -151,7 +148,6 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     }
 }
 
-/// `POST /sources/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
@@ -163,7 +159,6 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     }
 }
 
-/// `POST /sources/{name}/{action}`.
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let action = path::segment(uri.path(), 2)?;

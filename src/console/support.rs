@@ -54,7 +54,6 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
     }
 }
 
-/// `GET /support`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("sent", "The file is on its way. The table at the end says to whom.")])?;
     page::render(&Support { done, ..draw(&node, &visit).await })
@@ -69,7 +68,6 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
     answer(&node, &visit, node.bundles.make(&visit.caller, options).await.map(|_made| PATH)).await
 }
 
-/// `POST /support/send`.
 pub async fn send(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;

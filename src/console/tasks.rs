@@ -126,12 +126,10 @@ impl Frame {
     }
 }
 
-/// `GET /tasks`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of_list(&node, &visit).await })
 }
 
-/// `GET /tasks/{name}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let query = Query::parse(&uri, &["before", "done"])?;
@@ -141,7 +139,6 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-/// `POST /tasks`.
 pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?;
     let name = form.text("name").trim();
@@ -157,7 +154,6 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     }
 }
 
-/// `POST /tasks/{name}`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let form = Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?;
@@ -169,7 +165,6 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     }
 }
 
-/// `POST /tasks/{name}/{action}`.
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = path::segment(uri.path(), 1)?;
     let action = path::segment(uri.path(), 2)?;

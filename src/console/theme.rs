@@ -9,7 +9,6 @@ use crate::{form, page};
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 
-/// `POST /theme`.
 pub async fn choose(State(node): State<Node>, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;

@@ -60,7 +60,6 @@ struct About {
     is_strong: bool,
 }
 
-/// `GET /data/{bucket}/about`.
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
@@ -113,7 +112,6 @@ struct Change {
     class: Option<Class>,
 }
 
-/// `POST /data/{bucket}/about`.
 pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;

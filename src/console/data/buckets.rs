@@ -42,7 +42,6 @@ struct Row {
     weak: bool,
 }
 
-/// `GET /data`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["after", "removed"])?;
     let after = query.text("after")?;

@@ -198,7 +198,6 @@ struct NewKey {
     takes_ttl: bool,
 }
 
-/// `GET /data/{bucket}/new`.
 pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let url = data::bucket_url(&bucket);
@@ -291,7 +290,6 @@ pub async fn keep(State(node): State<Node>, visit: Visit, request: Request) -> A
     }
 }
 
-/// `POST /data/{bucket}/delete`.
 pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let subject = Subject::of(&parts)?;

@@ -144,7 +144,6 @@ impl Imports {
     }
 }
 
-/// `GET /data/{bucket}/import/{id}`.
 pub async fn show(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,

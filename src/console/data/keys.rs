@@ -103,7 +103,6 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     Ok(change_stream::answer(node, visit.caller, change_stream::Keys { subscription, with_values: false })?)
 }
 
-/// `GET /data/{bucket}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     if register::is_one(&node, &bucket).await? {

@@ -23,7 +23,6 @@ use ringfort_http::{body, host};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
 
-/// `POST /data/{bucket}/import`.
 pub async fn import(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
@@ -64,7 +63,6 @@ impl NewImport {
     }
 }
 
-/// `GET /data/new/import`.
 pub async fn ask(State(node): State<Node>, visit: Visit) -> Answer {
     std::future::ready(page::render(&NewImport::of(&node, &visit))).await
 }

@@ -140,7 +140,6 @@ pub struct KeyQuery<'a> {
     pub editor: Option<Editor>,
 }
 
-/// `GET /data/{bucket}/key`.
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;

@@ -105,7 +105,6 @@ impl Answers {
     }
 }
 
-/// `GET /data/new`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let asked = uri.query().unwrap_or_default();
     let answers = Answers::of(&Form::parse(asked)?);
@@ -114,7 +113,6 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     std::future::ready(page::render(&wizard)).await
 }
 
-/// `POST /data/new`.
 pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let answers = Answers::of(&Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?);

@@ -223,7 +223,6 @@ pub fn live(node: &Node) -> Live {
     Live { view: view(node) }
 }
 
-/// `GET /convergence`.
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
     let page = Page { live: LIVE.to_owned(), ..Page::new(&node, &visit, Section::Machines, "Copies") };
     std::future::ready(page::render(&Whole { page, view: view(&node) })).await

@@ -135,7 +135,6 @@ async fn look(node: &Node, id: NodeId) -> Result<View, Refused> {
     Ok(view(node, id))
 }
 
-/// `GET /runtime?node=`.
 pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["node"])?;
     let id = query.number("node")?.map_or(node.cluster.who.node, NodeId);
@@ -148,7 +147,6 @@ pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     page::render(&Runtime { page, view, machines })
 }
 
-/// `GET /members/{id}/inside`.
 pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let which = path::segment(uri.path(), 1)?;
     let gone = || Problem::from(NodeError::NotFound { what: "node", name: which.clone() });

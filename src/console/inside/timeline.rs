@@ -245,7 +245,6 @@ pub fn anchor(id: &str) -> String {
     format!("e{}", id.replace('.', "-"))
 }
 
-/// `GET /timeline?since=&node=&kind=`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let choice = Choice::of(&Query::parse(&uri, &["since", "node", "kind", "text"])?).map_err(Refused)?;
     let live = format!("/live?view=timeline&{}", choice.query());

@@ -231,7 +231,6 @@ fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
     }
 }
 
-/// `GET /members/{id}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &DONE)?;
     let member = find(&node, &path::segment(uri.path(), 1)?)?;
@@ -278,7 +277,6 @@ fn check_name(member: &MemberView, form: &Form) -> Result<(), Problem> {
     Err(Problem::unprocessable("not_confirmed", detail))
 }
 
-/// `POST /members/{id}/drain`.
 pub async fn drain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, form } = read_form(&node, request).await?;
     let changed = try_drain(&node, &visit, &member, &form).await;
@@ -298,7 +296,6 @@ async fn try_drain(node: &Node, visit: &Visit, member: &MemberView, form: &Form)
     Ok("drained")
 }
 
-/// `POST /members/{id}/undrain`.
 pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, .. } = read_form(&node, request).await?;
     let changed = node.ring.divert(&visit.caller, &member.id.to_string(), None).await;
@@ -306,14 +303,12 @@ pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -
     answer(&node, &visit, member, ActionResult { what: "drain", changed })
 }
 
-/// `POST /members/{id}/restart`.
 pub async fn restart(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, .. } = read_form(&node, request).await?;
     let changed = node.restarts.order(&visit.caller, member.id).await.map(|()| "restarts").map_err(Problem::from);
     answer(&node, &visit, member, ActionResult { what: "restart", changed })
 }
 
-/// `POST /members/{id}/leave`.
 pub async fn leave(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, form } = read_form(&node, request).await?;
     let changed = try_leave(&node, &visit, &member, &form).await;
@@ -326,7 +321,6 @@ async fn try_leave(node: &Node, visit: &Visit, member: &MemberView, form: &Form)
     Ok(if part.plan.is_some() { "waits" } else { "leaves" })
 }
 
-/// `POST /members/{id}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, form } = read_form(&node, request).await?;
     let changed = try_remove(&node, &visit, &member, &form).await;

@@ -23,7 +23,6 @@ struct SignIn {
     wrong: String,
 }
 
-/// `GET /sign-in?next=`.
 pub async fn ask(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
@@ -31,7 +30,6 @@ pub async fn ask(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer
     std::future::ready(page::render(&SignIn { page, name: String::new(), next, wrong: String::new() })).await
 }
 
-/// `POST /sign-in`.
 pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read_small(&parts.headers, body).await?;
@@ -54,7 +52,6 @@ pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Reques
     }
 }
 
-/// `POST /sign-out`.
 pub async fn sign_out(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.sign_out(&visit.caller);
     let mut response = page::see_other("/sign-in");
@@ -62,7 +59,6 @@ pub async fn sign_out(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     std::future::ready(Ok(response)).await
 }
 
-/// `POST /theme`.
 pub async fn choose_theme(request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     theme::chosen(&Form::read_small(&parts.headers, body).await?)

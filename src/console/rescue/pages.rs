@@ -33,7 +33,6 @@ struct OverviewPage {
     may_go_back: bool,
 }
 
-/// `GET /`.
 pub async fn overview(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     let seen = rescue.overview().await?;
     let page = Frame::new(&rescue, &visit, OVERVIEW, "What happened");
@@ -51,14 +50,12 @@ struct AgainPage {
     page: Frame,
 }
 
-/// `POST /again`.
 pub async fn again(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.start_again().await?;
     let page = Frame::new(&rescue, &visit, "", "Start again");
     page::render(&AgainPage { page })
 }
 
-/// `POST /back`.
 pub async fn back(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.go_back().await?;
     page::render(&AgainPage { page: Frame::new(&rescue, &visit, "", "Go back") })
@@ -79,7 +76,6 @@ struct CrashesPage {
     view: View,
 }
 
-/// `GET /crashes`.
 pub async fn crashes(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &ringfort_http::crashes::PARAMETERS)?;
     let view = View::of(&query, async |meant| Ok(rescue.crashes(meant).await?)).await?;
@@ -95,7 +91,6 @@ struct CrashPage {
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
-/// `GET /crashes/{id}`.
 pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let report = rescue.crash(&path::segment(uri.path(), 1)?).await?;
     let page = Frame::new(&rescue, &visit, crashes::LIST, "Crash report");
@@ -115,7 +110,6 @@ struct LogsPage {
     damaged: u64,
 }
 
-/// `GET /logs`.
 pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &logs::parameters())?;
     let given = FilterForm::of(&query)?;
@@ -135,7 +129,6 @@ pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answe
     page::render(&LogsPage { page, given, rows, earlier, is_newest, refused, damaged: found.damaged })
 }
 
-/// `GET /logs/{file}`.
 pub async fn download(State(rescue): State<Rescue>, uri: Uri) -> Answer {
     logs::check_name(&uri)?;
     let query = Query::parse(&uri, &[&logs::parameters()[..], &["limit"]].concat())?;
@@ -159,7 +152,6 @@ struct DiskPage {
     may_examine: bool,
 }
 
-/// `GET /disk`.
 pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     let seen = rescue.overview().await?;
     let examined = rescue.examined();
@@ -168,7 +160,6 @@ pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     page::render(&DiskPage { page, seen, examined, is_running, may_examine: visit.caller.may(Need::Operate) })
 }
 
-/// `POST /disk`.
 pub async fn examine(State(rescue): State<Rescue>) -> Answer {
     rescue.begin_examining();
     std::future::ready(Ok(page::see_other(DISK))).await

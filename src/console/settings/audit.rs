@@ -54,7 +54,6 @@ pub fn path(chain: Chain) -> &'static str {
     }
 }
 
-/// `GET /settings/audit?chain=&before=`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["chain", "before"])?;
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);

@@ -47,13 +47,11 @@ impl Backups {
     }
 }
 
-/// `GET /settings/backups`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let forms = Forms::of(&node, &visit, PATH, Outcome::of(&uri)?).await;
     page::render(&Backups::of(&node, &visit, forms).await)
 }
 
-/// `POST /settings/backups/restore`.
 pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;

@@ -56,12 +56,10 @@ fn draw(node: &Node, visit: &Visit, done: &'static str, problem: Option<&Problem
     )
 }
 
-/// `GET /settings/certificates`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     std::future::ready(draw(&node, &visit, page::done(&uri, &DONE)?, None)).await
 }
 
-/// `POST /settings/certificates`.
 pub async fn upload(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let put = async {
         let mut upload = Upload::begin(&headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
@@ -84,7 +82,6 @@ pub async fn upload(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     }
 }
 
-/// `POST /settings/certificates/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit) -> Answer {
     node.uploads.remove(&visit.caller).await?;
     Ok(page::see_other(&format!("{PATH}?done=removed")))

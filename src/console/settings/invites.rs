@@ -18,14 +18,12 @@ struct InviteList {
     done: &'static str,
 }
 
-/// `GET /settings/invites`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("removed", "The invite is removed. No machine can join with it.")])?;
     let invites = node.joins.invites().list().await?;
     page::render(&InviteList { page: Page::new(&node, &visit, Section::Access, "Invites"), invites, done })
 }
 
-/// `POST /settings/invites/{id}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     node.joins.invites().remove(&visit.caller, &path::segment(uri.path(), 2)?).await?;
     Ok(page::see_other("/settings/invites?done=removed"))

@@ -47,14 +47,12 @@ impl OwnPassword {
     }
 }
 
-/// `GET /settings/password`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let changed = "Your password is changed. You stay signed in here; your other browsers are signed out.";
     let done = page::done(&uri, &[("changed", changed)])?;
     std::future::ready(page::render(&OwnPassword { done, ..OwnPassword::new(&node, &visit) })).await
 }
 
-/// `POST /settings/password`.
 pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;

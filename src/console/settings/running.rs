@@ -35,13 +35,11 @@ fn configuration_page(node: &Node, visit: &Visit) -> Configuration {
     }
 }
 
-/// `GET /settings/configuration`.
 pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("read", "The file is reloaded. Changes that need a restart are marked.")])?;
     std::future::ready(page::render(&Configuration { done, ..configuration_page(&node, &visit) })).await
 }
 
-/// `POST /settings/configuration/reload`.
 pub async fn reload(State(node): State<Node>, visit: Visit) -> Answer {
     match node.reloads.reload(&visit.caller).await {
         Ok(_) => Ok(page::see_other("/settings/configuration?done=read")),

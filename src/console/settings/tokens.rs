@@ -72,7 +72,6 @@ fn blank(node: &Node, visit: &Visit) -> Tokens {
     }
 }
 
-/// `GET /settings/tokens`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("removed", "The token is removed; it opens nothing any more.")])?;
     std::future::ready(page::render(&Tokens { done, ..blank(&node, &visit) })).await
@@ -144,7 +143,6 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     std::future::ready(page::render(&OneToken { page, token })).await
 }
 
-/// `POST /settings/tokens/{id}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let token = one(&node, &uri)?;
     node.access.remove_token(&visit.caller, &token.id.to_string()).await?;

@@ -56,7 +56,6 @@ fn draw(node: &Node, visit: &Visit) -> Updates {
     Updates { page, view: node.updates.view(), may_update, done: "", wrong: String::new() }
 }
 
-/// `GET /settings/updates`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?;
     std::future::ready(page::render(&Updates { done, ..draw(&node, &visit) })).await
@@ -70,7 +69,6 @@ pub async fn upload(State(node): State<Node>, visit: Visit, request: Request) ->
     answer(&node, &visit, node.updates.offer_release(&visit.caller, upload.file(), true).await.map(|_view| PATH))
 }
 
-/// `POST /settings/updates/order`.
 pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;

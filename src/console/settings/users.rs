@@ -52,7 +52,6 @@ struct OneUser {
     link_until: String,
 }
 
-/// `GET /settings/users`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("removed", "The user is removed and signed out everywhere.")])?;
     let page = Page::new(&node, &visit, Section::Access, "Users");
@@ -61,7 +60,6 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     std::future::ready(page::render(&users)).await
 }
 
-/// `POST /settings/users`.
 pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
@@ -97,7 +95,6 @@ fn one(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
     found.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
 }
 
-/// `GET /settings/users/{name}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(
         &uri,
@@ -122,7 +119,6 @@ fn again(node: &Node, visit: &Visit, user: UserView, problem: &Problem) -> Answe
     page::render_refused(problem, &OneUser { page, user, wrong, done: "", link, link_until })
 }
 
-/// `POST /settings/users/{name}/password`.
 pub async fn new_password(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
@@ -146,7 +142,6 @@ async fn change_password(
     Ok(node.access.set_password(&visit.caller, &user.name, password).await?)
 }
 
-/// `POST /settings/users/{name}/scopes`.
 pub async fn change_scopes(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
@@ -172,7 +167,6 @@ pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request)
     page::render(&OneUser { page, user, wrong: String::new(), done: "", link, link_until })
 }
 
-/// `POST /settings/users/{name}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let user = one(&node, &uri)?;
     match node.access.remove_user(&visit.caller, &user.name).await {
