@@ -8,6 +8,7 @@ use std::sync::Arc;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
+use hyper::http::{HeaderMap, request};
 use hyper::{Method, Request, header};
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
@@ -52,6 +53,7 @@ async fn connect(port: u16) -> Option<TcpStream> {
 pub struct Http {
     sender: http1::SendRequest<Full<Bytes>>,
     bearer: header::HeaderValue,
+    etag: Option<header::HeaderValue>,
 }
 
 impl Http {
@@ -69,15 +71,26 @@ impl Http {
     async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, token: &str) -> Option<Self> {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         tokio::spawn(connection);
-        Some(Self { sender, bearer: format!("Bearer {token}").try_into().unwrap() })
+        Some(Self { sender, bearer: format!("Bearer {token}").try_into().unwrap(), etag: None })
+    }
+
+    async fn ask(&mut self, request: request::Builder, body: Bytes) -> Option<(HeaderMap, Bytes)> {
+        let request = request.header(header::HOST, "127.0.0.1").header(header::AUTHORIZATION, self.bearer.clone());
+        self.sender.ready().await.ok()?;
+        let answer = self.sender.send_request(request.body(Full::new(body)).unwrap()).await;
+        let (head, body) = answer.ok().filter(|answer| answer.status() == 200)?.into_parts();
+        Some((head.headers, body.collect().await.ok()?.to_bytes()))
     }
 
     pub async fn send(&mut self, method: Method, path: &str, body: Bytes) -> Option<Bytes> {
-        let request = Request::builder().method(method).uri(path).header(header::HOST, "127.0.0.1");
-        let request = request.header(header::AUTHORIZATION, self.bearer.clone()).body(Full::new(body)).unwrap();
-        self.sender.ready().await.ok()?;
-        let answer = self.sender.send_request(request).await.ok().filter(|answer| answer.status() == 200)?;
-        Some(answer.into_body().collect().await.ok()?.to_bytes())
+        Some(self.ask(Request::builder().method(method).uri(path), body).await?.1)
+    }
+
+    /// Replaces the value that this connection wrote last. The first write has no condition.
+    pub async fn compare_and_set(&mut self, path: &str, body: Bytes) -> Option<()> {
+        let request = self.etag.iter().fold(Request::put(path), |request, etag| request.header(header::IF_MATCH, etag));
+        self.etag = Some(self.ask(request, body).await?.0.remove(header::ETAG)?);
+        Some(())
     }
 
     pub async fn read(&mut self, path: &str) -> Option<()> {

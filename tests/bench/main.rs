@@ -1,9 +1,11 @@
 //! Makes the figures of `docs/reference/performance.md` and `docs/operation/sizing.md`. Everything runs on this machine, so use an idle one.
 //!
 //! ```text
-//! [ROUNDS=5] [SECONDS_EACH=3] ringfort-bench BINARY [PART]...
-//! [NODES=1|3] BESIDE="OTHER-BINARY ..." ringfort-bench BINARY
+//! [ROUNDS=5] [SECONDS_EACH=3] [PEERS=0] [BESIDE="OTHER-BINARY ..."] ringfort-bench BINARY [PART]...
 //! ```
+//!
+//! `BESIDE` adds other builds of Ringfort to the rounds. `PEERS=0` leaves out etcd, Redis and nginx.
+
 #![expect(clippy::disallowed_methods, reason = "no part of a node")]
 
 mod clients;
@@ -18,7 +20,9 @@ use std::process::ExitCode;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-const PARTS: [&str; 8] = ["cluster", "node", "tls", "idle", "keys", "backup", "devices", "storm"];
+/// The parts that take `BESIDE`.
+const COMPARED: [&str; 7] = ["writes", "reads", "strong", "latency", "node", "import", "quiet"];
+const SINGLE: [&str; 6] = ["tls", "idle", "keys", "backup", "devices", "storm"];
 
 pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
@@ -34,7 +38,17 @@ pub fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
 pub fn compare(what: &str, ours: &[f64], peer: &str, theirs: &[f64]) {
     let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
     let [ours, theirs, ratio] = [ours, theirs, &ratios].map(|all| median(all.iter().copied()));
-    println!("{what}: {ours:.1}; {peer} {theirs:.1}; ratio {ratio:.2} {ratios:.2?}");
+    println!("{what}: {ours:.2}; {peer} {theirs:.2}; ratio {ratio:.2} {ratios:.2?}");
+}
+
+/// Compares the first series with each of the others.
+pub fn compare_all<'a>(what: &str, mut all: impl Iterator<Item = (&'a str, Vec<f64>)>) {
+    let (_, ours) = all.next().unwrap();
+    let mut others = all.peekable();
+    if others.peek().is_none() {
+        println!("{what}: {:.2}", median(ours.iter().copied()));
+    }
+    others.for_each(|(name, theirs)| compare(what, &ours, name, &theirs));
 }
 
 #[tokio::main]
@@ -43,20 +57,25 @@ async fn main() -> ExitCode {
     let binary = words.next().map(PathBuf::from);
     let wanted = words.collect::<Vec<_>>();
     let binary = binary.and_then(|binary| binary.canonicalize().ok());
-    let Some(binary) = binary.filter(|_| wanted.iter().all(|part| PARTS.contains(&part.as_str()))) else {
-        eprintln!("usage: ringfort-bench BINARY [{}]...", PARTS.join("|"));
+    let others = std::env::var("BESIDE").unwrap_or_default();
+    let parts = if others.is_empty() { [&COMPARED[..], &SINGLE].concat() } else { COMPARED.to_vec() };
+    let Some(binary) = binary.filter(|_| wanted.iter().all(|part| parts.contains(&part.as_str()))) else {
+        eprintln!("usage: ringfort-bench BINARY [{}]...", parts.join("|"));
         return ExitCode::from(64);
     };
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
-    if let Ok(others) = std::env::var("BESIDE") {
-        speed::releases(&binary, &others.split_whitespace().collect::<Vec<_>>()).await;
-        return ExitCode::SUCCESS;
-    }
-    for part in PARTS.into_iter().filter(|part| wanted.is_empty() || wanted.iter().any(|it| it == part)) {
+    let others = others.split_whitespace().map(|other| PathBuf::from(other).canonicalize().expect(other));
+    let all: Vec<_> = [binary.clone()].into_iter().chain(others).collect();
+    for part in parts.into_iter().filter(|part| wanted.is_empty() || wanted.iter().any(|it| it == part)) {
         match part {
-            "cluster" => speed::cluster(&binary).await,
-            "node" => speed::node(&binary).await,
+            "writes" => speed::writes(&all).await,
+            "reads" => speed::reads(&all).await,
+            "strong" => speed::compare_and_set(&all).await,
+            "latency" => speed::latency(&all).await,
+            "node" => speed::node(&all).await,
+            "import" => scale::import(&all).await,
+            "quiet" => scale::quiet(&all).await,
             "tls" => speed::new_connections(&binary).await,
             "idle" => scale::idle_connections(&binary).await,
             "keys" => scale::many_keys(&binary).await,

@@ -56,6 +56,19 @@ impl Ringfort {
         this
     }
 
+    /// A cluster of each binary.
+    pub async fn start_each(binaries: &[PathBuf], nodes: usize) -> Vec<Self> {
+        let mut all = Vec::new();
+        for binary in binaries {
+            all.push(Self::start(binary, nodes, None).await);
+        }
+        all
+    }
+
+    pub fn name(&self) -> &str {
+        self.binary.to_str().unwrap()
+    }
+
     fn ring(&self, node: usize) -> Option<Value> {
         let status = self.as_owner(node, "status --json").output().ok()?.stdout;
         serde_json::from_slice::<Value>(&status).ok()?.get("ring").cloned()

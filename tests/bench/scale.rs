@@ -1,7 +1,7 @@
 //! What many connections, keys and devices cost.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::clients::{Certificate, Http};
 use crate::process::Processes;
 use crate::ringfort::{Ringfort, output};
-use crate::{compare, peers, setting, speed};
+use crate::{compare, compare_all, peers, setting, speed};
 
 const MILLION: u64 = 1_000_000;
 const CONNECTIONS: usize = 15_000;
@@ -83,8 +83,14 @@ pub async fn many_keys(binary: &Path) {
     );
 }
 
-pub async fn backup(binary: &Path) {
-    let ours = Ringfort::start(binary, 3, None).await;
+fn seconds_of(ours: &Ringfort, line: &str) -> f64 {
+    let began = Instant::now();
+    ours.run(line);
+    began.elapsed().as_secs_f64()
+}
+
+/// Imports a million small rows, and returns the seconds that it took.
+fn import_million(ours: &Ringfort) -> f64 {
     let row = |id: u64| {
         format!(
             "{{\"id\":\"meter-{id}\",\"site\":\"site-{}\",\"reading\":{},\"unit\":\"kWh\"}}\n",
@@ -93,20 +99,47 @@ pub async fn backup(binary: &Path) {
         )
     };
     fs::write(ours.processes.dir().join("rows.ndjson"), (0..MILLION).map(row).collect::<String>()).unwrap();
-    let seconds = |line| {
-        let began = Instant::now();
-        ours.run(line);
-        began.elapsed().as_secs_f64()
-    };
-    let import = seconds("import bench rows.ndjson --key id");
+    seconds_of(ours, "import bench rows.ndjson --key id")
+}
+
+/// Each round has a new cluster.
+pub async fn import(binaries: &[PathBuf]) {
+    let mut series: Vec<_> = binaries.iter().map(|binary| (binary.to_str().unwrap(), Vec::new())).collect();
+    for _ in 0..setting("ROUNDS", 3) {
+        for (binary, seconds) in &mut series {
+            seconds.push(import_million(&Ringfort::start(Path::new(binary), 3, None).await));
+        }
+    }
+    compare_all("three nodes: seconds to import a million rows", series.into_iter());
+}
+
+/// Nodes of a cluster that gets no requests, with their supervisors.
+pub async fn quiet(binaries: &[PathBuf]) {
+    const ROUND: Duration = Duration::from_secs(12);
+    let all = Ringfort::start_each(binaries, 3).await;
+    let mut series: Vec<_> = all.iter().map(|ours| (ours.name(), Vec::new())).collect();
+    sleep(ROUND).await;
+    for _ in 0..setting("ROUNDS", 5) {
+        let before: Vec<_> = all.iter().map(|ours| ours.processes.processor_us()).collect();
+        sleep(ROUND).await;
+        for ((ours, before), (_, percents)) in all.iter().zip(before).zip(&mut series) {
+            percents.push(100.0 * (ours.processes.processor_us() - before) / ROUND.as_micros() as f64 / 3.0);
+        }
+    }
+    compare_all("percent of a core for an idle node", series.into_iter());
+}
+
+pub async fn backup(binary: &Path) {
+    let ours = Ringfort::start(binary, 3, None).await;
+    let import = import_million(&ours);
     until_idle(&ours).await;
-    compare(
-        "three nodes: seconds for the backup of a million rows",
-        &[seconds("backup all.gz")],
-        "their import",
-        &[import],
-    );
+    let backup = seconds_of(&ours, "backup all.gz");
+    compare("three nodes: seconds for the backup of a million rows", &[backup], "their import", &[import]);
     assert_eq!(output(ours.processes.command("zgrep", "-c ^{.key all.gz")).trim(), MILLION.to_string());
+    let empty = Ringfort::start(binary, 3, None).await;
+    empty.run("bucket rm bench --yes");
+    let restore = seconds_of(&empty, &format!("restore {}", ours.processes.dir().join("all.gz").display()));
+    compare("three nodes: seconds for their restore", &[restore], "their import", &[import]);
 }
 
 /// Each device has a token of its own, and writes and reads 100 bytes once, over HTTPS connections that stay.

@@ -1,6 +1,6 @@
 //! Rates beside other servers: a closed loop over 64 connections, 10,000 keys, random values of 1 KiB, interleaved rounds.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::clients::{Certificate, Http, Redis, VALUE_BYTES};
 use crate::peers::{self, Peer};
 use crate::process::Processes;
 use crate::ringfort::Ringfort;
-use crate::{compare, setting};
+use crate::{compare, compare_all, median, setting};
 
 const CLIENTS: usize = 64;
 const KEYS: usize = 10_000;
@@ -44,9 +44,39 @@ enum Client {
     Nginx(Http),
 }
 
+#[derive(Clone, Copy)]
+enum Load {
+    Writes,
+    Reads,
+    /// Each connection changes a strong key of its own.
+    CompareAndSet,
+}
+
+struct Round {
+    per_second: f64,
+    /// The server's processor time for each request.
+    processor_us: f64,
+    median_us: f64,
+}
+
+fn value_of(key: usize) -> &'static [u8] {
+    &NOISE[key * 7919 % (NOISE.len() - VALUE_BYTES)..][..VALUE_BYTES]
+}
+
 impl Client {
+    async fn request(&mut self, load: Load, number: usize, key: usize) -> Option<()> {
+        match (load, self) {
+            (Load::Writes, client) => client.write(key).await,
+            (Load::Reads, client) => client.read(key).await,
+            (Load::CompareAndSet, Self::Ringfort(http)) => {
+                http.compare_and_set(&format!("/v1/kv/strong/k{number}"), Bytes::from_static(value_of(key))).await
+            }
+            (Load::CompareAndSet, _) => None,
+        }
+    }
+
     async fn write(&mut self, key: usize) -> Option<()> {
-        let value = &NOISE[key * 7919 % (NOISE.len() - VALUE_BYTES)..][..VALUE_BYTES];
+        let value = value_of(key);
         match self {
             Self::Ringfort(http) => {
                 http.send(Method::PUT, &format!("/v1/kv/bench/k{key}"), Bytes::from_static(value)).await.map(drop)
@@ -68,6 +98,15 @@ impl Client {
 }
 
 impl<'a> Server<'a> {
+    fn name(self) -> &'a str {
+        match self {
+            Self::Ringfort(ours) => ours.name(),
+            Self::Etcd(_) => "etcd",
+            Self::Redis(_) => "Redis",
+            Self::Nginx(_) => "nginx",
+        }
+    }
+
     fn processes(self) -> &'a Processes {
         match self {
             Self::Ringfort(ours) => &ours.processes,
@@ -95,23 +134,24 @@ impl<'a> Server<'a> {
         .await;
     }
 
-    /// Requests a second, and the server's processor time for each. Any failure ends the benchmark.
-    async fn round(self, writes: bool) -> (f64, f64) {
-        let clients = join_all((0..CLIENTS).map(|number| self.open(number))).await;
+    /// Any failure ends the benchmark.
+    async fn round(self, load: Load, clients: usize) -> Round {
+        let clients = join_all((0..clients).map(|number| self.open(number))).await;
         let from = Instant::now() + WARM_UP;
         let span = Duration::from_secs(setting("SECONDS_EACH", 3));
         let start = |(number, client): (usize, Option<Client>)| {
             tokio::spawn(async move {
                 let mut client = client.unwrap();
                 let mut random = number;
-                let mut counted = 0.0;
+                let mut times_us = Vec::new();
                 loop {
                     random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                     let key = (random >> 33) % KEYS;
-                    if writes { client.write(key).await } else { client.read(key).await }.expect("a good answer");
+                    let began = Instant::now();
+                    client.request(load, number, key).await.expect("a good answer");
                     match Instant::now() {
-                        now if now >= from + span => return counted,
-                        now => counted += f64::from(now >= from),
+                        now if now >= from + span => return times_us,
+                        now => times_us.extend((now >= from).then(|| (now - began).as_secs_f64() * 1e6)),
                     }
                 }
             })
@@ -119,60 +159,79 @@ impl<'a> Server<'a> {
         let tasks: Vec<_> = clients.into_iter().enumerate().map(start).collect();
         tokio::time::sleep_until(from.into()).await;
         let before = self.processes().processor_us();
-        let done: f64 = join_all(tasks).await.into_iter().map(Result::unwrap).sum();
-        (done / span.as_secs_f64(), (self.processes().processor_us() - before) / done)
+        let times_us: Vec<f64> = join_all(tasks).await.into_iter().flat_map(Result::unwrap).collect();
+        let done = times_us.len() as f64;
+        let processor_us = (self.processes().processor_us() - before) / done;
+        Round { per_second: done / span.as_secs_f64(), processor_us, median_us: median(times_us) }
     }
 }
 
-async fn race(what: &str, writes: bool, ours: &Ringfort, peers: &[(&str, Server<'_>)]) {
-    let servers: Vec<_> = [Server::Ringfort(ours)].into_iter().chain(peers.iter().map(|(_, peer)| *peer)).collect();
-    let mut series = vec![(Vec::new(), Vec::new()); servers.len()];
+async fn race(what: &str, load: Load, clients: usize, servers: &[Server<'_>]) {
+    let mut series: Vec<_> = servers.iter().map(|server| (server, Vec::new())).collect();
     for _ in 0..setting("ROUNDS", 5) {
-        for (server, figures) in servers.iter().zip(&mut series) {
-            figures.extend([server.round(writes).await]);
+        for (server, rounds) in &mut series {
+            rounds.push(server.round(load, clients).await);
         }
     }
-    for ((name, _), (rates, costs)) in peers.iter().zip(&series[1..]) {
-        compare(&format!("{what} a second"), &series[0].0, name, rates);
-        compare("  processor µs for each", &series[0].1, name, costs);
+    let print = |what: &str, figure: fn(&Round) -> f64| {
+        compare_all(what, series.iter().map(|(server, rounds)| (server.name(), rounds.iter().map(figure).collect())));
+    };
+    if clients == 1 {
+        return print(&format!("{what}, median µs"), |round| round.median_us);
     }
+    print(&format!("{what} a second"), |round| round.per_second);
+    print("  processor µs for each", |round| round.processor_us);
 }
 
-pub async fn cluster(binary: &Path) {
-    let ours = Ringfort::start(binary, 3, None).await;
-    let etcd = peers::etcd().await;
-    let redis = peers::redis().await;
-    let peers = [("etcd", Server::Etcd(&etcd)), ("Redis", Server::Redis(&redis))];
-    for server in [Server::Ringfort(&ours), peers[0].1, peers[1].1] {
+async fn peer(start: impl Future<Output = Peer>) -> Option<Peer> {
+    if setting("PEERS", 1) == 0 { None } else { Some(start.await) }
+}
+
+async fn filled<'a>(ours: &'a [Ringfort], peers: impl IntoIterator<Item = Server<'a>>) -> Vec<Server<'a>> {
+    let servers: Vec<_> = ours.iter().map(Server::Ringfort).chain(peers).collect();
+    for server in &servers {
         server.fill().await;
     }
-    race("three nodes: durable writes", true, &ours, &peers).await;
-    race("three nodes: quorum reads", false, &ours, &peers[..1]).await;
+    servers
 }
 
-pub async fn node(binary: &Path) {
-    let ours = Ringfort::start(binary, 1, None).await;
-    let nginx = peers::nginx(None).await;
-    Server::Ringfort(&ours).fill().await;
-    race("one node: reads", false, &ours, &[("nginx", Server::Nginx(&nginx))]).await;
-    let (rate, cost) = Server::Ringfort(&ours).round(true).await;
-    println!("one node: durable writes a second: {rate:.0}, with {cost:.1} processor µs for each");
+pub async fn writes(binaries: &[PathBuf]) {
+    let ours = Ringfort::start_each(binaries, 3).await;
+    let etcd = peer(peers::etcd()).await;
+    let redis = peer(peers::redis()).await;
+    let servers = filled(&ours, etcd.iter().map(Server::Etcd).chain(redis.iter().map(Server::Redis))).await;
+    race("three nodes: durable writes", Load::Writes, CLIENTS, &servers).await;
 }
 
-/// The same loads beside other binaries of Ringfort.
-pub async fn releases(binary: &Path, others: &[&str]) {
-    for nodes in [3, 1].into_iter().filter(|nodes| setting("NODES", *nodes) == *nodes) {
-        let ours = Ringfort::start(binary, nodes as usize, None).await;
-        let mut clusters = Vec::new();
-        Server::Ringfort(&ours).fill().await;
-        for other in others {
-            clusters.push(Ringfort::start(&Path::new(other).canonicalize().unwrap(), nodes as usize, None).await);
-            Server::Ringfort(clusters.last().unwrap()).fill().await;
-        }
-        let peers: Vec<_> = others.iter().copied().zip(clusters.iter().map(Server::Ringfort)).collect();
-        race(&format!("{nodes} nodes: reads"), false, &ours, &peers).await;
-        race(&format!("{nodes} nodes: durable writes"), true, &ours, &peers).await;
+pub async fn reads(binaries: &[PathBuf]) {
+    let ours = Ringfort::start_each(binaries, 3).await;
+    let etcd = peer(peers::etcd()).await;
+    race("three nodes: quorum reads", Load::Reads, CLIENTS, &filled(&ours, etcd.iter().map(Server::Etcd)).await).await;
+}
+
+pub async fn compare_and_set(binaries: &[PathBuf]) {
+    let ours = Ringfort::start_each(binaries, 3).await;
+    for cluster in &ours {
+        cluster.run("bucket create strong --kind strong");
     }
+    let servers: Vec<_> = ours.iter().map(Server::Ringfort).collect();
+    race("three nodes: compare-and-sets", Load::CompareAndSet, CLIENTS, &servers).await;
+}
+
+pub async fn latency(binaries: &[PathBuf]) {
+    let ours = Ringfort::start_each(binaries, 3).await;
+    let servers = filled(&ours, []).await;
+    race("three nodes, one client: a durable write", Load::Writes, 1, &servers).await;
+    race("three nodes, one client: a quorum read", Load::Reads, 1, &servers).await;
+}
+
+pub async fn node(binaries: &[PathBuf]) {
+    let ours = Ringfort::start_each(binaries, 1).await;
+    let nginx = peer(peers::nginx(None)).await;
+    let writers = filled(&ours, []).await;
+    let readers: Vec<_> = writers.iter().copied().chain(nginx.iter().map(Server::Nginx)).collect();
+    race("one node: reads", Load::Reads, CLIENTS, &readers).await;
+    race("one node: durable writes", Load::Writes, CLIENTS, &writers).await;
 }
 
 /// One node with TLS and one value, and the tokens of so many devices.
