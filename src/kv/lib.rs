@@ -54,6 +54,7 @@ struct Inner {
     entries: entries::Entries,
     answered: Answered,
     batcher: Batcher<coordinator::write::Run>,
+    read_batcher: Batcher<Option<Box<coordinator::read::Run>>>,
     read_sampler: Mutex<Sampler>,
     strong: Arc<Strong>,
 }
@@ -71,6 +72,7 @@ impl Keys {
             entries: entries::Entries::default(),
             answered: Answered::default(),
             batcher: Batcher::default(),
+            read_batcher: Batcher::default(),
             read_sampler: Mutex::default(),
             strong: Arc::new(Strong::new(runtime)),
         })))

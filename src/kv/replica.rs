@@ -9,6 +9,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
 use ringfort_base::{pulse, time};
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Update};
 use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Response, Why, WireKey};
@@ -71,6 +72,18 @@ impl Replica {
         // Other owners can serve an object that is damaged here.
         let object = self.store.read(&key).map_err(|_damaged| Why::NotYet)?;
         Ok((key, object))
+    }
+
+    /// The contexts of the durable objects. Each key comes with the sender's epoch.
+    pub fn contexts(&self, view: &View, keys: &[(WireKey, u64)]) -> Vec<Result<Option<Context>, Why>> {
+        let context = |(key, epoch): &(WireKey, u64)| {
+            let (key, object) = self.held(key)?;
+            if view.assignment(key.partition()).is_over(*epoch) {
+                return Err(Why::Stale);
+            }
+            Ok(object.map(|object| object.context.clone()))
+        };
+        keys.iter().map(context).collect()
     }
 
     /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.

@@ -21,6 +21,7 @@ fn spans_partitions(request: &Request) -> bool {
             | Request::Votes(_)
             | Request::HandOver { .. }
             | Request::Index(_)
+            | Request::Contexts(_)
     )
 }
 
@@ -120,6 +121,7 @@ impl Node {
                 Ok((_, object)) => Response::Digest(object.map(|object| object.context.clone())),
                 Err(why) => Response::Refused(why),
             },
+            Request::Contexts(keys) => Response::Contexts(self.replica.contexts(&view, &keys)),
             Request::Object { key } => match self.replica.held(&key) {
                 Ok((key, object)) => Response::Object(object.map(|object| Sealed::of(&key, &object))),
                 Err(why) => Response::Refused(why),

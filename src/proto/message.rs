@@ -254,6 +254,8 @@ pub enum Request {
     },
     /// Its epoch is that of [`Request::Rows`]. Needs format level 1.
     Index(Box<IndexRequest>),
+    /// [`Request::Digest`] for keys of any partitions, each with the sender's epoch. Needs format level 2.
+    Contexts(Vec<(WireKey, u64)>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -352,6 +354,8 @@ pub enum Response {
     Votes(Vec<Answer>),
     Decided(Box<Decided>),
     Index(Box<IndexResponse>),
+    /// In the order of [`Request::Contexts`].
+    Contexts(Vec<Result<Option<Context>, Why>>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -458,11 +462,15 @@ travels!(RequestFrame, QUESTION, |frame| if let Request::Merge { object, .. } = 
     merges.iter().map(Merge::bytes_about).sum()
 } else if let Request::Votes(questions) = &frame.request {
     questions.iter().map(Question::bytes_about).sum()
+} else if let Request::Contexts(keys) = &frame.request {
+    keys.iter().map(|(key, _)| key.len() + 4).sum()
 } else {
     0
 });
 travels!(ResponseFrame, ANSWER, |frame| if let Response::Object(Some(object)) = &frame.response {
     object.len()
+} else if let Response::Contexts(contexts) = &frame.response {
+    48 * contexts.len()
 } else {
     0
 });
@@ -511,6 +519,7 @@ impl RequestFrame {
             | Request::Votes(_)
             | Request::HandOver { .. }
             | Request::Index(_)
+            | Request::Contexts(_)
             | Request::Merges(_) => None,
         }
     }

@@ -221,13 +221,17 @@ impl Cluster {
         })
     }
 
-    /// Sends a request that concerns no partition. `None` if no answer comes.
-    pub async fn request(self: &Arc<Self>, to: NodeId, request: Request, within: Duration) -> Option<Response> {
+    /// The frame of a request that concerns no single partition.
+    pub fn frame(&self, request: Request, within: Duration) -> RequestFrame {
         let view = self.control.view().index;
         let steady_ms = time::steady_ms().0;
         let left_ms = time::millis(within);
-        let frame = RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request };
-        Some(self.ask(to, Lane::Requests, frame.encode(), within).await.ok()?.response)
+        RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }
+    }
+
+    /// Sends a request that concerns no partition. `None` if no answer comes.
+    pub async fn request(self: &Arc<Self>, to: NodeId, request: Request, within: Duration) -> Option<Response> {
+        Some(self.ask(to, Lane::Requests, self.frame(request, within).encode(), within).await.ok()?.response)
     }
 
     /// Whether a node is this one, or gossip reports it as up or suspect.

@@ -181,6 +181,7 @@ async fn digests_of(handoff: &Handoff, to: NodeId, partition: PartitionId) -> Op
             | Response::Sink(_)
             | Response::Votes(_)
             | Response::Decided(_)
+            | Response::Contexts(_)
             | Response::Index(_)
             | Response::Task(_) => return None,
         }

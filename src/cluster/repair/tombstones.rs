@@ -190,6 +190,7 @@ impl Repair {
                 | Response::Sink(_)
                 | Response::Votes(_)
                 | Response::Decided(_)
+                | Response::Contexts(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
                     // The next attempt needs a higher floor than any failed one.

@@ -1,25 +1,27 @@
-//! Coordinates a read across the owners of a key. The request's task drives it until the answer. Read repair then
-//! continues in a separate task.
+//! A read that this node coordinates. The request's task reads the local copy. A [`batch`] then carries the messages to
+//! the other owners, until the read has answered and repaired those that are behind.
+
+mod batch;
 
 use std::sync::Arc;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use tokio::sync::oneshot;
 
 use crate::Keys;
 use crate::coordinator::bucket_gone;
-use crate::coordinator::timer::Timer;
+
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_proto::control::format;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::quorum::fanout::Fanout;
 use ringfort_proto::kv::quorum::read;
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::message::{Request, Response, Sealed, Why, WireKey};
 use ringfort_runtime::cluster::view::{Known, Lane, View, Waiting, now_ms, rule};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
 /// How many owners must answer a read.
@@ -40,11 +42,18 @@ impl Keys {
         level: Level,
         deadline_ms: u64,
     ) -> Result<Option<Arc<Object>>, NodeError> {
-        let mut run = Run::begin(self.clone(), key.clone(), level, deadline_ms)?;
-        let answer = run.answer().await?;
-        if run.core.poll_timeout().is_some() {
-            worker::spawn("read repair", run.repair());
-        }
+        let answer = loop {
+            let (tell, told) = oneshot::channel();
+            let mut run = Run::begin(self, key, level, deadline_ms, tell).ok_or_else(|| bucket_gone(key))?;
+            run.perform(self);
+            if run.has_work() {
+                batch::join(self, run);
+            }
+            match told.await.map_err(|_batch_is_gone| NodeError::NotSettled)? {
+                Ending::Answer(answer) => break answer,
+                Ending::Stale { view } => _ = Box::pin(self.0.control.reach(view, deadline_ms)).await,
+            }
+        };
         match answer {
             read::Answer::Found(found) => Ok(found),
             read::Answer::NoQuorum { answered, need } => Err(NodeError::TooFewOwners { answered, need }),
@@ -77,16 +86,24 @@ impl Keys {
     }
 }
 
+#[derive(Debug, PartialEq)]
 enum OwnerAnswer {
     Owner(NodeId, read::Input),
     /// The read's epoch is outdated for this owner. Holds the index of the owner's view.
     Stale(NodeId, u64),
 }
 
-struct Run {
-    kv: Keys,
+enum Ending {
+    Answer(read::Answer),
+    /// The read must begin again when this node's view has reached that index.
+    Stale {
+        view: u64,
+    },
+}
+
+/// One read in progress.
+pub(crate) struct Run {
     key: IndexKey,
-    level: Level,
     deadline_ms: u64,
     known: Known,
     view: Arc<View>,
@@ -97,8 +114,11 @@ struct Run {
     is_race: bool,
     /// The highest view index of an owner that refused the read as stale.
     ahead: u64,
-    waits: FuturesUnordered<Waiting<OwnerAnswer>>,
-    timer: Timer,
+    /// The owners that the batch must ask for a digest.
+    wants_digests: Owners,
+    /// Answers to the read's own messages, until the batch takes them.
+    waits: Vec<Waiting<OwnerAnswer>>,
+    tell: Option<oneshot::Sender<Ending>>,
 }
 
 fn core_of(kv: &Keys, view: &View, key: &IndexKey, level: Level, deadline_ms: u64) -> Option<(Known, Fanout, Read)> {
@@ -118,132 +138,110 @@ fn core_of(kv: &Keys, view: &View, key: &IndexKey, level: Level, deadline_ms: u6
 }
 
 impl Run {
-    fn begin(kv: Keys, key: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
+    /// `None` if the bucket is gone.
+    fn begin(
+        kv: &Keys,
+        key: &IndexKey,
+        level: Level,
+        deadline_ms: u64,
+        tell: oneshot::Sender<Ending>,
+    ) -> Option<Box<Self>> {
         let view = kv.view();
-        let (known, fanout, core) = core_of(&kv, &view, &key, level, deadline_ms).ok_or_else(|| bucket_gone(&key))?;
-        let waits = FuturesUnordered::new();
-        let floor = kv.0.store.floor(key.partition());
-        Ok(Self {
-            kv,
-            key,
-            level,
+        let (known, fanout, core) = core_of(kv, &view, key, level, deadline_ms)?;
+        Some(Box::new(Self {
+            key: key.clone(),
             deadline_ms,
             known,
             view,
-            floor,
+            floor: kv.0.store.floor(key.partition()),
             core,
             is_race: fanout == Fanout::All && level.including.is_none(),
             ahead: 0,
-            waits,
-            timer: Timer::default(),
-        })
+            wants_digests: Owners::new(),
+            waits: Vec::new(),
+            tell: Some(tell),
+        }))
     }
 
-    async fn answer(&mut self) -> Result<read::Answer, NodeError> {
-        loop {
-            while let Some(effect) = self.core.poll_effect() {
-                match effect {
-                    read::Effect::Answer(answer) => return Ok(answer),
-                    read::Effect::Refresh => Box::pin(self.begin_again()).await?,
-                    read::Effect::AskObject { to } => self.ask_object(to),
-                    read::Effect::AskDigest { to } => self.ask_digest(to),
-                    read::Effect::WriteBack { to, object, round } => self.write_back(to, &object, round),
+    /// A read ends when its client leaves, because the client's request slot is what limits the number of reads.
+    fn has_work(&self) -> bool {
+        !self.core.is_done() && !self.tell.as_ref().is_some_and(oneshot::Sender::is_closed)
+    }
+
+    fn epoch(&self) -> u64 {
+        self.view.assignment(self.key.partition()).epoch
+    }
+
+    fn handle(&mut self, kv: &Keys, answer: OwnerAnswer, now_ms: u64) {
+        match answer {
+            OwnerAnswer::Owner(from, input) => {
+                if self.is_race && input != read::Input::Refused {
+                    kv.0.read_sampler.lock().was_fast(from);
                 }
+                self.core.handle(from, input, now_ms);
             }
-            // A core that has not answered always has a timeout.
-            let Some(until_ms) = self.core.poll_timeout() else { return Err(NodeError::NotSettled) };
-            self.wait(until_ms).await;
+            OwnerAnswer::Stale(from, view) => {
+                self.ahead = self.ahead.max(view);
+                self.core.handle(from, read::Input::Stale, now_ms);
+            }
         }
     }
 
-    async fn repair(mut self) {
+    fn perform(&mut self, kv: &Keys) {
+        let me = kv.me();
+        while let Some(effect) = self.core.poll_effect() {
+            match effect {
+                read::Effect::Answer(answer) => self.end(Ending::Answer(answer)),
+                read::Effect::Refresh => {
+                    self.end(Ending::Stale { view: self.ahead });
+                    // This closes the core, which must repair nothing under outdated rules.
+                    self.core.handle_timeout(now_ms());
+                }
+                read::Effect::AskObject { to } if to == me => self.look_here(kv, read::Input::Object),
+                read::Effect::AskObject { to } => self.ask(kv, to, Request::Object { key: WireKey::from(&self.key) }),
+                read::Effect::AskDigest { to } if to == me => {
+                    self.look_here(kv, |object| read::Input::Digest(object.map(|object| object.context.clone())));
+                }
+                read::Effect::AskDigest { to } if self.view.state.level() >= format::Level::TWO => {
+                    self.wants_digests.push(to);
+                }
+                read::Effect::AskDigest { to } => self.ask(kv, to, Request::Digest { key: WireKey::from(&self.key) }),
+                read::Effect::WriteBack { to, object, round } if to == me => self.merge_here(kv, &object, round),
+                read::Effect::WriteBack { to, object, round } => {
+                    let object = Sealed::of(&self.key, &object);
+                    self.ask(kv, to, Request::Merge { key: WireKey::from(&self.key), object, round });
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, ending: Ending) {
         self.is_race = false;
-        loop {
-            while let Some(effect) = self.core.poll_effect() {
-                match effect {
-                    read::Effect::Answer(_) | read::Effect::Refresh => {}
-                    read::Effect::AskObject { to } => self.ask_object(to),
-                    read::Effect::AskDigest { to } => self.ask_digest(to),
-                    read::Effect::WriteBack { to, object, round } => self.write_back(to, &object, round),
-                }
-            }
-            let Some(until_ms) = self.core.poll_timeout() else { break };
-            self.wait(until_ms).await;
+        if let Some(tell) = self.tell.take() {
+            let _client_gone = tell.send(ending);
         }
     }
 
-    async fn begin_again(&mut self) -> Result<(), NodeError> {
-        self.kv.0.control.reach(self.ahead, self.deadline_ms).await;
-        let fresh = Self::begin(self.kv.clone(), self.key.clone(), self.level, self.deadline_ms)?;
-        *self = fresh;
-        Ok(())
-    }
-
-    async fn wait(&mut self, until_ms: u64) {
-        tokio::select! {
-            biased;
-            Some(heard) = self.waits.next(), if !self.waits.is_empty() => match heard {
-                OwnerAnswer::Owner(from, input) => {
-                    if self.is_race && input != read::Input::Refused {
-                        self.kv.0.read_sampler.lock().was_fast(from);
-                    }
-                    self.core.handle(from, input, now_ms());
-                }
-                OwnerAnswer::Stale(from, view) => {
-                    self.ahead = self.ahead.max(view);
-                    self.core.handle(from, read::Input::Stale, now_ms());
-                }
-            },
-            () = self.timer.until(until_ms) => self.core.handle_timeout(now_ms()),
-        }
-    }
-
-    fn ask_object(&mut self, to: NodeId) {
-        if self.is_me(to) {
-            return self.look_here(to, read::Input::Object);
-        }
-        self.ask(to, Request::Object { key: WireKey::from(&self.key) });
-    }
-
-    fn ask_digest(&mut self, to: NodeId) {
-        if self.is_me(to) {
-            let digest = |object: Option<Arc<Object>>| object.map(|object| object.context.clone());
-            return self.look_here(to, |object| read::Input::Digest(digest(object)));
-        }
-        self.ask(to, Request::Digest { key: WireKey::from(&self.key) });
-    }
-
-    fn write_back(&mut self, to: NodeId, object: &Object, round: u32) {
-        if self.is_me(to) {
-            return self.merge_here(to, object, round);
-        }
-        let object = Sealed::of(&self.key, object);
-        self.ask(to, Request::Merge { key: WireKey::from(&self.key), object, round });
-    }
-
-    fn is_me(&self, node: NodeId) -> bool {
-        node == self.kv.me()
-    }
-
-    fn look_here(&mut self, me: NodeId, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
-        let now = self.kv.view();
+    fn look_here(&mut self, kv: &Keys, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
+        let now = kv.view();
         let partition = self.key.partition();
-        let input = if now.assignment(partition).epoch != self.view.assignment(partition).epoch {
+        let input = if now.assignment(partition).epoch != self.epoch() {
             read::Input::Stale
-        } else if self.kv.0.cluster.is_serving() {
+        } else if kv.0.cluster.is_serving() {
             // Other owners can serve an object that is damaged here.
-            self.kv.0.store.read(&self.key).map_or(read::Input::Refused, say)
+            kv.0.store.read(&self.key).map_or(read::Input::Refused, say)
         } else {
             read::Input::Refused
         };
-        self.core.handle(me, input, now_ms());
+        self.core.handle(kv.me(), input, now_ms());
     }
 
-    fn merge_here(&mut self, me: NodeId, object: &Object, round: u32) {
-        let merged = self.kv.0.store.merge(&self.key, object, self.known.kind, self.floor);
-        let kv = self.kv.clone();
+    fn merge_here(&mut self, kv: &Keys, object: &Object, round: u32) {
+        let me = kv.me();
+        let merged = kv.0.store.merge(&self.key, object, self.known.kind, self.floor);
+        let kv = kv.clone();
         let partition = self.key.partition();
-        let epoch = self.view.assignment(partition).epoch;
+        let epoch = self.epoch();
         self.waits.push(Box::pin(async move {
             let durable = match merged {
                 Ok(Some(pending)) => pending.durable().await.is_ok(),
@@ -260,12 +258,12 @@ impl Run {
         }));
     }
 
-    fn ask(&mut self, to: NodeId, request: Request) {
+    fn ask(&mut self, kv: &Keys, to: NodeId, request: Request) {
         let left_ms = self.deadline_ms.saturating_sub(now_ms());
-        let body = self.kv.0.cluster.question_at(&self.view, self.key.partition(), self.floor, left_ms, request);
-        let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let body = kv.0.cluster.question_at(&self.view, self.key.partition(), self.floor, left_ms, request);
+        let answer = kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         let key = self.key.clone();
-        let kv = self.kv.clone();
+        let kv = kv.clone();
         self.waits.push(Box::pin(async move {
             let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
             let input = match answer.response {
@@ -300,6 +298,7 @@ impl Run {
                 | Response::Sink(_)
                 | Response::Votes(_)
                 | Response::Decided(_)
+                | Response::Contexts(_)
                 | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };
