@@ -50,6 +50,11 @@ const TIMELINE_STOP: Duration = Duration::from_secs(2);
 /// for a mail relay or a vendor's server, which may take an hour.
 const THREADS_END: Duration = Duration::from_secs(2);
 
+/// More than the permits for lists, rows, searches and long jobs add up to, so that short work always finds a thread.
+const BLOCKING_THREADS_MAX: usize = 128;
+/// tokio gives work to its idle threads in turn. With its 10 s, periodic jobs keep all that a stall has started.
+const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(1200);
+
 /// Runs the command line and returns the exit status.
 #[must_use]
 pub fn main() -> u8 {
@@ -173,6 +178,8 @@ fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u
     let runtime = runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("worker")
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(BLOCKING_THREAD_IDLE)
         .on_thread_park(allocator::join_give_back)
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;

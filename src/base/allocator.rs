@@ -1,67 +1,26 @@
 //! The program's allocator, and how to return its free memory to the operating system (ADR 9).
 #![expect(unsafe_code, reason = "calls into the allocator that the whole program is linked with")]
 
-use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::ffi::CStr;
+use std::ptr::null_mut;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use libmimalloc_sys as mimalloc;
-
-/// mimalloc aligns every block of at least this size to it (`MI_MAX_ALIGN_SIZE`).
-const ALIGNED: usize = 16;
-
-/// Requests an alignment from mimalloc only if it would not provide it anyway. Aligned allocations are slower and may
-/// be larger.
-struct Mimalloc;
-
 #[global_allocator]
-static ALLOCATOR: Mimalloc = Mimalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-fn is_plain(layout: Layout) -> bool {
-    layout.align() <= ALIGNED && layout.align() <= layout.size()
+/// The environment variable that tunes the allocator of a worker, and its value.
+#[must_use]
+pub fn settings() -> (&'static str, String) {
+    // Each arena keeps free space of its own, and jemalloc would make four for each core.
+    let arenas = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
+    ("_RJEM_MALLOC_CONF", format!("narenas:{arenas},dirty_decay_ms:2000,thp:never"))
 }
 
-// SAFETY: mimalloc meets the allocator contract: blocks do not overlap and have the requested size and alignment, and
-// null means out of memory. `mi_free` frees blocks of every kind.
-unsafe impl GlobalAlloc for Mimalloc {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: mimalloc accepts any size, and any power of two as the alignment.
-        unsafe {
-            if is_plain(layout) {
-                mimalloc::mi_malloc(layout.size()).cast()
-            } else {
-                mimalloc::mi_malloc_aligned(layout.size(), layout.align()).cast()
-            }
-        }
-    }
-
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as above.
-        unsafe {
-            if is_plain(layout) {
-                mimalloc::mi_zalloc(layout.size()).cast()
-            } else {
-                mimalloc::mi_zalloc_aligned(layout.size(), layout.align()).cast()
-            }
-        }
-    }
-
-    unsafe fn dealloc(&self, block: *mut u8, _layout: Layout) {
-        // SAFETY: the caller passes a block from this allocator.
-        unsafe { mimalloc::mi_free(block.cast()) }
-    }
-
-    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller passes a block from this allocator.
-        unsafe {
-            if layout.align() <= ALIGNED && layout.align() <= size {
-                mimalloc::mi_realloc(block.cast(), size).cast()
-            } else {
-                mimalloc::mi_realloc_aligned(block.cast(), size, layout.align()).cast()
-            }
-        }
-    }
-}
+/// Frees the unused pages of all arenas, for which 4096 stands (`MALLCTL_ARENAS_ALL`).
+const PURGE: &CStr = c"arena.4096.purge";
+/// Returns the calling thread's cached blocks to their arenas.
+const FLUSH: &CStr = c"thread.tcache.flush";
 
 /// How often [`give_back`] was called.
 static ROUND: AtomicU64 = AtomicU64::new(0);
@@ -72,7 +31,7 @@ pub fn give_back() {
     join_give_back();
 }
 
-/// Does this thread's part of the last [`give_back`], once: mimalloc frees the pages of a thread only on that thread.
+/// Does this thread's part of the last [`give_back`], once: only a thread itself can empty its cache.
 pub fn join_give_back() {
     thread_local! {
         static JOINED: Cell<u64> = const { Cell::new(0) };
@@ -81,9 +40,20 @@ pub fn join_give_back() {
     if JOINED.replace(round) == round {
         return;
     }
-    unsafe extern "C" {
-        fn mi_collect(force: bool);
+    // After a failure the memory stays until the allocator frees it by itself.
+    let _statuses = [FLUSH, PURGE].map(run);
+}
+
+/// Returns 0, or an error number.
+fn run(control: &CStr) -> i32 {
+    // SAFETY: the name ends with a NUL, `mallctl` is thread-safe, and with null pointers it reads and writes no value.
+    unsafe { tikv_jemalloc_sys::mallctl(control.as_ptr(), null_mut(), null_mut(), null_mut(), 0) }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_allocator_knows_our_controls() {
+        assert_eq!([super::FLUSH, super::PURGE].map(super::run), [0, 0]);
     }
-    // SAFETY: `mi_collect` takes no pointers, is thread-safe, and releases only what holds no allocation.
-    unsafe { mi_collect(true) };
 }

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use ringfort_base::allocator;
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 use tokio::signal::unix;
@@ -141,7 +142,7 @@ impl Supervisor<'_> {
         let mut command = Command::new(program::own()?);
         command.args(self.arguments).env(WORKER_OF, std::process::id().to_string()).kill_on_drop(true);
         // An idle node should use little memory (docs/internals/adr/0009-memory.md).
-        command.env("MIMALLOC_ARENA_EAGER_COMMIT", "0").env("MIMALLOC_PURGE_DELAY", "1000");
+        command.envs([allocator::settings()]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         if let Some(deck) = deck {
             command.env(flight::DECK, deck);
