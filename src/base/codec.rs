@@ -86,18 +86,34 @@ pub fn seal_within<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_m
 
 /// Reverses [`seal`]. Verifies the checksum before it parses anything.
 pub fn unseal<T: DeserializeOwned>(known: u8, context: &[u8], bytes: &[u8]) -> Result<T, DecodeError> {
+    verify(context, bytes)?;
+    parse_verified(known, bytes)
+}
+
+/// Checks the checksum of sealed bytes.
+pub fn verify(context: &[u8], bytes: &[u8]) -> Result<(), DecodeError> {
     let (rest, crc) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Checksum)?;
     if checksum::crc32c(&[context, rest]) != u32::from_le_bytes(*crc) {
         return Err(DecodeError::Checksum);
     }
-    let (found, body) = rest.split_first().ok_or(DecodeError::Checksum)?;
+    Ok(())
+}
+
+/// Parses sealed bytes that this process has made or verified.
+pub fn parse_verified<'b, T: Deserialize<'b>>(known: u8, bytes: &'b [u8]) -> Result<T, DecodeError> {
+    match parse_start(known, bytes)? {
+        (value, []) => Ok(value),
+        _ => Err(DecodeError::Content),
+    }
+}
+
+/// Like [`parse_verified`], for the first field only. Also returns the rest.
+pub fn parse_start<'b, T: Deserialize<'b>>(known: u8, bytes: &'b [u8]) -> Result<(T, &'b [u8]), DecodeError> {
+    let [found, body @ .., _, _, _, _] = bytes else { return Err(DecodeError::Checksum) };
     if *found != known {
         return Err(DecodeError::Version { found: *found, known });
     }
-    match postcard::take_from_bytes(body) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) | Err(_) => Err(DecodeError::Content),
-    }
+    postcard::take_from_bytes(body).map_err(|_any| DecodeError::Content)
 }
 
 /// A byte string that serde sees as bytes, not as a list of numbers.

@@ -48,11 +48,11 @@ pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES / 4, segment
 struct Behind(Arc<Mutex<LogCache>>);
 
 impl writer::Follower for Behind {
-    fn committed(&mut self, _records: Vec<Vec<u8>>, last: Sequence, behind: Position) {
+    fn committed(&mut self, _records: Vec<writer::RecordBytes>, last: Sequence, behind: Position) {
         lock(&self.0).group_ended(last, behind);
     }
 
-    fn refused(&mut self, _records: &[Vec<u8>], _last: Sequence) {
+    fn refused(&mut self, _records: &[writer::RecordBytes], _last: Sequence) {
         // Refused records have no group, and their writer retries.
     }
 }
@@ -192,7 +192,7 @@ impl Log {
             let mut under_way = Vec::new();
             for record in records.iter().skip(sequences.len()) {
                 let (ack, acked) = oneshot::channel();
-                match self.journal.submit(record.clone(), ack) {
+                match self.journal.submit(record.as_slice(), ack) {
                     Ok(sequence) => under_way.push((sequence, acked)),
                     Err(NotSubmitted::Busy) => break,
                     Err(error @ (NotSubmitted::TooLarge { .. } | NotSubmitted::Closed)) => return Err(failed(error)),

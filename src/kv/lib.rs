@@ -53,7 +53,7 @@ struct Inner {
     ops: OpIds,
     entries: entries::Entries,
     answered: Answered,
-    batcher: Batcher<coordinator::write::Run>,
+    batcher: Batcher<Box<coordinator::write::Run>>,
     read_batcher: Batcher<Option<Box<coordinator::read::Run>>>,
     read_sampler: Mutex<Sampler>,
     strong: Arc<Strong>,

@@ -5,27 +5,27 @@ use std::sync::Arc;
 
 use crate::coordinator::WriteRequest;
 use crate::{Keys, coordinator};
-use ringfort_base::id::NodeId;
+use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
 use ringfort_base::{pulse, time};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::{Object, Update};
-use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Response, Why, WireKey};
+use ringfort_proto::kv::object::Update;
+use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Response, Sealed, Why, WireKey};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Known, View, now_ms};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::StoreError;
+use ringfort_store::partition::merge::Merging;
 use ringfort_store::partition::open::DiskStore;
-use ringfort_store::partition::{Pending, StoreError};
 
 /// A merge that is not yet known to be durable.
-struct Merging {
-    key: IndexKey,
-    kind: Kind,
+struct Started {
+    partition: PartitionId,
     epoch: u64,
-    pending: Option<Pending>,
+    merging: Merging,
 }
 
 /// This node as an owner of keys.
@@ -66,58 +66,47 @@ impl Replica {
         Response::Where(self.holding(&key))
     }
 
-    /// The durable object of a key.
-    pub fn held(&self, key: &WireKey) -> Result<(IndexKey, Option<Arc<Object>>), Why> {
-        let key = key.get().ok_or(Why::NotYet)?;
-        // Other owners can serve an object that is damaged here.
-        let object = self.store.read(&key).map_err(|_damaged| Why::NotYet)?;
-        Ok((key, object))
+    /// The durable object of a key. Other owners can serve one that is damaged here.
+    pub fn object(&self, key: &WireKey) -> Result<Option<Sealed>, Why> {
+        self.store.read_sealed(&key.get().ok_or(Why::NotYet)?).map_err(|_damaged| Why::NotYet)
     }
 
-    /// The contexts of the durable objects. Each key comes with the sender's epoch.
-    pub fn contexts(&self, view: &View, keys: &[(WireKey, u64)]) -> Vec<Result<Option<Context>, Why>> {
-        let context = |(key, epoch): &(WireKey, u64)| {
-            let (key, object) = self.held(key)?;
-            if view.assignment(key.partition()).is_over(*epoch) {
-                return Err(Why::Stale);
-            }
-            Ok(object.map(|object| object.context.clone()))
-        };
-        keys.iter().map(context).collect()
+    /// The context of the durable object, for a reader in this epoch.
+    pub fn context(&self, view: &View, key: &WireKey, epoch: u64) -> Result<Option<Context>, Why> {
+        let key = key.get().ok_or(Why::NotYet)?;
+        if view.assignment(key.partition()).is_over(epoch) {
+            return Err(Why::Stale);
+        }
+        self.store.read_context(&key).map_err(|_damaged| Why::NotYet)
     }
 
     /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<Merged> {
         let clocks = (sent_ms, now_ms());
-        let mut all: Vec<_> = merges.into_iter().map(|merge| self.start_merge(view, &merge, clocks)).collect();
+        let start = |merge| self.start_merge(view, &merge, clocks);
+        let mut all: Vec<_> = self.store.journal().together(|| merges.into_iter().map(start).collect());
         // The newest record goes first, so that the task wakes once.
         for one in all.iter_mut().rev() {
-            if let Some(pending) = one.as_mut().ok().and_then(|merging| merging.pending.take())
+            if let Some(pending) = one.as_mut().ok().and_then(|started| started.merging.pending.take())
                 && pending.durable().await.is_err()
             {
                 *one = Err(Merged::Refused);
             }
         }
-        let held = |Merging { key, kind, epoch, .. }| {
-            let newest = if kind == Kind::Lww { self.store.newest(&key) } else { Ok(None) };
-            let top = newest.map_err(|_damaged| Merged::Refused)?.and_then(|object| object.top());
-            Ok((key.partition(), epoch, top))
-        };
-        let all: Vec<_> = all.into_iter().map(|one| one.and_then(held)).collect();
         // Meanwhile this node may have adopted a newer layout and handed the partition to its new owners without this
         // object. The merge must then not count under the old rules.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let outcome = |one| match one {
-            Ok((partition, epoch, _)) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
+            Ok(Started { partition, epoch, .. }) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
             _ if !is_serving => Merged::Refused,
-            Ok((_, _, top)) => Merged::Held(top),
+            Ok(Started { merging, .. }) => Merged::Held(merging.top),
             Err(refused) => refused,
         };
         all.into_iter().map(outcome).collect()
     }
 
-    fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now_ms): (u64, u64)) -> Result<Merging, Merged> {
+    fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now_ms): (u64, u64)) -> Result<Started, Merged> {
         let key = merge.key.get().ok_or(Merged::Refused)?;
         if view.assignment(key.partition()).is_over(merge.epoch) {
             return Err(Merged::Stale);
@@ -125,8 +114,13 @@ impl Replica {
         let Known { kind, .. } = view.bucket(key.bucket()).ok_or(Merged::Refused)?;
         let mut object = merge.object.open(&key).map_err(|_damaged| Merged::Refused)?;
         object.rebase(sent_ms, now_ms);
-        match self.store.merge(&key, &object, kind, merge.floor) {
-            Ok(pending) => Ok(Merging { key, kind, epoch: merge.epoch, pending }),
+        // The rebase changes only remembered operations.
+        let sealed = object.ops.is_empty().then_some(&merge.object);
+        match self.store.merge_sealed(&key, &object, sealed, kind, merge.floor) {
+            Ok(Merging { pending, top }) => {
+                let merging = Merging { pending, top: top.filter(|_| kind == Kind::Lww) };
+                Ok(Started { partition: key.partition(), epoch: merge.epoch, merging })
+            }
             Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.store.floor(key.partition()))),
             Err(_) => Err(Merged::Refused),
         }

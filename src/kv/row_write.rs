@@ -202,19 +202,24 @@ impl Keys {
     /// [`Self::put_row`] for a key with several owners.
     fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
         // A replacing row that differs from the local value is written whatever the others hold, so skip the read.
-        let here =
-            (existing == ExistingRow::Replace && self.owns(&wanted.key)).then(|| self.0.store.newest(&wanted.key));
-        let compared =
-            here.and_then(Result::ok).map(|here| Comparison::of(here.as_deref(), &wanted.update.action, existing));
-        let known = compared.filter(|it| it.must_write).map(|it| it.effect);
+        let trusts_own = existing == ExistingRow::Replace && self.owns(&wanted.key);
+        let compare = |here: Option<&Object>| Comparison::of(here, &wanted.update.action, existing);
         // Only `lww` can skip the task: in a `siblings` bucket a write first reads what it replaces.
-        if let Some(effect) = known
-            && wanted.update.kind == Kind::Lww
-            && self.0.cluster.is_serving()
-            && let Ok(pending) = self.start_write(wanted.clone())
-        {
-            return RowWrite::Batched { effect, pending, wanted };
+        if trusts_own && wanted.update.kind == Kind::Lww && self.0.cluster.is_serving() {
+            let effect = Cell::new(Effect::Added);
+            let is_there = |here: &Object| {
+                let comparison = compare(Some(here));
+                effect.set(comparison.effect);
+                !comparison.must_write
+            };
+            match self.start_write(wanted.clone(), Rule::Unless(&is_there)) {
+                Ok(Some(pending)) => return RowWrite::Batched { effect: effect.get(), pending, wanted },
+                Ok(None) => return self.write_row_in_task(wanted, Need::AskOwners(existing)),
+                Err(_the_task_tries_again) => {}
+            }
         }
+        let here = trusts_own.then(|| self.0.store.newest(&wanted.key)).and_then(Result::ok);
+        let known = here.map(|here| compare(here.as_deref())).filter(|it| it.must_write).map(|it| it.effect);
         self.write_row_in_task(wanted, known.map_or(Need::AskOwners(existing), Need::Known))
     }
 

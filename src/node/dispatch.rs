@@ -5,7 +5,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, PEERS_MAX};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
-use ringfort_proto::message::{Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Sealed, Why};
+use ringfort_proto::message::{Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort_runtime::cluster::questions::answer;
 use ringfort_runtime::cluster::view::now_ms;
 
@@ -117,15 +117,13 @@ impl Node {
             }
             Request::Index(request) => Box::pin(self.indexes.answer(question.epoch, *request)).await,
             Request::Merges(merges) => Response::Merged(self.replica.merge(&view, merges, question.steady_ms).await),
-            Request::Digest { key } => match self.replica.held(&key) {
-                Ok((_, object)) => Response::Digest(object.map(|object| object.context.clone())),
-                Err(why) => Response::Refused(why),
-            },
-            Request::Contexts(keys) => Response::Contexts(self.replica.contexts(&view, &keys)),
-            Request::Object { key } => match self.replica.held(&key) {
-                Ok((key, object)) => Response::Object(object.map(|object| Sealed::of(&key, &object))),
-                Err(why) => Response::Refused(why),
-            },
+            Request::Digest { key } => {
+                self.replica.context(&view, &key, question.epoch).map_or_else(Response::Refused, Response::Digest)
+            }
+            Request::Contexts(keys) => {
+                Response::Contexts(keys.iter().map(|(key, epoch)| self.replica.context(&view, key, *epoch)).collect())
+            }
+            Request::Object { key } => self.replica.object(&key).map_or_else(Response::Refused, Response::Object),
             Request::Forward(forwarded) => self.replica.take_forward(from, &view, *forwarded, until_ms),
             Request::PageOfObjects { partition, after } => {
                 Box::pin(self.handoff.page(&view, from, partition, after, true)).await

@@ -17,6 +17,7 @@ use crate::kv::causal::{Context, Dot};
 use crate::kv::index::{IndexRequest, IndexResponse};
 use crate::kv::key::IndexKey;
 use crate::kv::object::apply::Refusal;
+use crate::kv::object::verified;
 use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
 use crate::kv::rows;
 use crate::kv::strong::operation;
@@ -70,7 +71,19 @@ impl Sealed {
 
     /// Fails if the bytes are corrupt or were sealed for another key.
     pub fn open(&self, key: &IndexKey) -> Result<Object, DecodeError> {
-        Object::decode(key, &self.0.0)
+        codec::verify(key.as_bytes(), self.as_bytes())?;
+        verified::object(&self.0.0)
+    }
+
+    /// `bytes` come from [`Object::encode`].
+    #[must_use]
+    pub fn of_encoded(bytes: bytes::Bytes) -> Self {
+        Self(Blob(bytes))
+    }
+
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0.0
     }
 
     #[must_use]

@@ -5,6 +5,8 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use crate::journal::writer::RecordBytes;
+
 mod compactor;
 pub mod fjall;
 mod guard;
@@ -37,6 +39,13 @@ pub struct Change<'a> {
     pub object: Option<&'a [u8]>,
 }
 
+impl<'a> Change<'a> {
+    #[must_use]
+    pub fn all_of(changes: &'a [(&[u8], Option<RecordBytes>)]) -> Vec<Self> {
+        changes.iter().map(|(key, object)| Self { key, object: object.as_deref() }).collect()
+    }
+}
+
 /// Called with each key and object of a scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
@@ -45,6 +54,10 @@ pub trait Index: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;
+    /// Like [`Self::apply`], for objects that the index may keep instead of copying them.
+    fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
+        self.apply(&Change::all_of(changes))
+    }
     /// Visits the keys in `from..to` in order until `visit` breaks.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
     /// Like [`Self::scan`], in reverse order.

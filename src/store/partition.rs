@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
@@ -16,24 +17,25 @@ use crate::damage::Damage;
 use crate::disk::Disk;
 use crate::index::salvage::Unreadable;
 use crate::index::{Index, IndexError};
-use crate::journal::writer::{Journal, NotCommitted, NotSubmitted, Sequence};
+use crate::journal::writer::{Journal, NotCommitted, NotSubmitted, RecordBytes, Sequence};
 use crate::partition::recent::Recent;
 use ringfort_base::id::{Incarnation, PartitionId};
 use ringfort_base::limits::{MERGED_BYTES_MAX, OVERLAY_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX};
 use ringfort_base::rng;
 use ringfort_proto::cluster::purge::Floor;
-use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::{Object, Stamp, merge};
-use ringfort_proto::log::entry::{self, Slot};
+use ringfort_proto::kv::object::{Object, Stamp};
+use ringfort_proto::message::Sealed;
 
 pub mod feeds;
 pub mod fields;
 pub mod files;
 pub mod follow;
 pub mod logs;
+pub mod merge;
 pub mod open;
+mod read;
 mod recent;
 pub mod record;
 mod scan;
@@ -93,11 +95,17 @@ pub struct Pending {
     own: oneshot::Receiver<Result<(), NotCommitted>>,
     /// The ack of its change log entry, which goes into the journal first.
     entry: Option<oneshot::Receiver<Result<(), NotCommitted>>>,
+    sealed: Option<RecordBytes>,
 }
 
 impl Pending {
     fn of(own: oneshot::Receiver<Result<(), NotCommitted>>) -> Self {
-        Self { own, entry: None }
+        Self { own, entry: None, sealed: None }
+    }
+
+    /// The last object of this write as the journal gets it, so that a message need not encode it again.
+    pub fn take_sealed(&mut self) -> Option<Sealed> {
+        self.sealed.take().map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed)))
     }
 
     /// Waits until the write is durable. Fails with `NoSpace` or `Unknown`.
@@ -163,13 +171,13 @@ pub enum Decision<T> {
 /// A version of a key that the index does not have yet.
 struct Entry {
     sequence: Sequence,
-    /// `None` for a removal.
-    object: Option<Arc<Object>>,
+    /// Sealed, or `None` for a removal.
+    object: Option<RecordBytes>,
 }
 
 #[derive(Default)]
 struct Partition {
-    overlay: HashMap<IndexKey, SmallVec<[Entry; 1]>>,
+    overlay: HashMap<IndexKey, SmallVec<[Entry; 1]>, ahash::RandomState>,
     recent: Recent,
     /// Counts changes to the index, so that a reader does not cache a stale value.
     applied: u64,
@@ -181,6 +189,8 @@ struct Partition {
     purged: Option<Stamp>,
     /// The sequence of the last record submitted for this partition.
     changed: Sequence,
+    /// Changes of absent keys in this run.
+    added: u64,
 }
 
 /// State shared by the store and the index follower.
@@ -266,46 +276,6 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.fields.set_short_of_space(is_short);
     }
 
-    /// Reads the newest durable version of a key.
-    pub fn read(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        self.read_up_to(key, self.journal.durable())
-    }
-
-    fn read_up_to(&self, key: &IndexKey, limit: Sequence) -> Result<Option<Arc<Object>>, StoreError> {
-        let partition = self.shared.lock(key.partition());
-        if let Some(found) = newest(&partition, key, limit) {
-            return Ok(found);
-        }
-        let applied = partition.applied;
-        drop(partition);
-        let found = self.read_index(key)?;
-        if let Some(object) = &found {
-            let mut partition = self.shared.lock(key.partition());
-            // If the index changed during the read, the value may be stale.
-            if partition.applied == applied {
-                partition.recent.put(key, Some(Arc::clone(object)));
-            }
-        }
-        Ok(found)
-    }
-
-    fn read_index(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        self.look_up(key).inspect_err(|error| self.shared.damage.note(key.partition(), error))
-    }
-
-    fn look_up(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        let Some(bytes) = self.shared.index.get(key.as_bytes())? else {
-            // In a lost range of the index, a missing key may have existed.
-            if self.shared.unreadable.contains(key.as_bytes()) {
-                let detail = "the part of the index it would be in is lost".to_owned();
-                return Err(StoreError::Corrupt { detail });
-            }
-            return Ok(None);
-        };
-        let object = Object::decode(key, &bytes).map_err(|error| StoreError::Corrupt { detail: error.to_string() })?;
-        Ok(Some(Arc::new(object)))
-    }
-
     /// Runs a read-modify-write of one key under its partition's lock. `decide` gets the newest object and must not
     /// block.
     pub fn update<T>(
@@ -332,37 +302,46 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
-        // This also refuses to confirm existing data, which the caller would count as a replica.
-        self.check_open()?;
-        let mut partition = self.shared.lock(key.partition());
-        let old = match newest(&partition, key, Sequence::MAX) {
-            Some(found) => found,
-            None => self.read_index(key)?,
-        };
-        if let Origin::Elsewhere(floor) = origin
-            && partition.floor.refuses(floor, old.is_some())
-        {
-            return Err(StoreError::BelowFloor);
-        }
+        let (mut partition, old) = self.begin_change(origin, key)?;
         let next = Next { counter: partition.minted + 1, above: partition.purged };
-        let (entry, object, answer) = match decide(old.as_deref(), next) {
+        let (entry, record, answer) = match decide(old.as_ref(), next) {
             Decision::Leave(answer) => return Ok((None, answer)),
             Decision::Confirm(answer) => return Ok((self.confirm(&partition, key)?, answer)),
             // Checked under the partition's lock: the flag is set before refused writes leave the overlay.
             Decision::Store(..) | Decision::Log(..) if origin == Origin::Here && self.is_burnt() => {
                 return Err(StoreError::NoSpace);
             }
-            Decision::Store(object, answer) => (None, Some(object), answer),
-            Decision::Log(entry, Some(object), answer) => (Some(*entry), Some(object), answer),
+            Decision::Store(object, answer) => (None, record::encode(key, &object), answer),
+            Decision::Log(entry, Some(object), answer) => (Some(*entry), record::encode(key, &object), answer),
             Decision::Log(entry, None, answer) => {
-                return Ok((Some(self.submit(&mut partition, origin, None, &entry.0, Some(entry.1))?), answer));
+                let record = record::encode(&entry.0, &entry.1);
+                return Ok((Some(self.submit(&mut partition, origin, None, &entry.0, record)?), answer));
             }
             Decision::Remove(answer) => {
                 partition.floor.enforce();
-                (None, None, answer)
+                (None, record::encode_removal(key).into(), answer)
             }
         };
-        Ok((Some(self.submit(&mut partition, origin, entry, key, object)?), answer))
+        Ok((Some(self.submit(&mut partition, origin, entry, key, record)?), answer))
+    }
+
+    /// Locks a key's partition, and reads the newest object.
+    fn begin_change(
+        &self,
+        origin: Origin,
+        key: &IndexKey,
+    ) -> Result<(MutexGuard<'_, Partition>, Option<Object>), StoreError> {
+        // This also refuses to confirm existing data, which the caller would count as a replica.
+        self.check_open()?;
+        let mut partition = self.shared.lock(key.partition());
+        let old = self.newest_in(&partition, key)?;
+        if let Origin::Elsewhere(floor) = origin
+            && partition.floor.refuses(floor, old.is_some())
+        {
+            return Err(StoreError::BelowFloor);
+        }
+        partition.added += u64::from(old.is_none());
+        Ok((partition, old))
     }
 
     fn check_open(&self) -> Result<(), StoreError> {
@@ -379,21 +358,22 @@ impl<D: Disk, I: Index> Store<D, I> {
         origin: Origin,
         entry: Option<(IndexKey, Arc<Object>)>,
         key: &IndexKey,
-        object: Option<Arc<Object>>,
+        record: RecordBytes,
     ) -> Result<Pending, StoreError> {
-        let record = object.as_ref().map_or_else(|| record::encode_removal(key), |object| record::encode(key, object));
+        let object = record::object_in(&record);
         let mut bytes = record.len();
         if bytes > origin.record_bytes_max() {
             return Err(StoreError::TooLarge { len: bytes });
         }
         let (ack, acked) = oneshot::channel();
-        let mut pending = Pending::of(acked);
+        let mut pending = Pending { sealed: object.clone(), ..Pending::of(acked) };
         let sequence = if let Some((key, entry)) = entry {
             let first = record::encode(&key, &entry);
+            let object = record::object_in(&first);
             let (first_ack, first_acked) = oneshot::channel();
             (bytes, pending.entry) = (bytes + first.len(), Some(first_acked));
             let last = self.journal.submit_all([(first, first_ack), (record, ack)])?;
-            partition.overlay.entry(key).or_default().push(Entry { sequence: last - 1, object: Some(entry) });
+            partition.overlay.entry(key).or_default().push(Entry { sequence: last - 1, object });
             last
         } else {
             self.journal.submit(record, ack)?
@@ -407,7 +387,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Removes a change log entry that no sink needs. If a merge brings it back, it is removed again.
     pub fn remove_entry(&self, key: &IndexKey) -> Result<Pending, StoreError> {
-        self.submit(&mut self.shared.lock(key.partition()), Origin::Here, None, key, None)
+        self.submit(&mut self.shared.lock(key.partition()), Origin::Here, None, key, record::encode_removal(key).into())
     }
 
     /// The sequence of a partition's last change in this run. A scan that began after it is current until this value
@@ -417,18 +397,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.lock(partition).changed
     }
 
-    /// Reads the newest version of a key, durable or not.
-    pub fn newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        self.read_up_to(key, Sequence::MAX)
-    }
-
-    /// Whether the durable version and the newest version of a key both have this fingerprint.
+    /// About how many keys a partition has gained in this run.
     #[must_use]
-    pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
-        let is = |found: Result<Option<Arc<Object>>, StoreError>| {
-            found.ok().flatten().is_some_and(|object| object.fingerprint() == fingerprint)
-        };
-        is(self.newest(key)) && is(self.read(key))
+    pub fn added(&self, partition: PartitionId) -> u64 {
+        self.shared.lock(partition).added
     }
 
     #[must_use]
@@ -456,33 +428,6 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn raise_purged(&self, partition: PartitionId, to: Option<Stamp>) {
         let purged = &mut self.shared.lock(partition).purged;
         *purged = (*purged).max(to);
-    }
-
-    /// Merges an object that another node read at `floor`. Returns `None` if the result is already durable. The result
-    /// may exceed the size limit of a write, because both sides were already acked.
-    pub fn merge(
-        &self,
-        key: &IndexKey,
-        object: &Object,
-        kind: Kind,
-        floor: u64,
-    ) -> Result<Option<Pending>, StoreError> {
-        // All copies of such an entry are equal, so the index lookup can be skipped.
-        if is_numbered_entry(key, object) {
-            self.check_open()?;
-            let partition = &mut self.shared.lock(key.partition());
-            return self
-                .submit(partition, Origin::Elsewhere(floor), None, key, Some(Arc::new(object.clone())))
-                .map(Some);
-        }
-        let merged = self.change(Origin::Elsewhere(floor), key, |held, _| match held {
-            None => Decision::Store(Arc::new(object.clone()), ()),
-            Some(held) => match merge::merge(held, object, kind) {
-                merged if merged == *held => Decision::Confirm(()),
-                merged => Decision::Store(Arc::new(merged), ()),
-            },
-        })?;
-        Ok(merged.0)
     }
 
     /// Queues a barrier to wait on, if the newest version of the key is not yet durable.
@@ -530,19 +475,6 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.progress.close();
         self.journal.close();
     }
-}
-
-/// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key was removed.
-fn newest(partition: &Partition, key: &IndexKey, limit: Sequence) -> Option<Option<Arc<Object>>> {
-    let entries = partition.overlay.get(key).map_or(&[][..], SmallVec::as_slice);
-    let found = entries.iter().rev().find(|entry| entry.sequence <= limit).map(|entry| entry.object.clone());
-    found.or_else(|| partition.recent.get(key).map(Some))
-}
-
-/// Whether this change log entry was created together with its value, in which case its dot is its number.
-fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
-    entry::is_log(key.bucket())
-        && matches!((Slot::of(key.bucket(), key.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)
 }
 
 fn empty_partitions() -> Vec<Mutex<Partition>> {

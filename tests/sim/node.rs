@@ -16,7 +16,7 @@ use ringfort_base::id::{Incarnation, NodeId, PartitionId};
 use ringfort_base::limits::MEMORY_GRACE;
 use ringfort_proto::cluster::purge::Floor;
 use ringfort_proto::cluster::ring::layout::Assignment;
-use ringfort_proto::kv::causal::Actor;
+use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::{Memory, Stamp};
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::kv::strong::proposer::Input;
@@ -56,6 +56,8 @@ pub enum Then {
         key: KeyId,
         /// The number that it gave.
         round: u32,
+        /// The winner after the merge, in an lww bucket.
+        top: Option<(Stamp, Dot)>,
     },
     /// A promise or an accepted cell is durable.
     Voted { epoch: u64, to: NodeId, job: u64, key: KeyId, ballot: Ballot, input: Input },
@@ -383,7 +385,9 @@ impl Node {
 
     fn durable(&mut self, io: &mut Io, then: Then) {
         match then {
-            Then::Held { epoch, to, job, key, round } => self.tell_held(io, epoch, to, job, key, round),
+            Then::Held { epoch, to, job, key, round, top } => {
+                self.tell_held(io, epoch, to, job, key, Tell::Held(top, round))
+            }
             Then::Voted { epoch, to, job, key, ballot, input } => {
                 self.tell_vote(io, (to, job), epoch, key, ballot, input)
             }

@@ -101,9 +101,8 @@ impl Handoff {
         let mut bytes = 0;
         let mut more = false;
         for index_key in keys {
-            let Ok((key, object)) = self.replica.held(index_key) else { return Response::Refused(Why::NotYet) };
-            let Some(object) = object else { continue };
-            let sealed = Sealed::of(&key, &object);
+            let Ok(sealed) = self.replica.object(index_key) else { return Response::Refused(Why::NotYet) };
+            let Some(sealed) = sealed else { continue };
             if !objects.is_empty() && bytes + sealed.len() > HANDOFF_PAGE_BYTES {
                 more = true;
                 break;

@@ -76,7 +76,7 @@ impl Keys {
                 merged => merged.map_err(|_refused| Merged::Refused),
             }
         };
-        let started: Vec<_> = share.iter().map(start).collect();
+        let started: Vec<_> = self.0.store.journal().together(|| share.iter().map(start).collect());
         let mut all = Vec::with_capacity(started.len());
         for one in started {
             all.push(match one {

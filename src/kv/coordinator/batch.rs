@@ -22,7 +22,7 @@ const WRITE_BATCH_BYTES: usize = 128 * 1024;
 
 impl Keys {
     /// Drives a write to completion, even after it has been answered or its client has disconnected.
-    pub(super) fn replicate(&self, run: Run) {
+    pub(super) fn replicate(&self, run: Box<Run>) {
         let Some(claim) = self.0.batcher.push(run) else { return };
         let kv = self.clone();
         worker::spawn("write", async move {
@@ -34,7 +34,8 @@ impl Keys {
 
 struct Batch {
     kv: Keys,
-    writes: Vec<Run>,
+    #[expect(clippy::vec_box, reason = "a write has about a KiB, and the list grows under a lock")]
+    writes: Vec<Box<Run>>,
     /// Each yields events for some writes, by their index.
     waits: FuturesUnordered<Waiting<Vec<(usize, Event)>>>,
     /// An owner runs a release without [`Request::Merges`].
@@ -59,10 +60,10 @@ impl Batch {
         loop {
             self.handle(std::mem::take(&mut events));
             self.perform();
-            if self.writes.iter().all(Run::is_answered) {
+            if self.writes.iter().all(|run| run.is_answered()) {
                 drop(turn.take());
             }
-            let Some(until_ms) = self.writes.iter().filter_map(Run::wakes_at_ms).min() else { return };
+            let Some(until_ms) = self.writes.iter().filter_map(|run| run.wakes_at_ms()).min() else { return };
             tokio::select! {
                 biased;
                 Some(next) = self.waits.next(), if !self.waits.is_empty() => events = next,

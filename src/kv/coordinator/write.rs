@@ -28,15 +28,16 @@ impl Keys {
     /// Writes as an owner. Fails with [`NodeError::OutcomeUnknown`] if too few owners acknowledge in time.
     pub(crate) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
         self.bring_what_was_seen(&wanted).await?;
-        self.start_write(wanted)?.await.unwrap_or(Err(NodeError::Unknown))
+        self.start_write(wanted, Rule::Always)?.ok_or(NodeError::Unknown)?.await.unwrap_or(Err(NodeError::Unknown))
     }
 
     /// Creates the version and starts to replicate it. This node must hold what the write replaces.
-    pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
+    /// `None` if the rule leaves the key as it is.
+    pub(crate) fn start_write(&self, wanted: WriteRequest, rule: Rule<'_>) -> Result<Option<PendingWrite>, NodeError> {
         let view = self.view();
         let floor = self.0.store.floor(wanted.key.partition());
-        let Minted { version, pending } = self.mint(&view, &wanted.key, &wanted.update, Rule::Always)?;
-        let version = version.ok_or(NodeError::Unknown)?;
+        let Minted { version, pending } = self.mint(&view, &wanted.key, &wanted.update, rule)?;
+        let Some(version) = version else { return Ok(None) };
         let (tell, told) = oneshot::channel();
         if version.is_repeat
             && let Some(done) = self.0.answered.find((wanted.key.bucket(), wanted.update.op))
@@ -45,7 +46,7 @@ impl Keys {
         } else {
             self.replicate(Run::begin(self, view, wanted, version, floor, pending, tell)?);
         }
-        Ok(told)
+        Ok(Some(told))
     }
 
     /// Fetches what the write replaces: the versions that the client has read, which this node may hold under another
@@ -147,6 +148,8 @@ pub struct Run {
     view: Arc<View>,
     /// The new version. Every message includes it.
     version: Version,
+    /// The first version's object as the journal got it, until it is sent.
+    sealed: Option<(Arc<Object>, Sealed)>,
     /// The partition's floor from before the outgoing object was read.
     floor: u64,
     /// The highest view index of an owner that refused the write as stale.
@@ -169,9 +172,12 @@ impl Run {
         wanted: WriteRequest,
         version: Version,
         floor: u64,
-        pending: Option<Pending>,
+        mut pending: Option<Pending>,
         tell: oneshot::Sender<Result<Done, NodeError>>,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Box<Self>, NodeError> {
+        // A repeat stores at most a log entry.
+        let sealed = pending.as_mut().filter(|_| !version.is_repeat).and_then(Pending::take_sealed);
+        let sealed = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
         let rules = write_rules(&view, &wanted.key, wanted.w).ok_or_else(|| bucket_gone(&wanted.key))?;
         let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
         let me = kv.me();
@@ -182,7 +188,7 @@ impl Run {
         let again = None;
         let pauses = pulse::standstills();
         let tell = Some(tell);
-        Ok(Self { wanted, core, view, version, floor, ahead, sync, syncs: 0, again, pauses, tell })
+        Ok(Box::new(Self { wanted, core, view, version, sealed, floor, ahead, sync, syncs: 0, again, pauses, tell }))
     }
 
     pub(super) fn is_answered(&self) -> bool {
@@ -279,12 +285,16 @@ impl Run {
         }
     }
 
-    fn send(&self, to: Owners, object: &Object, round: u32) -> Step {
+    fn send(&mut self, to: Owners, object: &Arc<Object>, round: u32) -> Step {
         let epoch = self.epoch();
         let floor = self.floor;
-        let merge = |key, object| Merge { key: WireKey::from(key), object: Sealed::of(key, object), epoch, floor };
-        let entry = self.version.entry.as_ref().map(|entry| Box::new(merge(&entry.key, &entry.object)));
-        Step::Send { to, merge: merge(&self.wanted.key, object), entry, round }
+        let merge = |key, object| Merge { key: WireKey::from(key), object, epoch, floor };
+        let entry = self.version.entry.as_ref().map(|it| Box::new(merge(&it.key, Sealed::of(&it.key, &it.object))));
+        let sealed = match self.sealed.take() {
+            Some((of, sealed)) if Arc::ptr_eq(&of, object) => sealed,
+            Some(_) | None => Sealed::of(&self.wanted.key, object),
+        };
+        Step::Send { to, merge: merge(&self.wanted.key, sealed), entry, round }
     }
 
     fn answer(&mut self, kv: &Keys, answer: write::Answer) {
@@ -359,7 +369,8 @@ impl Run {
     /// Restarts under the rules of a newer epoch. No effect may be pending: it would be sent with the new epoch and
     /// floor.
     pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
-        if view.assignment(self.wanted.key.partition()).epoch != self.epoch()
+        if !Arc::ptr_eq(view, &self.view)
+            && view.assignment(self.wanted.key.partition()).epoch != self.epoch()
             && let Some(rules) = write_rules(view, &self.wanted.key, self.wanted.w)
         {
             self.view = Arc::clone(view);

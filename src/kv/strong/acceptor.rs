@@ -57,7 +57,7 @@ impl Acceptor {
             }
             vote
         };
-        let mut votes: Vec<_> = questions.into_iter().map(begin).collect();
+        let mut votes: Vec<_> = self.store.journal().together(|| questions.into_iter().map(begin).collect());
         // The newest record goes first, so that the task wakes once.
         for vote in votes.iter_mut().rev() {
             if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())

@@ -7,6 +7,7 @@
 //! Source: Almeida et al. 2014 (dotted version vector sets).
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::map::patch::Patch;
 use crate::kv::bucket::Kind;
@@ -23,6 +24,7 @@ pub mod merge;
 pub mod restored;
 #[cfg(test)]
 mod tests;
+pub mod verified;
 
 /// The stored format of an object.
 const VERSION: u8 = 1;
@@ -143,7 +145,7 @@ impl Object {
     /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change it.
     #[must_use]
     pub fn etag(&self, now_ms: u64) -> String {
-        let mut bytes = Vec::with_capacity(self.siblings.len() * 24);
+        let mut bytes = SmallVec::<[u8; 24]>::with_capacity(self.siblings.len() * 24);
         for Sibling { dot, .. } in self.live(now_ms) {
             bytes.extend_from_slice(&dot.actor.node.0.to_le_bytes());
             bytes.extend_from_slice(&dot.actor.incarnation.0.to_le_bytes());
@@ -173,21 +175,15 @@ impl Object {
     /// operations.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        let values: Vec<_> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
-        let bytes = postcard::to_stdvec(&(&self.context, values)).unwrap_or_default();
+        let values: SmallVec<[_; 3]> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
+        let bytes = postcard::to_extend(&(&self.context, values), Vec::with_capacity(128)).unwrap_or_default();
         xxhash_rust::xxh3::xxh3_64(&bytes)
     }
 
     /// The stored form. Its checksum also covers `key`.
     #[must_use]
     pub fn encode(&self, key: &IndexKey) -> Vec<u8> {
-        self.encode_onto(Vec::with_capacity(self.bytes_about()), key)
-    }
-
-    /// Like [`Self::encode`], but appends to `bytes`.
-    #[must_use]
-    pub fn encode_onto(&self, bytes: Vec<u8>, key: &IndexKey) -> Vec<u8> {
-        codec::seal_onto(bytes, VERSION, key.as_bytes(), self)
+        codec::seal_about(VERSION, key.as_bytes(), self, self.bytes_about())
     }
 
     /// A generous estimate of its size in memory and on disk.

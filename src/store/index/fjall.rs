@@ -25,6 +25,7 @@ use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
 use crate::index::levels::Levels;
 use crate::index::{Change, Index, IndexError, Visit, voice};
+use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
 
 /// fjall's memtable: a larger one means fewer compactions, and more memory while writes go on.
@@ -100,6 +101,25 @@ impl FjallIndex {
         database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());
         let compactor = Compactor::spawn(Levels::new(objects.tree.clone(), guard)).map_err(|error| from_io(&error))?;
         Ok(Self { compactor, database, objects, pause: (Mutex::new(()), Condvar::new()) })
+    }
+
+    fn insert<'k>(&self, changes: impl Iterator<Item = (&'k [u8], Option<RecordBytes>)>) -> Result<(), IndexError> {
+        let tree = &self.objects.tree;
+        let supervisor = &self.database.supervisor;
+        self.await_tables()?;
+        for (key, object) in changes {
+            let number = supervisor.seqno.next();
+            let (_, memtable_bytes) = match object {
+                Some(object) => tree.insert(key, object, number),
+                None => tree.remove(key, number),
+            };
+            supervisor.snapshot_tracker.publish(number);
+            if memtable_bytes >= cache_size::scaled(INDEX_MEMTABLE_BYTES) {
+                self.seal();
+                self.await_tables()?;
+            }
+        }
+        Ok(())
     }
 
     /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this too, but they also
@@ -181,22 +201,11 @@ impl Index for FjallIndex {
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
-        let tree = &self.objects.tree;
-        let supervisor = &self.database.supervisor;
-        self.await_tables()?;
-        for change in changes {
-            let number = supervisor.seqno.next();
-            match change.object {
-                Some(object) => tree.insert(change.key, object, number),
-                None => tree.remove(change.key, number),
-            };
-            supervisor.snapshot_tracker.publish(number);
-            if tree.active_memtable().size() >= cache_size::scaled(INDEX_MEMTABLE_BYTES) {
-                self.seal();
-                self.await_tables()?;
-            }
-        }
-        Ok(())
+        self.insert(changes.iter().map(|change| (change.key, change.object.map(RecordBytes::new))))
+    }
+
+    fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
+        self.insert(changes.iter().cloned())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {

@@ -4,6 +4,7 @@
 //! After a sync it raises `durable`, notifies the follower and sends the acks, in that order. So an acked write is
 //! always readable.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +36,14 @@ const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
 /// The write rate at which a journal counts as busy.
 const BUSY_BYTES_PER_MS: u64 = 4096;
 
+/// The bytes of a record. The overlay, the cache and the index's memtable share them with the journal.
+pub type RecordBytes = byteview::ByteView;
+
+thread_local! {
+    /// See [`Journal::together`].
+    static IS_GATHERING: Cell<bool> = const { Cell::new(false) };
+}
+
 /// The number of a record since the journal was opened, from 1.
 pub type Sequence = u64;
 
@@ -63,9 +72,9 @@ pub enum NotSubmitted {
 /// Receives each durable group in order. It runs on the writer's thread and must be fast.
 pub trait Follower: Send + 'static {
     /// `last` is the sequence of the last record, and `behind` is the position after the group.
-    fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, behind: Position);
+    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, behind: Position);
     /// These records, ending at `last`, will never be durable. Anything built on them must be discarded.
-    fn refused(&mut self, records: &[Vec<u8>], last: Sequence);
+    fn refused(&mut self, records: &[RecordBytes], last: Sequence);
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +93,7 @@ pub struct Stats {
 }
 
 struct Pending {
-    record: Vec<u8>,
+    record: RecordBytes,
     ack: Ack,
 }
 
@@ -116,6 +125,14 @@ struct Shared<F> {
 impl<F> Shared<F> {
     fn lock(&self) -> MutexGuard<'_, Queue<F>> {
         self.queue.lock()
+    }
+
+    fn wake_if_enough(&self, queue: MutexGuard<'_, Queue<F>>) {
+        let enough = queue.waiting.len() >= queue.wanted;
+        drop(queue);
+        if enough {
+            self.wake.notify_one();
+        }
     }
 
     /// Closes the queue and returns its records. Dropping them wakes their waiters with an unknown outcome.
@@ -178,12 +195,12 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Queues a record and returns its sequence. `ack` receives the outcome.
-    pub fn submit(&self, record: Vec<u8>, ack: Ack) -> Result<Sequence, NotSubmitted> {
-        self.submit_all([(record, ack)])
+    pub fn submit(&self, record: impl Into<RecordBytes>, ack: Ack) -> Result<Sequence, NotSubmitted> {
+        self.submit_all([(record.into(), ack)])
     }
 
     /// Queues all of these records in order, or none. Returns the sequence of the last.
-    pub fn submit_all<const N: usize>(&self, records: [(Vec<u8>, Ack); N]) -> Result<Sequence, NotSubmitted> {
+    pub fn submit_all<const N: usize>(&self, records: [(RecordBytes, Ack); N]) -> Result<Sequence, NotSubmitted> {
         let lengths = records.each_ref().map(|(record, _)| record.len());
         if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {
             return Err(NotSubmitted::TooLarge { len });
@@ -200,12 +217,20 @@ impl<D: Disk> Journal<D> {
         queue.next_sequence += N as u64;
         let sequence = queue.next_sequence - 1;
         records.into_iter().for_each(|(record, ack)| queue.waiting.push_back(Pending { record, ack }));
-        let enough = queue.waiting.len() >= queue.wanted;
-        drop(queue);
-        if enough {
-            self.shared.wake.notify_one();
+        if !IS_GATHERING.get() {
+            self.shared.wake_if_enough(queue);
         }
         Ok(sequence)
+    }
+
+    /// Wakes the writer once for all that `submit` queues. It would otherwise sync the first record of a message alone.
+    /// `submit` must use no other journal, and wait for none.
+    pub fn together<T>(&self, submit: impl FnOnce() -> T) -> T {
+        IS_GATHERING.set(true);
+        let done = panic::catch_unwind(AssertUnwindSafe(submit));
+        IS_GATHERING.set(false);
+        self.shared.wake_if_enough(self.shared.lock());
+        done.unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 
     /// The sequence of the last durable record.
@@ -476,7 +501,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         let started = time::mono();
         self.shared.stats.began_ms.store(time::steady_ms().0.max(1), Ordering::Relaxed);
         self.await_next(group.iter().map(|pending| format::record_bytes(pending.record.len())).sum());
-        let written = self.log.append(group.iter().map(|pending| pending.record.as_slice()));
+        let written = self.log.append(group.iter().map(|pending| &*pending.record));
         let behind = match written {
             Ok(behind) => behind,
             Err(JournalError::NoSpace { source }) => {

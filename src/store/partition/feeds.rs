@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::record::{self, Record};
+use crate::journal::writer::RecordBytes;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::{rng, time};
@@ -34,7 +35,7 @@ pub struct Polled {
 
 impl Feeds {
     /// Runs on the journal's thread, after the records can be read and before they are acknowledged.
-    pub(super) fn committed(&self, records: &[Vec<u8>]) {
+    pub(super) fn committed(&self, records: &[RecordBytes]) {
         if !self.is_used.load(Ordering::SeqCst) {
             return;
         }

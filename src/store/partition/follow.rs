@@ -12,6 +12,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::fields::indexer::Indexer;
 use crate::index::{Change, Index, IndexError};
+use crate::journal::writer::RecordBytes;
 use crate::journal::writer::Sequence;
 use crate::journal::{Position, writer};
 use crate::partition::record::Record;
@@ -44,7 +45,7 @@ pub struct Failure {
 
 /// Durable records that the index lacks, in the journal's order.
 struct Batch {
-    records: Vec<Vec<u8>>,
+    records: Vec<RecordBytes>,
     bytes: u64,
     last: Sequence,
     behind: Position,
@@ -183,7 +184,7 @@ pub struct Follower<I> {
 }
 
 impl<I: Index> writer::Follower for Follower<I> {
-    fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, behind: Position) {
+    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, behind: Position) {
         self.shared.feeds.committed(&records);
         self.shared.log_events.committed(&records);
         let bytes = records.iter().map(|record| record.len() as u64).sum();
@@ -201,7 +202,7 @@ impl<I: Index> writer::Follower for Follower<I> {
         self.progress.work.notify_one();
     }
 
-    fn refused(&mut self, records: &[Vec<u8>], last: Sequence) {
+    fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
         // Keep older versions of the same key, which may be durable but not yet in the index.
         let before = last - records.len() as u64;
         let changes =
@@ -363,26 +364,25 @@ impl<I: Index> IndexWriter<I> {
     }
 
     fn apply(&mut self, batch: &Batch) -> Result<(), IndexError> {
-        let decoded: Vec<_> = batch.records.iter().map(|record| record::decode(record)).collect();
-        let mut changes = Vec::with_capacity(decoded.len());
+        let mut changes = Vec::with_capacity(batch.records.len());
         let mut overlay_bytes = 0;
-        for (bytes, record) in batch.records.iter().zip(&decoded).rev() {
-            if let Some((key, object)) = record.as_ref().and_then(Record::change) {
-                changes.push(Change { key, object });
+        for bytes in batch.records.iter().rev() {
+            if let Some((key, _)) = record::decode(bytes).as_ref().and_then(Record::change) {
+                changes.push((key, record::object_in(bytes)));
                 overlay_bytes += bytes.len();
             }
         }
         // The index takes keys faster in order. The sort is stable, so the newest change of a key comes first and stays.
-        changes.sort_by_key(|change| change.key);
-        changes.dedup_by_key(|change| change.key);
-        self.fields.follow(&self.shared.index, &changes, false)?;
-        self.shared.index.apply(&changes)?;
-        if changes.iter().any(|change| change.object.is_none()) {
+        changes.sort_by_key(|(key, _)| *key);
+        changes.dedup_by_key(|(key, _)| *key);
+        self.fields.follow(&self.shared.index, &Change::all_of(&changes), false)?;
+        self.shared.index.apply_shared(&changes)?;
+        if changes.iter().any(|(_, object)| object.is_none()) {
             self.flush_at.get_or_insert_with(|| time::mono() + REMOVALS_FLUSHED_WITHIN);
         }
         // Only after the apply, so that a reader that misses the overlay finds the key in the index.
-        for change in &changes {
-            forget(&self.shared, &IndexKey::of_record(change.key), Reason::Applied, |sequence| sequence <= batch.last);
+        for (key, _) in &changes {
+            forget(&self.shared, &IndexKey::of_record(key), Reason::Applied, |sequence| sequence <= batch.last);
         }
         self.shared.overlay_bytes.fetch_sub(overlay_bytes, Ordering::Relaxed);
         self.bytes_since_proof += batch.bytes;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::journal::writer::RecordBytes;
 use crate::partition::record::{self, Record};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::log::entry::{self, Slot};
@@ -22,11 +23,11 @@ pub struct LogEvents {
 
 impl LogEvents {
     /// Runs on the journal's thread, after the records can be read and before they are acknowledged.
-    pub(super) fn committed(&self, records: &[Vec<u8>]) {
+    pub(super) fn committed(&self, records: &[RecordBytes]) {
         if !self.is_used.load(Ordering::SeqCst) {
             return;
         }
-        let event = |bytes: &Vec<u8>| {
+        let event = |bytes: &RecordBytes| {
             let record = record::decode(bytes);
             let (key, object) = record.as_ref().and_then(Record::change)?;
             let key = Some(IndexKey::of_record(key)).filter(|key| entry::is_log(key.bucket()))?;

@@ -1,30 +1,31 @@
-//! Caches recently read or written objects. An entry always equals what the index holds; newer versions are in the
-//! overlay.
-
-use std::sync::Arc;
+//! Caches recently read or written objects in their sealed form. An entry always equals what the index holds; newer
+//! versions are in the overlay.
 
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
 use crate::cache_size;
+use crate::journal::writer::RecordBytes;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::Object;
 
 /// The total for all partitions.
 const RECENT_BYTES: usize = 16 * 1024 * 1024;
 
+/// What the cache and the allocator need for an entry beside its bytes.
+const ENTRY_BYTES: usize = 160;
+
 #[derive(Clone)]
 struct Size;
 
-impl Weighter<IndexKey, Arc<Object>> for Size {
-    fn weight(&self, key: &IndexKey, object: &Arc<Object>) -> u64 {
-        (key.as_bytes().len() + object.bytes_about()) as u64
+impl Weighter<IndexKey, RecordBytes> for Size {
+    fn weight(&self, key: &IndexKey, object: &RecordBytes) -> u64 {
+        (key.as_bytes().len() + object.len() + ENTRY_BYTES) as u64
     }
 }
 
 /// The cache of one partition.
-pub(super) struct Recent(Cache<IndexKey, Arc<Object>, Size>);
+pub(super) struct Recent(Cache<IndexKey, RecordBytes, Size>);
 
 impl Default for Recent {
     fn default() -> Self {
@@ -33,12 +34,12 @@ impl Default for Recent {
 }
 
 impl Recent {
-    pub(super) fn get(&self, key: &IndexKey) -> Option<Arc<Object>> {
+    pub(super) fn get(&self, key: &IndexKey) -> Option<RecordBytes> {
         self.0.get(key).cloned()
     }
 
     /// Records what the index holds for the key.
-    pub(super) fn put(&mut self, key: &IndexKey, object: Option<Arc<Object>>) {
+    pub(super) fn put(&mut self, key: &IndexKey, object: Option<RecordBytes>) {
         match object {
             Some(object) => self.0.insert(key.clone(), object),
             None => drop(self.0.remove(key)),

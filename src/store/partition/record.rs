@@ -10,6 +10,9 @@
 use ringfort_base::id::Incarnation;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
+use smallvec::SmallVec;
+
+use crate::journal::writer::RecordBytes;
 
 const OBJECT: u8 = 1;
 const INCARNATION: u8 = 2;
@@ -24,10 +27,10 @@ pub enum Record<'a> {
     Removal { key: &'a [u8] },
 }
 
-impl Record<'_> {
+impl<'a> Record<'a> {
     /// The key that the record changes and its new object, which is `None` for a removal.
     #[must_use]
-    pub fn change(&self) -> Option<(&[u8], Option<&[u8]>)> {
+    pub fn change(&self) -> Option<(&'a [u8], Option<&'a [u8]>)> {
         match self {
             Self::Object { key, object } => Some((key, Some(object))),
             Self::Removal { key } => Some((key, None)),
@@ -36,15 +39,30 @@ impl Record<'_> {
     }
 }
 
+fn head_of(key: &IndexKey) -> SmallVec<[u8; 64]> {
+    let len = u16::try_from(key.as_bytes().len()).unwrap_or_else(|_| unreachable!("a key has at most 1029 bytes"));
+    let [low, high] = len.to_le_bytes();
+    let mut head = SmallVec::from_slice(&[OBJECT, low, high]);
+    head.extend_from_slice(key.as_bytes());
+    head
+}
+
 #[must_use]
-pub fn encode(key: &IndexKey, object: &Object) -> Vec<u8> {
-    let index_key = key.as_bytes();
-    let len = u16::try_from(index_key.len()).unwrap_or_else(|_| unreachable!("a place has at most 1029 bytes"));
-    let mut record = Vec::with_capacity(3 + index_key.len() + object.bytes_about());
-    record.push(OBJECT);
-    record.extend_from_slice(&len.to_le_bytes());
-    record.extend_from_slice(index_key);
-    object.encode_onto(record, key)
+pub fn encode(key: &IndexKey, object: &Object) -> RecordBytes {
+    of_sealed(key, &object.encode(key))
+}
+
+/// The record of an object that is already encoded for this key.
+#[must_use]
+pub fn of_sealed(key: &IndexKey, sealed: &[u8]) -> RecordBytes {
+    RecordBytes::fused(&head_of(key), sealed)
+}
+
+/// The sealed object in a record, without a copy.
+#[must_use]
+pub fn object_in(record: &RecordBytes) -> Option<RecordBytes> {
+    let Record::Object { object, .. } = decode(record)? else { return None };
+    Some(record.slice(record.len() - object.len()..))
 }
 
 #[must_use]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Condvar, Mutex};
+use ringfort_proto::message::Sealed;
 
 use crate::disk::{Disk, DiskFile, FsDisk};
 use crate::index::memory::MemoryIndex;
@@ -163,7 +164,8 @@ fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
     }
     store.update(&place("b"), |_, _| Decision::Remove(())).unwrap().0.unwrap().durable_blocking().unwrap();
     store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET).unwrap();
-    let indexed = ["a", "b", "c"].map(|key| store.read_index(&place(key)).unwrap().map(|object| text_of(&object)));
+    let text_in_index = |key| Some(text_of(&Object::decode(&key, &store.read_index(&key).unwrap()?).unwrap()));
+    let indexed = ["a", "b", "c"].map(place).map(text_in_index);
     assert_eq!(indexed, [Some("49".to_owned()), None, Some("49".to_owned())]);
     assert_eq!(store.overlay_bytes(), 0);
     store.close();
@@ -448,4 +450,36 @@ fn a_read_never_returns_less_than_what_was_confirmed_before() {
         }
     });
     store.close();
+}
+
+#[test]
+fn a_context_and_a_sealed_object_show_only_what_is_durable() {
+    let rig = Rig::new();
+    let store = rig.open(MemoryIndex::default(), true);
+    let key = place("a");
+    put(&store, "a", "old").durable_blocking().unwrap();
+    let old = store.read(&key).unwrap().unwrap();
+    rig.gate.set(true);
+    let mut pending = put(&store, "a", "new");
+    assert_eq!(text_of(&pending.take_sealed().unwrap().open(&key).unwrap()), "new");
+    assert_eq!(store.read_context(&key).unwrap().unwrap(), old.context);
+    assert_eq!(store.read_sealed(&key).unwrap(), Some(Sealed::of(&key, &old)));
+    rig.gate.set(false);
+    pending.durable_blocking().unwrap();
+    assert_ne!(store.read_context(&key).unwrap().unwrap(), old.context);
+}
+
+#[test]
+fn sealed_bytes_do_not_replace_what_only_this_node_holds() {
+    let rigs = [Rig::new(), Rig::new()];
+    let [here, there] = rigs.each_ref().map(|rig| rig.open(MemoryIndex::default(), true));
+    put(&here, "both", "1").durable_blocking().unwrap();
+    for (name, values) in [("both", 2), ("theirs", 1)] {
+        let key = place(name);
+        let sealed = put(&there, name, "2").take_sealed().unwrap();
+        let merging = here.merge_sealed(&key, &sealed.open(&key).unwrap(), Some(&sealed), Kind::Siblings, 0).unwrap();
+        merging.pending.unwrap().durable_blocking().unwrap();
+        let stored = here.read(&key).unwrap().unwrap();
+        assert_eq!((stored.siblings.len(), stored.top()), (values, merging.top));
+    }
 }

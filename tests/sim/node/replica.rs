@@ -9,8 +9,8 @@ use crate::node::{Node, ReplyTo, Then};
 use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::kv::causal::Dot;
-use ringfort_proto::kv::object::{Object, Stamp, merge};
+
+use ringfort_proto::kv::object::{Object, merge};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::mutant::Mutant;
 
@@ -54,7 +54,7 @@ impl Node {
         match ask {
             Ask::Merge(index_key, object, round) => {
                 let kind = view.buckets[io.bucket_of[usize::from(index_key)]].kind;
-                let then = Then::Held { epoch, to: from, job, key: index_key, round };
+                let then = Then::Held { epoch, to: from, job, key: index_key, round, top: None };
                 if !self.merge_for(io, index_key, &object, (kind, floor), then) {
                     let mine = self.floors_of(partition);
                     self.tell_at(io, from, job, mine, Tell::Refused(Why::BelowFloor));
@@ -120,13 +120,16 @@ impl Node {
         key: KeyId,
         object: &Arc<Object>,
         (kind, floor): (Kind, u64),
-        then: Then,
+        mut then: Then,
     ) -> bool {
         if self.is_below_floor(io, key, floor) {
             return false;
         }
         let held = self.disk.newest.objects[usize::from(key)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
+        if let Then::Held { top, .. } = &mut then {
+            *top = merged.top().filter(|_| kind == Kind::Lww);
+        }
         // An answer may come after this node has given the key up. Nothing would remove that copy.
         let view = self.view(io);
         let number = usize::from(key);
@@ -138,10 +141,10 @@ impl Node {
             Record::Object(key, Arc::new(merged))
         };
         if Mutant::SkipTheFsync.is_on()
-            && let Then::Held { epoch, to, job, key, round } = then
+            && let Then::Held { epoch, to, job, key, round, top } = then
         {
             self.submit(io, record, None);
-            self.tell_held(io, epoch, to, job, key, round);
+            self.tell_held(io, epoch, to, job, key, Tell::Held(top, round));
             return true;
         }
         self.submit(io, record, Some(then));
@@ -173,20 +176,12 @@ impl Node {
     }
 
     /// What was asked to be merged is durable.
-    pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, key: KeyId, round: u32) {
+    pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, key: KeyId, held: Tell) {
         // While it became durable this node may have given the partition's new owners all that it had.
         if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(key)]).is_too_late(epoch) {
             return self.tell(io, to, job, Tell::Refused(Why::Stale));
         }
-        let top = self.top(io, key);
-        self.tell(io, to, job, Tell::Held(top, round));
-    }
-
-    /// What stands in an lww bucket's place.
-    pub(super) fn top(&self, io: &Io, key: KeyId) -> Option<(Stamp, Dot)> {
-        let kind = io.log.view(self.view).buckets[io.bucket_of[usize::from(key)]].kind;
-        let object = self.disk.newest.objects[usize::from(key)].as_ref().filter(|_| kind == Kind::Lww);
-        object.and_then(|object| object.top())
+        self.tell(io, to, job, held);
     }
 
     /// Whether this node may be a source of a partition: it is synced itself, and its adoption is durable.

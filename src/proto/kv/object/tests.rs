@@ -260,6 +260,20 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
 }
 
 #[test]
+fn decoding_without_a_copy_gives_the_same_object() {
+    let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
+    let (mut object, _) = applied(None, &Update { keyed: true, ..put(Kind::Siblings, "hi", 5) }, mint(1, 1));
+    let empty = super::Content::Value { content_type: "text/plain".to_owned(), body: Default::default() };
+    for content in [super::Content::Tombstone, empty] {
+        object.siblings.push(super::Sibling { content, expires_ms: Some(7), ..object.siblings[0].clone() });
+    }
+    let bytes = bytes::Bytes::from(object.encode(&key));
+    assert_eq!(super::verified::context(&bytes).as_ref(), Ok(&object.context));
+    assert_eq!(super::verified::object(&bytes), Ok(object));
+    assert!((0..bytes.len()).all(|cut| super::verified::object(&bytes.slice(..cut)).is_err()));
+}
+
+#[test]
 fn the_stored_format_is_frozen() {
     // Golden: data on customers' disks. A change here needs a new version and a migration.
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
 use crate::journal::tests::{Records, XorShift, commit, open};
+use crate::journal::writer::RecordBytes;
 use crate::journal::writer::{Follower, JOURNAL_MARK_IDLE, Journal, NotCommitted, NotSubmitted, Sequence};
 use crate::journal::{JournalError, Position, Sizes, format};
 use ringfort_base::limits::RECORD_BYTES_MAX;
@@ -30,15 +31,15 @@ struct Notifications {
 struct Notes(Arc<Mutex<Notifications>>);
 
 impl Follower for Notes {
-    fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, _: Position) {
+    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, _: Position) {
         let mut told = self.0.lock();
-        told.committed.extend(records);
+        told.committed.extend(records.iter().map(|record| record.to_vec()));
         assert_eq!(told.committed.len() + told.refused.len(), usize::try_from(last).unwrap());
     }
 
-    fn refused(&mut self, records: &[Vec<u8>], last: Sequence) {
+    fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
         let mut told = self.0.lock();
-        told.refused.extend_from_slice(records);
+        told.refused.extend(records.iter().map(|record| record.to_vec()));
         assert_eq!(told.committed.len() + told.refused.len(), usize::try_from(last).unwrap());
     }
 }
@@ -396,11 +397,11 @@ fn a_record_that_no_segment_holds_is_refused_and_the_largest_that_fits_is_writte
 struct Panics;
 
 impl Follower for Panics {
-    fn committed(&mut self, _: Vec<Vec<u8>>, _: Sequence, _: Position) {
+    fn committed(&mut self, _: Vec<RecordBytes>, _: Sequence, _: Position) {
         panic!("a bug of ours");
     }
 
-    fn refused(&mut self, _: &[Vec<u8>], _: Sequence) {}
+    fn refused(&mut self, _: &[RecordBytes], _: Sequence) {}
 }
 
 #[test]
@@ -420,6 +421,22 @@ fn a_panic_in_the_writer_ends_the_process_and_nobody_waits() {
     assert_eq!(poisoned.load(Ordering::SeqCst), 1);
     let (ack, _acked) = oneshot::channel();
     assert_eq!(journal.submit(vec![2], ack), Err(NotSubmitted::Closed));
+}
+
+#[test]
+fn records_that_are_queued_together_are_written_even_after_a_panic() {
+    let rig = Rig::new(SIZES, Faults::default());
+    let mut acks = rig.journal.together(|| vec![rig.submit(b"a").unwrap(), rig.submit(b"b").unwrap()]);
+    let fails = || {
+        rig.journal.together(|| {
+            acks.push(rig.submit(b"c").unwrap());
+            panic!("in the middle of a message")
+        })
+    };
+    assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(fails)).is_err());
+    assert!(acks.into_iter().all(|ack| ack.blocking_recv() == Ok(Ok(()))));
+    assert_eq!(rig.write(b"d"), Some(Ok(())));
+    assert_eq!(records_on(rig.disk.platter().after_cut()), [b"a", b"b", b"c", b"d"]);
 }
 
 #[test]

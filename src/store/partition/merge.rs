@@ -1,0 +1,69 @@
+//! Merges the copy that another node holds of a key into this node's.
+
+use crate::disk::Disk;
+use crate::index::Index;
+use crate::partition::{Origin, Pending, Store, StoreError, record};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::merge::merge;
+use ringfort_proto::kv::object::{Object, Stamp};
+use ringfort_proto::log::entry::{self, Slot};
+use ringfort_proto::message::Sealed;
+
+pub struct Merging {
+    /// `None` if the result is already durable.
+    pub pending: Option<Pending>,
+    /// [`Object::top`] of the result.
+    pub top: Option<(Stamp, Dot)>,
+}
+
+impl<D: Disk, I: Index> Store<D, I> {
+    /// Merges an object that another node read at `floor`. Returns `None` if the result is already durable. The result
+    /// may exceed the size limit of a write, because both sides were already acked.
+    pub fn merge(
+        &self,
+        key: &IndexKey,
+        object: &Object,
+        kind: Kind,
+        floor: u64,
+    ) -> Result<Option<Pending>, StoreError> {
+        Ok(self.merge_sealed(key, object, None, kind, floor)?.pending)
+    }
+
+    /// Like [`Self::merge`]. `sealed` must be exactly `object`. It is stored as it is if this node adds nothing to it.
+    pub fn merge_sealed(
+        &self,
+        key: &IndexKey,
+        object: &Object,
+        sealed: Option<&Sealed>,
+        kind: Kind,
+        floor: u64,
+    ) -> Result<Merging, StoreError> {
+        let origin = Origin::Elsewhere(floor);
+        let (mut partition, held) = if is_numbered_entry(key, object) {
+            // All copies of such an entry are equal, so the index lookup can be skipped.
+            self.check_open()?;
+            (self.shared.lock(key.partition()), None)
+        } else {
+            self.begin_change(origin, key)?
+        };
+        let merged = held.as_ref().map(|held| merge(held, object, kind));
+        let result = merged.as_ref().unwrap_or(object);
+        let top = result.top();
+        if held.as_ref() == Some(result) {
+            return Ok(Merging { pending: self.confirm(&partition, key)?, top });
+        }
+        let record = match sealed.filter(|_| result == object) {
+            Some(sealed) => record::of_sealed(key, sealed.as_bytes()),
+            None => record::encode(key, result),
+        };
+        Ok(Merging { pending: Some(self.submit(&mut partition, origin, None, key, record)?), top })
+    }
+}
+
+/// Whether this change log entry was created together with its value, in which case its dot is its number.
+fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
+    entry::is_log(key.bucket())
+        && matches!((Slot::of(key.bucket(), key.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)
+}

@@ -1,0 +1,106 @@
+//! Reads one key: from the overlay, else from the cache, else from the index. Memory holds only sealed objects, because one
+//! block for each costs fewer cache misses than a decoded object does. Their checksums are verified when they come in.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use crate::disk::Disk;
+use crate::index::Index;
+use crate::journal::writer::{RecordBytes, Sequence};
+use crate::partition::{Partition, Store, StoreError};
+use ringfort_base::codec::{self, DecodeError};
+use ringfort_proto::kv::causal::Context;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Object, verified};
+use ringfort_proto::message::Sealed;
+
+impl<D: Disk, I: Index> Store<D, I> {
+    /// Reads the newest durable version of a key.
+    pub fn read(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        Ok(self.decode(key, self.sealed_up_to(key, self.journal.durable())?)?.map(Arc::new))
+    }
+
+    /// Like [`Self::read`], for the context alone.
+    pub fn read_context(&self, key: &IndexKey) -> Result<Option<Context>, StoreError> {
+        let sealed = self.sealed_up_to(key, self.journal.durable())?;
+        sealed.map(|sealed| verified::context(&sealed).map_err(|error| self.undecodable(key, &error))).transpose()
+    }
+
+    /// Like [`Self::read`], for another node.
+    pub fn read_sealed(&self, key: &IndexKey) -> Result<Option<Sealed>, StoreError> {
+        Ok(self.sealed_up_to(key, self.journal.durable())?.map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed))))
+    }
+
+    /// Reads the newest version of a key, durable or not.
+    pub fn newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        Ok(self.decode(key, self.sealed_up_to(key, Sequence::MAX)?)?.map(Arc::new))
+    }
+
+    /// Whether the durable version and the newest version of a key both have this fingerprint.
+    #[must_use]
+    pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
+        let is = |found: Result<Option<Arc<Object>>, StoreError>| {
+            found.ok().flatten().is_some_and(|object| object.fingerprint() == fingerprint)
+        };
+        is(self.newest(key)) && is(self.read(key))
+    }
+
+    /// [`Self::newest`] under the partition's lock.
+    pub(super) fn newest_in(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Object>, StoreError> {
+        self.decode(key, in_memory(partition, key, Sequence::MAX).map_or_else(|| self.read_index(key), Ok)?)
+    }
+
+    fn sealed_up_to(&self, key: &IndexKey, limit: Sequence) -> Result<Option<RecordBytes>, StoreError> {
+        let partition = self.shared.lock(key.partition());
+        if let Some(found) = in_memory(&partition, key, limit) {
+            return Ok(found);
+        }
+        let applied = partition.applied;
+        drop(partition);
+        let found = self.read_index(key)?;
+        if found.is_some() {
+            let mut partition = self.shared.lock(key.partition());
+            // If the index changed during the read, the value may be stale.
+            if partition.applied == applied {
+                partition.recent.put(key, found.clone());
+            }
+        }
+        Ok(found)
+    }
+
+    pub(super) fn read_index(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
+        let Some(bytes) = self.shared.index.get(key.as_bytes()).map_err(|error| self.noted(key, error.into()))? else {
+            // In a lost range of the index, a missing key may have existed.
+            if self.shared.unreadable.contains(key.as_bytes()) {
+                let detail = "the part of the index it would be in is lost".to_owned();
+                return Err(self.noted(key, StoreError::Corrupt { detail }));
+            }
+            return Ok(None);
+        };
+        codec::verify(key.as_bytes(), &bytes).map_err(|error| self.undecodable(key, &error))?;
+        Ok(Some(bytes.into()))
+    }
+
+    fn decode(&self, key: &IndexKey, sealed: Option<RecordBytes>) -> Result<Option<Object>, StoreError> {
+        let object = sealed.map(|sealed| verified::object(&Bytes::from_owner(sealed)));
+        object.transpose().map_err(|error| self.undecodable(key, &error))
+    }
+
+    fn undecodable(&self, key: &IndexKey, error: &DecodeError) -> StoreError {
+        self.noted(key, StoreError::Corrupt { detail: error.to_string() })
+    }
+
+    fn noted(&self, key: &IndexKey, error: StoreError) -> StoreError {
+        self.shared.damage.note(key.partition(), &error);
+        error
+    }
+}
+
+/// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key was removed.
+fn in_memory(partition: &Partition, key: &IndexKey, limit: Sequence) -> Option<Option<RecordBytes>> {
+    let entries = partition.overlay.get(key).map_or(&[][..], SmallVec::as_slice);
+    let found = entries.iter().rev().find(|entry| entry.sequence <= limit).map(|entry| entry.object.clone());
+    found.or_else(|| partition.recent.get(key).map(Some))
+}
