@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use ringfort_base::tasks::request_queue;
 use tokio::runtime;
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
@@ -285,6 +286,7 @@ async fn serve(
     logs: &Logs,
     panics: mpsc::Receiver<PanicRecord>,
 ) -> Result<Exit, Failure> {
+    request_queue::begin();
     pulse::begin().and_then(|()| heartbeat::begin()).map_err(|error| Failure::io("starting a thread", &error))?;
     // Listen before anything is opened, so that a signal during a long replay causes a clean stop after it.
     let mut signals = Signals::listen()?;

@@ -4,6 +4,7 @@ use std::{io, thread};
 
 use ringfort_base::flight;
 use ringfort_base::limits::RUNTIME_BEAT;
+use ringfort_base::tasks::request_queue;
 
 /// A timer would not do. While the thread that last served tokio's timers and sockets is in a long poll, the idle ones
 /// sleep on, and that would look like a deadlock. A task from outside wakes one of them, which then takes over.
@@ -12,6 +13,7 @@ pub(super) fn begin() -> io::Result<()> {
     let beat = move || {
         loop {
             runtime.spawn(async { flight::beat_runtime() });
+            request_queue::relieve();
             thread::park_timeout(RUNTIME_BEAT);
         }
     };

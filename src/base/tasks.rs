@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use crate::time;
 
 mod meter;
+pub mod request_queue;
 
 pub use meter::{Caught, Metered};
 

@@ -249,8 +249,12 @@ impl Server {
                     }
                     let server = self.clone();
                     match tls.clone() {
-                        Some(tls) => worker::spawn("connection", server.converse_tls(stream, tls, address, slot)),
-                        None => worker::spawn("connection", server.converse(stream, Peer::Tcp(address), slot)),
+                        Some(tls) => {
+                            worker::spawn_for_request("connection", server.converse_tls(stream, tls, address, slot))
+                        }
+                        None => {
+                            worker::spawn_for_request("connection", server.converse(stream, Peer::Tcp(address), slot))
+                        }
                     };
                 }
                 Err(error) => pause(&error).await,

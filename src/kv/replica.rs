@@ -144,7 +144,7 @@ impl Replica {
         let wanted = WriteRequest { key, update, w, deadline_ms, may_repeat: true };
         let keys = self.keys.clone();
         let cluster = Arc::clone(&self.cluster);
-        worker::spawn("forwarded write", async move {
+        worker::spawn_for_request("forwarded write", async move {
             let ended = coordinator::ended(keys.coordinate(wanted).await);
             cluster.say(from, &Notice::Ended { job, ended });
         });

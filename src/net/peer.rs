@@ -464,7 +464,7 @@ impl Shared {
         });
         peers.insert(node, Arc::clone(&peer));
         for lane in Lane::ALL {
-            shared.tasks.vital("lane to a peer", dial::keep(Arc::clone(shared), Arc::clone(&peer), lane));
+            shared.tasks.dial(lane, dial::keep(Arc::clone(shared), Arc::clone(&peer), lane));
         }
         Some(peer)
     }

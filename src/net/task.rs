@@ -9,6 +9,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::tasks::Metered;
 use ringfort_base::{exit, tasks};
 
+use crate::wire::Lane;
+
 #[derive(Clone)]
 pub(super) struct Tasks {
     stop: Arc<watch::Sender<bool>>,
@@ -36,6 +38,16 @@ impl Tasks {
     /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in it restarts the process.
     pub(super) fn vital(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         run(self.counted(tasks::vital(name, task, end)))
+    }
+
+    /// Like [`Tasks::vital`], for the task of an outgoing lane.
+    pub(super) fn dial(&self, lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
+        run_for(lane, self.counted(tasks::vital("lane to a peer", task, end)));
+    }
+
+    /// Like [`Tasks::spawn`], for the task of an incoming lane.
+    pub(super) fn serve(&self, lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
+        run_for(lane, self.counted(tasks::once("lane from a peer", task)));
     }
 
     fn counted(&self, task: Metered<()>) -> impl Future<Output = ()> + Send + 'static {
@@ -66,9 +78,22 @@ impl Tasks {
     }
 }
 
-/// Spawns a task that nothing waits for, such as a request handler.
+/// Spawns a task that nothing waits for.
 pub(super) fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     run(tasks::once(name, task))
+}
+
+/// Spawns the handler of a request. Nothing waits for it.
+pub(super) fn answer(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
+    run_for(lane, tasks::once("answer to a peer", task));
+}
+
+/// Gossip and the control group must not wait behind the requests of clients.
+fn run_for(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
+    match lane {
+        Lane::Requests => tasks::request_queue::spawn(task),
+        Lane::Gossip | Lane::Control | Lane::Bulk => drop(run(task)),
+    }
 }
 
 fn end(name: &'static str, why: &str) {

@@ -29,8 +29,8 @@ pub fn name() -> Option<&'static str> {
 }
 
 /// Runs a future under its own name.
-pub async fn named<T>(name: &'static str, task: impl Future<Output = T>) -> T {
-    NAME.scope(name, task).await
+pub fn named<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
+    NAME.scope(name, task)
 }
 
 #[must_use]
@@ -41,6 +41,11 @@ pub fn running() -> usize {
 /// Runs a task that ends by itself. A panic in it is reported by the panic hook of `app`, and counted.
 pub fn spawn<T: Send + 'static>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     start(name, tasks::once(name, task))
+}
+
+/// Like [`spawn`], for a task that clients wait for and whose polls are short. See [`tasks::request_queue`].
+pub fn spawn_for_request(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    tasks::request_queue::spawn(NAME.scope(name, tasks::once(name, task)));
 }
 
 fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<T> {

@@ -25,7 +25,7 @@ impl Keys {
     pub(super) fn replicate(&self, run: Box<Run>) {
         let Some(claim) = self.0.batcher.push(run) else { return };
         let kv = self.clone();
-        worker::spawn("write", async move {
+        worker::spawn_for_request("write", async move {
             let (writes, turn) = claim.start().await;
             Batch { kv, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
         });

@@ -82,7 +82,7 @@ impl VoteBatcher {
         let batcher = if matches!(letter.question.step, Step::Look { .. }) { &self.looks } else { &self.votes };
         let Some(claim) = batcher.push(letter) else { return };
         let acceptor = Arc::clone(&self.acceptor);
-        worker::spawn("votes", async move {
+        worker::spawn_for_request("votes", async move {
             let (letters, turn) = claim.start().await;
             deliver(&acceptor, &letters, turn).await;
         });

@@ -128,7 +128,7 @@ pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, push: Push) {
         failing,
         ahead: 0,
     };
-    worker::spawn("proposer", queue.run());
+    worker::spawn_for_request("proposer", queue.run());
 }
 
 impl Queue {

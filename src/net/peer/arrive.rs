@@ -117,7 +117,7 @@ pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
         match accepted {
             Ok((tcp, from)) => ArrivalPermit::give(&shared, from.ip(), |place| {
                 let arriving = arrive(Arc::clone(&shared), tcp, from, place);
-                shared.tasks.spawn("lane from a peer", arriving)
+                shared.tasks.spawn("handshake of a peer", arriving)
             }),
             Err(error) => {
                 open_files::note(&error);
@@ -137,7 +137,7 @@ async fn arrive(shared: Arc<Shared>, tcp: TcpStream, from: SocketAddr, place: Ar
     match introduced {
         Ok(Some(Caller::Peer(admitted))) => {
             place.leave();
-            admitted.serve(&shared).await;
+            admitted.start(&shared);
         }
         Ok(Some(Caller::UnauthenticatedPeer(guest))) => {
             let served = tokio::select! {

@@ -155,7 +155,12 @@ impl Admitted {
         Self { peer, lane, incarnation, stream, connection }
     }
 
-    pub(super) async fn serve(self, shared: &Arc<Shared>) {
+    pub(super) fn start(self, shared: &Arc<Shared>) {
+        let own = Arc::clone(shared);
+        shared.tasks.serve(self.lane, async move { self.serve(&own).await });
+    }
+
+    async fn serve(self, shared: &Arc<Shared>) {
         let Self { peer, lane, incarnation, stream, connection } = self;
         let ended = tokio::select! {
             ended = converse(shared, &peer, lane, stream, &connection) => ended,
@@ -259,7 +264,7 @@ fn take(
                 match catch_unwind(AssertUnwindSafe(|| running.as_mut().now_or_never())) {
                     // `Answering` has already sent the response or reported the failure.
                     Ok(Some(())) | Err(_) => {}
-                    Ok(None) => drop(task::spawn("answer to a peer", running)),
+                    Ok(None) => task::answer(lane, running),
                 }
             }
             None => {

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use ringfort_base::tasks::request_queue;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -177,7 +178,7 @@ pub(super) async fn write<S: AsyncWrite>(to: &mut WriteHalf<S>, queue: &impl Que
         } else {
             queue.wake().notified().await;
             // Let other ready tasks queue their frames, so that one write covers them all.
-            tokio::task::yield_now().await;
+            request_queue::after_ready_tasks().await;
         }
     }
 }

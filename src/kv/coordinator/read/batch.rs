@@ -37,7 +37,7 @@ struct Message {
 pub(super) fn join(kv: &Keys, run: Box<Run>) {
     let Some(claim) = kv.0.read_batcher.push(Some(run)) else { return };
     let kv = kv.clone();
-    worker::spawn("read", async move {
+    worker::spawn_for_request("read", async move {
         let (reads, turn) = claim.start().await;
         Batch { kv, reads, waits: FuturesUnordered::new(), unsent: Vec::new() }.run(turn).await;
     });
