@@ -6,6 +6,8 @@ use ringfort_base::limits::PEERS_MAX;
 
 /// One read per interval asks all owners: 500 a second.
 const SAMPLE_MS: u64 = 2;
+/// The samples of this time are taken in a row, so that they share their messages.
+const TOGETHER_MS: u64 = 40;
 /// After a pause, this many reads in a row may ask all owners.
 const BURST: u64 = 100;
 
@@ -28,6 +30,7 @@ pub struct Sampler {
 impl Sampler {
     /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the front, after this node.
     pub fn choose(&mut self, me: NodeId, owners: &mut [NodeId], now_ms: u64) -> Fanout {
+        let now_ms = now_ms.next_multiple_of(TOGETHER_MS);
         if self.due_ms < now_ms {
             self.due_ms = self.due_ms.max(now_ms.saturating_sub(BURST * SAMPLE_MS)) + SAMPLE_MS;
             return Fanout::All;
