@@ -290,7 +290,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     match node.keys.put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => {
-            let mut response = Json(&receipt).into_response();
+            let mut response = receipt_response(&receipt);
             if let Some(etag) = &receipt.etag {
                 response.headers_mut().insert(header::ETAG, header_value(etag));
             }
@@ -303,6 +303,15 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Like [`Json`], whose small buffer would grow in every write.
+fn receipt_response(receipt: &Receipt) -> Response {
+    let mut json = Vec::with_capacity(256 + receipt.context.len());
+    serde_json::to_writer(&mut json, receipt).unwrap_or_else(|error| unreachable!("a receipt is JSON: {error}"));
+    let mut response = Response::new(Body::from(json));
+    response.headers_mut().insert(header::CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+    response
 }
 
 pub(crate) fn check_whole(headers: &HeaderMap) -> Result<(), Problem> {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use jiff::civil::DateTime;
+use jiff::fmt::temporal::DateTimePrinter;
 use rustix::time::{ClockId, clock_gettime};
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
@@ -58,7 +59,8 @@ pub fn millis(duration: Duration) -> u64 {
 /// `2026-11-20T15:36:30.123Z` (RFC 3339, UTC) for milliseconds since 1970, up to the end of the year 9999.
 #[must_use]
 pub fn rfc3339(wall_ms: u64) -> String {
-    format!("{:.3}Z", EPOCH.saturating_add(Duration::from_millis(wall_ms)))
+    const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
+    PRINTER.datetime_to_string(&EPOCH.saturating_add(Duration::from_millis(wall_ms))) + "Z"
 }
 
 /// Milliseconds since 1970 of an instant as [`rfc3339`] writes it; `None` for anything else.

@@ -42,7 +42,7 @@ pub async fn hand_over(
     let mut of_share = None;
     if bytes > SMALL_BYTES {
         of_share = response.extensions_mut().remove::<AnswerPart>();
-        room = connections.room_for(bytes).await;
+        room = Box::pin(connections.room_for(bytes)).await;
         if room.is_none() {
             response = busy();
         }

@@ -1,7 +1,7 @@
 //! Answers the requests of one connection, whether hyper or the fast path has read them.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
+
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::body::Body;
 use axum::http::{HeaderValue, Request, Response, StatusCode, header};
 use axum::response::IntoResponse;
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{self, FutureExt};
+
 use tokio::sync::watch;
 
 use crate::answer::Answer;
@@ -56,9 +56,8 @@ impl Conversation {
                 return Err(io::Error::other("this process stood still; its connections of before are dropped"));
             }
             let origin = served.node().and_then(|node| cors::allowed_origin(node, &request));
-            // Boxed, because its state is large and would be moved several times.
-            let answering: BoxFuture<'_, _> = Box::pin(served.answer(request));
-            let response = answered(worker::named("request", answering)).await;
+            let answering = future::lazy(|_| served.answer(request)).flatten();
+            let response = answered(AssertUnwindSafe(worker::named("request", answering)).catch_unwind().await);
             // This may replace the response with a 503, which needs the headers below too.
             let mut response = answer::hand_over(&connections, exchange, version, response).await;
             if let Some(origin) = origin {
@@ -89,9 +88,9 @@ fn date() -> HeaderValue {
 }
 
 /// Turns a panic into a 500, so that the other requests of the connection continue.
-async fn answered(answering: impl Future<Output = Result<Response<Body>, Infallible>>) -> Response<Body> {
-    match AssertUnwindSafe(answering).catch_unwind().await {
-        Ok(Ok(response)) => response,
+fn answered(caught: std::thread::Result<Response<Body>>) -> Response<Body> {
+    match caught {
+        Ok(response) => response,
         Err(_panic) => {
             let detail = "this node failed over the request, and reports why; whether anything was changed is not known; \
                           a second try may succeed, best on another node";

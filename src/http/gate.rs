@@ -11,6 +11,7 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
 use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
 
@@ -74,26 +75,26 @@ pub async fn enter(State(gate): State<Gate>, request: Request, next: Next) -> Re
     let Some(row) = gate.table.find(request.method(), matched.as_str()).copied() else {
         return not_so(&gate, matched.as_str(), &request);
     };
-    gate.pass(row, started, request, async |request| next.run(request).await).await
+    gate.pass(row, started, request, |request| next.run(request)).await
 }
 
 impl Gate {
     /// Like [`enter`], for a request that bypasses the router.
-    pub(super) async fn pass_directly(&self, row: Row, request: Request, answer: Direct) -> Response {
+    pub(super) fn pass_directly(&self, row: Row, request: Request, answer: Direct) -> BoxFuture<'_, Response> {
         let started = time::mono();
         match host::check(&self.node, &request) {
-            Ok(()) => self.pass(row, started, request, async |request| answer(self.node.clone(), request).await).await,
-            Err(problem) => misdirected(problem),
+            Ok(()) => Box::pin(self.pass(row, started, request, move |request| answer(self.node.clone(), request))),
+            Err(problem) => Box::pin(std::future::ready(misdirected(problem))),
         }
     }
 
     /// Admits the caller, runs the handler and counts the response.
-    async fn pass(
+    async fn pass<F: Future<Output = Response>>(
         &self,
         row: Row,
         started: Instant,
         mut request: Request,
-        run: impl AsyncFnOnce(Request) -> Response,
+        run: impl FnOnce(Request) -> F,
     ) -> Response {
         let gate = self;
         let route = row.route;
@@ -115,8 +116,9 @@ impl Gate {
         };
         let mut response = match slot {
             Ok(slot) => {
-                let credential = request.extensions().get().and_then(Caller::credential);
-                let share = request.extensions().get().and_then(|caller: &Caller| caller.share.clone());
+                let caller = request.extensions().get::<Caller>();
+                let credential = caller.and_then(Caller::credential);
+                let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run(request).await;
                 drop(slot);
                 if let Some(later) = long_poll::take(&response) {

@@ -64,7 +64,9 @@ where
                     read(stream, &mut came).await
                 }
             };
-            let bytes = tokio::select! { bytes = reading => bytes,
+            let bytes = tokio::select! {
+                biased;
+                bytes = reading => bytes,
                 () = &mut stopping => return Ended::Over,
                 how = &mut overstayed => return how.into(),
             };
@@ -96,6 +98,9 @@ where
             how = &mut overstayed => return how.into(),
         };
         conversation.connection.flushed();
+        if conversation.connection.is_sent_away() {
+            return Ended::Cut;
+        }
         if is_last.unwrap_or(true) {
             return Ended::Over;
         }

@@ -144,6 +144,7 @@ pub struct Row {
 #[derive(Clone)]
 pub struct Table {
     rows: Arc<[Row]>,
+    direct: Arc<[(Row, Direct)]>,
     under: Arc<[(&'static str, Refuse)]>,
 }
 
@@ -154,7 +155,9 @@ impl Table {
             set.rows.iter().map(move |route| Row { route, refuse })
         };
         let under = sets.iter().map(|set| (set.under, set.refuse));
-        Self { rows: sets.iter().flat_map(rows).collect(), under: under.collect() }
+        let rows: Arc<[Row]> = sets.iter().flat_map(rows).collect();
+        let direct = rows.iter().filter_map(|row| Some((*row, row.route.direct?))).collect();
+        Self { rows, direct, under: under.collect() }
     }
 
     /// The row for a request whose path matched.
@@ -173,8 +176,7 @@ impl Table {
             return None;
         }
         let method = request.method().as_str();
-        let mut rows = self.rows.iter().filter_map(|row| Some((*row, row.route.direct?)));
-        rows.find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
+        self.direct.iter().copied().find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
     }
 
     /// The methods that a path accepts.

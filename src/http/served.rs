@@ -1,10 +1,9 @@
 //! Joins the route sets into one router behind the gate.
 
-use std::convert::Infallible;
-
 use axum::extract::Request;
 use axum::response::Response;
 use axum::{Router, middleware};
+use futures_util::future::{BoxFuture, FutureExt};
 use tower_service::Service;
 
 use crate::gate;
@@ -30,11 +29,12 @@ impl Served {
         self.gate.as_ref().map(|gate| &gate.node)
     }
 
-    pub async fn answer(&self, request: Request) -> Result<Response, Infallible> {
+    /// Not an `async fn`, because each of those keeps its own copy of the request.
+    pub fn answer(&self, request: Request) -> BoxFuture<'_, Response> {
         let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.direct(&request)?)));
         match direct {
-            Some((gate, (row, answer))) => Ok(gate.pass_directly(row, request, answer).await),
-            None => Box::pin(self.router.clone().call(request)).await,
+            Some((gate, (row, answer))) => gate.pass_directly(row, request, answer),
+            None => Box::pin(self.router.clone().call(request).map(|Ok(response)| response)),
         }
     }
 }

@@ -87,7 +87,7 @@ pub struct Known {
 pub struct View {
     pub index: u64,
     pub state: Arc<State>,
-    buckets: HashMap<BucketId, Known>,
+    buckets: BTreeMap<BucketId, Known>,
     /// See [`View::operation_scope`].
     name_hashes: HashMap<BucketId, u64>,
     /// Buckets that are shared with a second site.

@@ -70,12 +70,15 @@ impl Control {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;
         }
+        if goes_without(caller, need) {
+            return Ok(());
+        }
         let deadline = time::mono() + CONTROL_CONTACT_PATIENCE;
-        while !goes_without(caller, need) && self.age().is_some() {
+        while self.age().is_some() {
             if time::mono() >= deadline {
                 return Err(NodeError::NoContact { age: self.group.contact() });
             }
-            tokio::time::sleep(CONTROL_TICK).await;
+            Box::pin(tokio::time::sleep(CONTROL_TICK)).await;
         }
         Ok(())
     }
