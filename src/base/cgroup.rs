@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -57,7 +58,11 @@ impl Group {
 
 /// This process's control group for the controller `what`, then its ancestors.
 fn groups_for(what: &str) -> Vec<PathBuf> {
-    groups_in(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"), what)
+    // A process can move to another group, but the trees stay mounted. The kernel takes long to list all mounts.
+    static MOUNTS: LazyLock<String> = LazyLock::new(|| {
+        read("/proc/self/mountinfo").split_inclusive('\n').filter(|line| line.contains(" - cgroup")).collect()
+    });
+    groups_in(&read("/proc/self/cgroup"), &MOUNTS, what)
 }
 
 /// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree (cgroup v1) or shares

@@ -27,6 +27,7 @@ pub mod schema;
 pub mod shared;
 pub mod size;
 pub mod tasks;
+pub mod tick;
 pub mod time;
 pub mod units;
 pub mod user_file;

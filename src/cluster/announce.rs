@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::members::Membership;
 use ringfort_base::limits::{NODE_ADDRESSES_MAX, REPORT_AGAIN};
 use ringfort_base::release;
+use ringfort_base::tick;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::interfaces;
 use ringfort_proto::control::Command;
@@ -71,7 +72,8 @@ impl Membership {
             }
             let again = async {
                 match told {
-                    Ok(()) => match tokio::time::timeout(REPORT_AGAIN, moved.changed()).await {
+                    Ok(()) => match tokio::time::timeout_at(tick::next(REPORT_AGAIN).deadline(), moved.changed()).await
+                    {
                         Ok(moved) => moved.is_ok(),
                         Err(_nothing_moved) => true,
                     },

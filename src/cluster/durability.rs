@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use ringfort_base::tick;
 use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;
@@ -201,13 +202,13 @@ impl Durability {
             if let Err(error) = &step {
                 tracing::warn!(%error, "how this node stands could not be noted; it is tried again");
             }
-            if noted.elapsed() >= MEMORY_EVERY {
+            if noted.elapsed() + DURABILITY_TICK >= MEMORY_EVERY {
                 noted = time::mono();
                 self.note_memory().await;
             }
             let pause = if checker.is_at_rest() { MEMORY_EVERY } else { DURABILITY_TICK };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tick::next(pause) => {}
                 _sender_lives = woken.changed() => {}
                 () = self.stopping.begun() => break,
             }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ringfort_base::tick;
 use tokio::task::JoinHandle;
 
 use crate::durability;
@@ -42,7 +43,7 @@ pub(crate) mod hinted;
 pub(crate) mod pull;
 
 /// How often partitions, reports and hints are checked while the control state does not change.
-const RING_TICK: Duration = Duration::from_millis(200);
+const RING_TICK: Duration = Duration::from_millis(250);
 /// The wait after dropping partitions failed. The cause, a full disk or a damaged object, lasts a while.
 const FORGET_AGAIN: Duration = Duration::from_secs(5);
 /// The longest pause of handoff: a weekend. A forgotten pause leaves the cluster degraded.
@@ -92,6 +93,8 @@ struct Mover {
     /// Partitions that this node is known to have held. For a new list it pulls only the differences, even if that list
     /// became current before this node reported.
     had: BTreeSet<PartitionId>,
+    /// The view, whether this node refilled, and its synced partitions, when it last found no work.
+    nothing_to_pull: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     turns: Arc<Turns>,
     telling: BTreeMap<NodeId, JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
@@ -193,7 +196,7 @@ impl Handoff {
             }
             tokio::select! {
                 _sender_lives = moved.changed() => {}
-                () = tokio::time::sleep(RING_TICK) => {}
+                () = tick::next(RING_TICK) => {}
                 () = self.stopping.begun() => return,
             }
         }
@@ -205,6 +208,7 @@ impl Mover {
         Self {
             pulls: BTreeMap::new(),
             had: BTreeSet::new(),
+            nothing_to_pull: None,
             turns: Arc::new(Turns::new()),
             telling: BTreeMap::new(),
             report: None,
@@ -252,6 +256,11 @@ impl Mover {
         let me = handoff.cluster.who.node;
         let refills = handoff.durability.is_refilling();
         let done = handoff.cluster.marks.read(|marks| marks.synced.clone());
+        // Other inputs matter only while there is something to pull.
+        let inputs = (view.index, refills, done.clone());
+        if self.nothing_to_pull.as_ref() == Some(&inputs) {
+            return handoff.pace.lock().left(0, time::mono());
+        }
         let mut left = 0;
         for (partition, assignment) in view.state.layout.assignments() {
             let since = done.get(&partition).copied().unwrap_or(0);
@@ -282,6 +291,7 @@ impl Mover {
             let pulling = Pulling::begin(transfer, sources, Arc::clone(&self.turns), here, before);
             self.pulls.insert(partition, pulling);
         }
+        self.nothing_to_pull = (left == 0 && self.pulls.is_empty()).then_some(inputs);
         handoff.pace.lock().left(left, time::mono());
     }
 

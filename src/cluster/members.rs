@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ringfort_base::tick::Ticks;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -159,7 +160,6 @@ impl Membership {
             membership: self,
             peers,
             links: BTreeMap::new(),
-            beat: time::mono(),
             chores: None,
             stopping: false,
         };
@@ -345,8 +345,6 @@ struct Gossiper {
     /// The news last gathered.
     news: News,
     links: BTreeMap<NodeId, Link>,
-    /// The time of the last tick.
-    beat: Instant,
     chores: Option<tokio::task::JoinHandle<()>>,
     stopping: bool,
 }
@@ -355,8 +353,7 @@ impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
         let mut moved = self.membership.control.moved();
         let mut changes = self.peers.changes();
-        let mut tick = tokio::time::interval(MEMBERS_TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick = Ticks::every(MEMBERS_TICK);
         self.follow();
         loop {
             self.send();
@@ -383,7 +380,7 @@ impl Gossiper {
                 () = tokio::time::sleep(timer) => self.detector.handle_timeout(now_ms()),
                 Ok(()) = moved.changed() => self.follow(),
                 Ok(()) = changes.changed() => self.look_at_links(),
-                _at = tick.tick() => self.every_tick(),
+                lag = tick.tick() => self.every_tick(lag),
                 () = self.membership.closing.begun(), if self.stopping => return,
             }
             self.show();
@@ -436,13 +433,10 @@ impl Gossiper {
         }
     }
 
-    fn every_tick(&mut self) {
+    fn every_tick(&mut self, lag: Duration) {
         // A change of voters does not trigger `follow`.
         self.let_go();
         self.peers.left(self.membership.left());
-        let now = time::mono();
-        let lag = now.saturating_duration_since(self.beat).saturating_sub(MEMBERS_TICK);
-        self.beat = now;
         self.detector.health(time::millis(lag), now_ms());
         self.membership.lateness.lock().look(time::millis(MEMBERS_TICK), time::millis(lag));
         let view = self.membership.control.view();

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use parking_lot::Mutex;
+use ringfort_base::tick;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -133,7 +134,7 @@ impl Availability {
             }
             tokio::select! {
                 () = self.stopping.begun() => {}
-                () = tokio::time::sleep(TICK) => {}
+                () = tick::next(TICK) => {}
             }
         }
     }

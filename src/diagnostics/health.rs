@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ringfort_base::tick::Ticks;
 
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::INDEX_STALL_EXIT;
@@ -101,8 +102,7 @@ impl DiskMonitor {
 
     /// Runs as long as the process does. It ends the process if the index is stuck or broken.
     pub async fn run(self: Arc<Self>) {
-        let mut every = tokio::time::interval(DISK_CHECK_EVERY);
-        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut every = Ticks::every(DISK_CHECK_EVERY);
         let mut rest = Rest::default();
         loop {
             every.tick().await;

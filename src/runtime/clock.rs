@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ringfort_base::tick;
 
 use crate::error::NodeError;
 use crate::stopping::Stopping;
@@ -89,7 +90,7 @@ impl WallClock {
             }
             tokio::select! {
                 () = stopping.begun() => {}
-                () = tokio::time::sleep(CLOCK_TICK) => {}
+                () = tick::next(CLOCK_TICK) => {}
             }
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use ringfort_base::tick;
 
 use crate::handoff::give::Walk;
 use crate::repair::{Repair, count};
@@ -48,7 +49,7 @@ impl Repair {
         loop {
             tokio::select! {
                 () = self.stopping.begun() => return,
-                () = tokio::time::sleep(PURGE_TICK) => {}
+                () = tick::next(PURGE_TICK) => {}
             }
             for partition in PartitionId::all() {
                 let now = now_ms();

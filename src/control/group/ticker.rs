@@ -10,12 +10,15 @@ use crate::message::{Request, Response};
 use crate::types::Members;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK};
+use ringfort_base::tick;
 use ringfort_base::time;
 use ringfort_proto::control::election::Step;
 
 /// How often a node asks the leader for its progress. Operator access needs a response at most two seconds old, so
 /// three may be lost.
 const CONTROL_CONTACT_EVERY: Duration = Duration::from_millis(500);
+/// While no election can be due sooner, and the leader waits for no write.
+const CONTROL_TICK_CALM: Duration = Duration::from_millis(250);
 /// A single node only needs to check for snapshots.
 const CONTROL_TICK_ALONE: Duration = Duration::from_millis(500);
 
@@ -33,7 +36,7 @@ pub async fn keep(group: Weak<Inner>) {
         }
         let pause = due.look(&group);
         drop(group);
-        tokio::time::sleep(pause).await;
+        tick::next(pause).await;
     }
 }
 
@@ -47,7 +50,8 @@ struct Due {
 
 fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     let now = time::mono();
-    let due = last.is_none_or(|last| now.saturating_duration_since(last) >= every);
+    // The last tick may have been late.
+    let due = last.is_none_or(|last| now.saturating_duration_since(last) + CONTROL_TICK / 2 >= every);
     if due {
         *last = Some(now);
     }
@@ -72,7 +76,11 @@ impl Due {
             if let Some(leader) = leader.filter(|_| is_due(&mut self.asked, CONTROL_CONTACT_EVERY)) {
                 spawn("control contact", ask_contact(Arc::clone(group), leader));
             }
-            return CONTROL_TICK;
+            let is_calm = leader.is_some()
+                && group.vote_guard().may_vote()
+                && members != Members::sole(group.me.0)
+                && group.campaign().hears_leader(now_ms() + time::millis(CONTROL_TICK_CALM));
+            return if is_calm { CONTROL_TICK_CALM } else { CONTROL_TICK };
         };
         group.campaign().voted(now_ms(), draw());
         let stalled = group.log.stalled();
@@ -83,7 +91,13 @@ impl Due {
             }
         }
         let alone = members == Members::sole(group.me.0);
-        if alone { CONTROL_TICK_ALONE } else { CONTROL_TICK }
+        if alone {
+            CONTROL_TICK_ALONE
+        } else if stalled.is_zero() {
+            CONTROL_TICK_CALM
+        } else {
+            CONTROL_TICK
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::alarms::Alarms;
 use crate::timeline::Timeline;
 use ringfort_base::id::NodeId;
+use ringfort_base::tick::Ticks;
 use ringfort_base::{flight, time};
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
@@ -73,8 +74,7 @@ impl EventWatcher {
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         let mut peer_status_changes = self.cluster.peer_status_changes();
-        let mut tick = tokio::time::interval(EVENTS_TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick = Ticks::every(EVENTS_TICK);
         // Start without alarms, so that the first check reports those that already exist.
         let mut before = ClusterSnapshot { alarms: BTreeMap::new(), recovering: None, ..self.scene() };
         note_members(&before);
@@ -85,19 +85,17 @@ impl EventWatcher {
         self.record_start().await;
         loop {
             tokio::select! {
-                            () = self.stopping.begun() => {
-                                let node = self.cluster.who.node;
-            let name = &self.cluster.who.name;
-                                let stops = format!("node {node} ({name}) stops, as it was told");
-                                let mut events: Vec<Event> =
-                                    repairs.end().map(|repaired| Event::repaired(node, repaired)).into_iter().collect();
-                                events.push(Event::of_node(Kind::NodeStopped, node, stops));
-                                return self.timeline.record_events(events);
-                            }
-                            Ok(()) = moved.changed() => {}
-                            Ok(()) = peer_status_changes.changed() => {}
-                            _at = tick.tick() => {}
-                        }
+                () = self.stopping.begun() => {
+                    let node = self.cluster.who.node;
+                    let stops = format!("node {node} ({}) stops, as it was told", self.cluster.who.name);
+                    let mut events = Vec::from_iter(repairs.end().map(|repaired| Event::repaired(node, repaired)));
+                    events.push(Event::of_node(Kind::NodeStopped, node, stops));
+                    return self.timeline.record_events(events);
+                }
+                Ok(()) = moved.changed() => {}
+                Ok(()) = peer_status_changes.changed() => {}
+                _late = tick.tick() => {}
+            }
             let mut after = self.scene();
             after.leader = after.leader.or(before.leader);
             if before.members != after.members {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringfort_base::tick;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
@@ -29,6 +30,9 @@ const PEER_REDIAL_FIRST: Duration = Duration::from_millis(50);
 const PEER_REDIAL_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_EVERY: Duration = Duration::from_millis(500);
+
+/// The periodic checks of a tick must not count as part of a round trip.
+const PING_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane whose round trips are timed. Its messages are small and never wait for a disk.
 pub(super) const TIMED: Lane = Lane::Gossip;
@@ -297,11 +301,15 @@ fn take(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> 
 async fn beat(out: &OutLane, timed: bool) {
     let mut silent = Duration::ZERO;
     while silent < PEER_SILENCE_MAX {
-        tokio::time::sleep(PEER_PING_EVERY.min(PEER_SILENCE_MAX - silent)).await;
+        let pause = async {
+            tick::next(PEER_PING_EVERY).await;
+            tokio::time::sleep(PING_AFTER_TICK).await;
+        };
+        let _silence_is_over = tokio::time::timeout(PEER_SILENCE_MAX - silent, pause).await;
         silent = out.heard.ago();
         if timed {
             out.time_a_round_trip();
-        } else if silent >= PEER_PING_EVERY {
+        } else if silent >= PEER_PING_EVERY + PING_AFTER_TICK {
             let _something_waits = out.ping();
         }
     }

@@ -1,0 +1,54 @@
+//! Timers for periodic checks. They fire at multiples of their period since one instant, so that an idle process wakes once
+//! for all that are due. A wake-up costs more than most checks do.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep};
+
+/// Sleeps until the next tick, which is at most `period` away.
+pub fn next(period: Duration) -> Sleep {
+    tokio::time::sleep_until(next_at(period))
+}
+
+fn next_at(period: Duration) -> Instant {
+    static ORIGIN: OnceLock<Instant> = OnceLock::new();
+    let now = Instant::now();
+    now + rest_of(period, now.saturating_duration_since(*ORIGIN.get_or_init(|| now)))
+}
+
+fn rest_of(period: Duration, elapsed: Duration) -> Duration {
+    period - Duration::from_nanos_u128(elapsed.as_nanos() % period.as_nanos())
+}
+
+/// Like [`next`], for a loop that other events interrupt. The first tick comes at once, and missed ones count as one.
+pub struct Ticks {
+    period: Duration,
+    due: Instant,
+}
+
+impl Ticks {
+    #[must_use]
+    pub fn every(period: Duration) -> Self {
+        Self { period, due: Instant::now() }
+    }
+
+    /// Returns how late the tick is.
+    pub async fn tick(&mut self) -> Duration {
+        tokio::time::sleep_until(self.due).await;
+        std::mem::replace(&mut self.due, next_at(self.period)).elapsed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Duration, rest_of};
+
+    #[test]
+    fn timers_that_begin_apart_end_together() {
+        let ms = Duration::from_millis;
+        for (period, elapsed) in [(250, 2750), (250, 2999), (500, 2600), (1000, 2000)] {
+            assert_eq!(ms(elapsed) + rest_of(ms(period), ms(elapsed)), ms(3000));
+        }
+    }
+}
