@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use crate::repair::{Repair, count};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{REPAIR_OVERLAY_BYTES, SURVEY_BYTES_PER_SECOND, SURVEY_QUIET, SURVEY_TICK};
+use ringfort_base::tick;
 use ringfort_base::time;
 use ringfort_kv::mint::memory;
 use ringfort_proto::cluster::clock::Time;
@@ -21,8 +22,14 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::journal::writer::Sequence;
 
-/// Scan interval for a partition under constant writes.
+/// The shortest scan interval for a partition under constant writes.
 const SURVEY_BUSY: Duration = Duration::from_secs(10);
+/// While a node takes writes, a partition rests this long between scans for each of its keys. All 256 together then cost
+/// 2,560 keys a second, or about 1 % of a core.
+const REST_MS_PER_KEY: u64 = 100;
+/// So many bytes of values cost as much as a key.
+const BYTES_PER_KEY: u64 = 32 * 1024;
+const REST_MAX: Duration = Duration::from_secs(600);
 /// Scan interval for an idle partition, so that damage on one disk is found before a second copy is damaged.
 const SURVEY_AGAIN: Duration = Duration::from_secs(24 * 3600);
 /// The wait after a failed scan. Damage does not go away by itself.
@@ -38,6 +45,8 @@ pub struct Survey {
     /// The scan covers all records up to this one.
     pub(super) as_of: Sequence,
     pub(super) at: Instant,
+    /// The store's count of added keys when the scan began.
+    added: u64,
     /// Sorted by bucket.
     buckets: Vec<OfBucket>,
     pub(super) keys: u64,
@@ -56,8 +65,14 @@ struct OfBucket {
 }
 
 impl Survey {
-    fn begin(as_of: Sequence) -> Self {
-        Self { as_of, at: time::mono(), buckets: Vec::new(), keys: 0, bytes: 0, tombstones_from_ms: None }
+    fn begin(as_of: Sequence, added: u64) -> Self {
+        Self { as_of, added, at: time::mono(), buckets: Vec::new(), keys: 0, bytes: 0, tombstones_from_ms: None }
+    }
+
+    /// How long the partition rests before its next scan, given the store's current count of added keys.
+    fn rest(&self, added: u64) -> Duration {
+        let keys = self.keys + added.saturating_sub(self.added) + self.bytes / BYTES_PER_KEY;
+        Duration::from_millis(keys.saturating_mul(REST_MS_PER_KEY)).min(REST_MAX)
     }
 
     /// Objects must arrive in key order, so that those of a bucket are adjacent.
@@ -114,8 +129,12 @@ fn size_of_values(object: &Object) -> u64 {
 struct LastChanges {
     changes: BTreeMap<PartitionId, (Sequence, Instant)>,
     failed: BTreeMap<PartitionId, Instant>,
+    /// When any partition was last seen to change.
+    latest: Option<Instant>,
     /// When its survey was last seen to be current. A burst of writes after a long pause is not scanned while it lasts.
     current: BTreeMap<PartitionId, Instant>,
+    /// The same for all partitions at once.
+    all_current: Option<Instant>,
 }
 
 impl LastChanges {
@@ -124,6 +143,7 @@ impl LastChanges {
         let last = self.changes.entry(partition).or_insert((changed, now));
         if last.0 != changed {
             *last = (changed, now);
+            self.latest = Some(now);
         }
         let is_quiet = now.saturating_duration_since(last.1) >= SURVEY_QUIET;
         if self.failed.get(&partition).is_some_and(|at| now.saturating_duration_since(*at) < SURVEY_FAILED) {
@@ -135,8 +155,11 @@ impl LastChanges {
             self.current.insert(partition, now);
             return now.saturating_duration_since(survey.at) >= SURVEY_AGAIN;
         }
-        let outdated_since = self.current.get(&partition).map_or(survey.at, |at| survey.at.max(*at));
-        is_quiet || now.saturating_duration_since(outdated_since) >= SURVEY_BUSY
+        let outdated_since =
+            self.current.get(&partition).copied().max(self.all_current).map_or(survey.at, |at| survey.at.max(at));
+        let is_node_quiet = self.latest.is_none_or(|at| now.saturating_duration_since(at) >= SURVEY_QUIET);
+        let has_rested = now.saturating_duration_since(survey.at) >= survey.rest(repair.store.added(partition));
+        (is_node_quiet || has_rested) && (is_quiet || now.saturating_duration_since(outdated_since) >= SURVEY_BUSY)
     }
 }
 
@@ -144,18 +167,36 @@ impl Repair {
     /// Scans this node's partitions until the node stops.
     pub async fn run_surveys(self: Arc<Self>) {
         let mut seen = LastChanges::default();
+        let mut idle = None;
         loop {
-            for partition in PartitionId::all() {
-                if self.stopping.has_begun() {
-                    return;
+            // An idle node looks at its partitions once a minute, for the daily scans.
+            let minute = self.cluster.started.elapsed().as_secs() / 60;
+            let adopted = self.cluster.marks.read(|marks| marks.adopted);
+            let inputs =
+                (self.store.journal().durable(), self.control.view().index, adopted, self.cluster.is_serving(), minute);
+            if idle == Some(inputs) {
+                seen.all_current = Some(time::mono());
+            } else {
+                let mut all_current = true;
+                for partition in PartitionId::all() {
+                    if self.stopping.has_begun() {
+                        return;
+                    }
+                    self.survey_if_due(&mut seen, partition).await;
+                    all_current &= !self.needs_survey(partition);
                 }
-                self.survey_if_due(&mut seen, partition).await;
+                idle = all_current.then_some(inputs);
             }
             tokio::select! {
                 () = self.stopping.begun() => return,
-                () = tokio::time::sleep(SURVEY_TICK) => {}
+                () = tick::next(SURVEY_TICK) => {}
             }
         }
+    }
+
+    fn needs_survey(&self, partition: PartitionId) -> bool {
+        let as_of = self.surveys.lock().get(&partition).map(|survey| survey.as_of);
+        as_of < Some(self.store.changed(partition)) && self.handoff.may_give(&self.control.view(), partition)
     }
 
     async fn survey_if_due(self: &Arc<Self>, seen: &mut LastChanges, partition: PartitionId) {
@@ -184,7 +225,7 @@ impl Repair {
     async fn survey(self: &Arc<Self>, partition: PartitionId) -> Result<Survey, NodeError> {
         // The scan covers all that is durable at this point. A pending write makes the survey outdated.
         let store = &self.store;
-        let mut survey = Survey::begin(store.changed(partition).min(store.journal().durable()));
+        let mut survey = Survey::begin(store.changed(partition).min(store.journal().durable()), store.added(partition));
         let mut after = None;
         loop {
             let began = time::mono();

@@ -58,6 +58,8 @@ pub struct CopyState {
     pub differs_since_ms: Option<u64>,
     /// When the last comparison ended.
     compared_ms: Option<u64>,
+    /// This node's root at the last complete comparison, if it was outdated then.
+    compared_sum: Option<u64>,
     comparing: bool,
 }
 
@@ -91,9 +93,14 @@ impl Ledger {
             copy.differs_since_ms.get_or_insert(now_ms);
         }
         let last_ms = copy.compared_ms.max(copy.same_ms);
-        let due = settled || last_ms.is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
+        // A comparison reads the partition on both owners, so a busy one gets no more than one for each scan.
+        let is_new = copy.compared_sum != Some(mine.sum);
+        let due = settled || is_new && last_ms.is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
         let begins = due && !copy.comparing && asks(me, other, partition);
-        copy.comparing |= begins;
+        if begins {
+            copy.comparing = true;
+            copy.compared_sum = (!mine.settled).then_some(mine.sum);
+        }
         begins
     }
 
@@ -107,6 +114,8 @@ impl Ledger {
                 // The roots differed only because of writes in flight.
                 copy.differs_since_ms = None;
             }
+        } else {
+            copy.compared_sum = None;
         }
     }
 

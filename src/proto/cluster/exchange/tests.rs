@@ -57,6 +57,27 @@ fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
     assert_eq!(ledger.copies().count(), 0);
 }
 
+#[test]
+fn a_busy_partition_is_compared_once_for_each_scan() {
+    let mut ledger = Ledger::default();
+    let partition = mine_to_ask();
+    let mut now_ms = 0;
+    let mut compares = |mine, ended| {
+        now_ms += BUSY_ROOT_MS;
+        let begins = ledger.roots(ME, OTHER, partition, (mine, root(9, true)), now_ms);
+        if begins {
+            ledger.ended(OTHER, partition, ended, now_ms);
+        }
+        begins
+    };
+    let complete = Some(Ended::default());
+    assert!(compares(root(1, false), None));
+    assert!(compares(root(1, false), complete), "the first one was aborted");
+    assert!(!compares(root(1, false), complete));
+    assert!(compares(root(2, false), complete), "a new scan");
+    assert!(compares(root(2, true), complete), "the writes have ended");
+}
+
 fn some() -> Leaves {
     let mut leaves = Leaves::default();
     leaves.add(9);
