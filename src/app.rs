@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use ringfort_base::tasks::request_queue;
+use ringfort_base::tasks::{blocking, request_queue};
 use tokio::runtime;
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
@@ -50,11 +50,6 @@ const TIMELINE_STOP: Duration = Duration::from_secs(2);
 /// How long a stopped worker waits for its blocking threads. The store is closed by then. A remaining thread is waiting
 /// for a mail relay or a vendor's server, which may take an hour.
 const THREADS_END: Duration = Duration::from_secs(2);
-
-/// More than the permits for lists, rows, searches and long jobs add up to, so that short work always finds a thread.
-const BLOCKING_THREADS_MAX: usize = 128;
-/// tokio gives work to its idle threads in turn. With its 10 s, periodic jobs keep all that a stall has started.
-const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(1200);
 
 /// Runs the command line and returns the exit status.
 #[must_use]
@@ -179,13 +174,15 @@ fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u
     let runtime = runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("worker")
-        .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .thread_keep_alive(BLOCKING_THREAD_IDLE)
         .on_thread_park(allocator::join_give_back)
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
+    blocking::begin(runtime.handle().clone()).map_err(|error| Failure::io("starting a thread", &error))?;
     let served = runtime.block_on(serve(place, config, &logs, panics));
+    let ended = ringfort_base::time::mono();
     runtime.shutdown_timeout(THREADS_END);
+    request_queue::end();
+    blocking::finish(THREADS_END.saturating_sub(ended.elapsed()));
     // Close the log last, so that it has the lines of the runtime's shutdown.
     logs.close();
     served.map(Exit::code)
@@ -348,7 +345,7 @@ async fn serve(
     if let Some(peers) = peers {
         peers.close().await;
     }
-    let closing = tokio::task::spawn_blocking(move || node.close());
+    let closing = blocking::run(move || node.close());
     closing.await.map_err(|error| Failure::new(Exit::Internal, format!("closing the store: {error}")))?;
     tracing::info!("stopped in order");
     drop(dir);

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::time;
 
+pub mod blocking;
 mod meter;
 pub mod request_queue;
 

@@ -13,6 +13,7 @@ use openraft::{
     AnyError, EmptyNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
     StorageError, StorageIOError, StoredMembership,
 };
+use ringfort_base::tasks::blocking;
 use tokio::sync::watch;
 
 use crate::level_mark::LevelMark;
@@ -181,7 +182,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, Failed> {
         let writer = Arc::clone(&self.writer);
-        tokio::task::spawn_blocking(move || current(&writer)).await.map_err(unreadable)?
+        blocking::run(move || current(&writer)).await.map_err(unreadable)?
     }
 }
 
@@ -231,7 +232,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             Err(error) => tracing::warn!(%error, "the control snapshot could not be written"),
         }
         let writer = Arc::clone(&self.writer);
-        let current = tokio::task::spawn_blocking(move || current(&writer)).await.map_err(unreadable)??;
+        let current = blocking::run(move || current(&writer)).await.map_err(unreadable)??;
         Ok(match current {
             Some(current) => current,
             None => Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(Cursor::new(Vec::new())) },

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use crate::error::NodeError;
 use ringfort_base::exit::Exit;
 use ringfort_base::tasks::{Caught, Kind, Metered};
-use ringfort_base::{allocator, exit, tasks, time};
+use ringfort_base::{exit, tasks, time};
 use ringfort_proto::diagnostics::restarts::{Restarts, Verdict};
 
 tokio::task_local! {
@@ -121,17 +121,15 @@ pub fn block<T: Send + 'static>(
     }
 }
 
-/// Not generic, because tokio's task code is compiled once for each type.
+/// Not generic, so that it is compiled once.
 async fn blocked(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
     let counted = tasks::enter(tasks::group_named(name, Kind::Blocking));
-    let done = tokio::task::spawn_blocking(move || {
+    let done = tasks::blocking::run(move || {
         let turn = counted.turn();
         NAME.sync_scope(name, work);
         turn.over();
-        // Periodic jobs keep this thread alive, and with it the free pages of an earlier import.
-        allocator::join_give_back();
     });
-    done.await.map_err(|error| NodeError::Io { doing: name, source: std::io::Error::other(error) })
+    done.await.map_err(|source| NodeError::Io { doing: name, source })
 }
 
 #[cfg(test)]

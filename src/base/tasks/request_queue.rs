@@ -46,6 +46,13 @@ pub fn begin() {
     OF_PROCESS.get_or_init(RequestQueue::new);
 }
 
+/// Drops the tasks that the end of the runtime has woken, so that no thread waits for their answers.
+pub fn end() {
+    while let Some(task) = OF_PROCESS.get().and_then(|queue| queue.next(0)) {
+        drop(task);
+    }
+}
+
 /// Runs a task of a request. Before [`begin`] it is an ordinary tokio task.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     // The panic hook has reported it, and the other tasks must go on.

@@ -1,0 +1,171 @@
+//! The threads for blocking work.
+//!
+//! tokio gives work to its idle threads in turn, so a steady trickle keeps every thread that a burst has started, each with its
+//! stack and its allocator cache. Here the thread that became idle last gets the work, and the others end.
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{io, thread};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use crate::{allocator, tasks};
+
+/// More than the permits for lists, rows, searches and long jobs add up to, so that short work always finds a thread.
+const THREADS_MAX: usize = 128;
+/// Longer than the period of the frequent checks, so that they start no threads.
+const IDLE_MAX: Duration = Duration::from_millis(1200);
+
+static OF_PROCESS: OnceLock<Arc<Pool>> = OnceLock::new();
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Starts the pool of this process. Its threads can use the runtime.
+pub fn begin(runtime: Handle) -> io::Result<()> {
+    let pool = Pool::start(runtime, IDLE_MAX)?;
+    OF_PROCESS.get_or_init(|| pool);
+    Ok(())
+}
+
+/// Runs `work` on another thread, and fails if it panics. Before [`begin`], the thread is one of tokio's.
+pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    let (tell, told) = oneshot::channel();
+    submit(Box::new(move || drop(tell.send(catch_unwind(AssertUnwindSafe(work))))));
+    let result = told.await.map_err(|_dropped| io::Error::other("the process is ending"))?;
+    result.map_err(|panic| io::Error::other(format!("a thread panicked: {}", tasks::panic_message(panic.as_ref()))))
+}
+
+fn submit(job: Job) {
+    match OF_PROCESS.get() {
+        Some(pool) => pool.submit(job),
+        None => drop(tokio::task::spawn_blocking(job)),
+    }
+}
+
+/// Waits until all work is done, or for `patience`.
+pub fn finish(patience: Duration) {
+    if let Some(pool) = OF_PROCESS.get() {
+        pool.finish(patience);
+    }
+}
+
+struct Pool {
+    runtime: Handle,
+    idle_max: Duration,
+    state: Mutex<State>,
+    became_idle: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    jobs: VecDeque<Job>,
+    /// What wakes each idle thread. The last one became idle last.
+    idle: Vec<Arc<Condvar>>,
+    threads: usize,
+}
+
+impl Pool {
+    fn start(runtime: Handle, idle_max: Duration) -> io::Result<Arc<Self>> {
+        let pool = Arc::new(Self { runtime, idle_max, state: Mutex::default(), became_idle: Condvar::new() });
+        pool.add_thread(&mut pool.state.lock())?;
+        Ok(pool)
+    }
+
+    fn submit(self: &Arc<Self>, job: Job) {
+        let mut state = self.state.lock();
+        state.jobs.push_back(job);
+        if let Some(wake) = state.idle.pop() {
+            wake.notify_one();
+        } else if state.threads < THREADS_MAX {
+            // The job then waits for a busy thread. The alarm `threads_used_up` reports the refusal.
+            let _refused = self.add_thread(&mut state);
+        }
+    }
+
+    fn add_thread(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+        let pool = Arc::clone(self);
+        thread::Builder::new().name("blocking".to_owned()).spawn(move || pool.work())?;
+        state.threads += 1;
+        Ok(())
+    }
+
+    fn work(&self) {
+        let _runtime = self.runtime.enter();
+        let wake = Arc::new(Condvar::new());
+        let mut state = self.state.lock();
+        loop {
+            while let Some(job) = state.jobs.pop_front() {
+                MutexGuard::unlocked(&mut state, || {
+                    // `run` catches a panic of the work, but dropping its result can panic too.
+                    let _reported_by_the_hook = catch_unwind(AssertUnwindSafe(job));
+                    allocator::join_give_back();
+                });
+            }
+            state.idle.push(Arc::clone(&wake));
+            self.became_idle.notify_all();
+            wake.wait_for(&mut state, self.idle_max);
+            // `submit` removes the thread that it wakes.
+            let Some(at) = state.idle.iter().position(|idle| Arc::ptr_eq(idle, &wake)) else { continue };
+            state.idle.remove(at);
+            // One thread stays, because the system may refuse a new one.
+            if state.threads > 1 {
+                state.threads -= 1;
+                self.became_idle.notify_all();
+                return;
+            }
+        }
+    }
+
+    fn finish(&self, patience: Duration) {
+        self.became_idle.wait_while_for(&mut self.state.lock(), |state| state.idle.len() < state.threads, patience);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::{Arc, Duration, Handle, Mutex, Pool, THREADS_MAX};
+    use crate::time;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn steady_work_does_not_keep_the_threads_of_a_burst() {
+        let pool = Pool::start(Handle::current(), Duration::from_millis(300)).unwrap();
+        for together in std::iter::repeat_n(Arc::new(Barrier::new(8)), 8) {
+            pool.submit(Box::new(move || _ = together.wait()));
+        }
+        assert!(pool.state.lock().threads >= 8);
+        let began = time::mono();
+        while pool.state.lock().threads > 1 {
+            assert!(began.elapsed() < PATIENCE);
+            pool.finish(PATIENCE);
+            pool.submit(Box::new(|| ()));
+        }
+    }
+
+    #[tokio::test]
+    async fn work_beyond_the_limit_waits_and_a_panic_loses_none_of_it() {
+        static GATE: Mutex<()> = Mutex::new(());
+        static DONE: AtomicUsize = AtomicUsize::new(0);
+        let pool = Pool::start(Handle::current(), PATIENCE).unwrap();
+        let closed = GATE.lock();
+        for _ in 0..2 * THREADS_MAX {
+            pool.submit(Box::new(|| {
+                drop(GATE.lock());
+                DONE.fetch_add(1, Ordering::Relaxed);
+                std::panic::resume_unwind(Box::new(()));
+            }));
+        }
+        assert_eq!(pool.state.lock().threads, THREADS_MAX);
+        drop(closed);
+        pool.finish(PATIENCE);
+        assert_eq!(DONE.load(Ordering::Relaxed), 2 * THREADS_MAX);
+    }
+}
