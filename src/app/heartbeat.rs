@@ -2,9 +2,9 @@
 
 use std::{io, thread};
 
-use ringfort_base::flight;
 use ringfort_base::limits::RUNTIME_BEAT;
 use ringfort_base::tasks::request_queue;
+use ringfort_base::{flight, tick};
 
 /// A timer would not do. While the thread that last served tokio's timers and sockets is in a long poll, the idle ones
 /// sleep on, and that would look like a deadlock. A task from outside wakes one of them, which then takes over.
@@ -14,7 +14,7 @@ pub(super) fn begin() -> io::Result<()> {
         loop {
             runtime.spawn(async { flight::beat_runtime() });
             request_queue::relieve();
-            thread::park_timeout(RUNTIME_BEAT);
+            tick::park(RUNTIME_BEAT);
         }
     };
     thread::Builder::new().name("beat".to_owned()).spawn(beat).map(drop)

@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::{flight, tasks, time};
+use crate::{flight, tasks, tick, time};
 
-const BEAT: Duration = Duration::from_millis(100);
+/// Every second beat falls on a tick of the periodic checks.
+const BEAT: Duration = Duration::from_millis(125);
 /// A longer gap between beats counts as a pause. A busy machine does not delay a thread for this long.
 pub const STANDSTILL: Duration = Duration::from_millis(500);
 /// For this long after a pause, requests that waited during it may still arrive.
@@ -40,7 +41,7 @@ pub fn begin() -> io::Result<()> {
         let mut polls = 0;
         loop {
             beat(&mut polls);
-            thread::park_timeout(BEAT);
+            tick::park(BEAT);
         }
     })?;
     Ok(())

@@ -11,6 +11,11 @@ pub fn next(period: Duration) -> Sleep {
     tokio::time::sleep_until(next_at(period))
 }
 
+/// Like [`next`], for a thread. It may return early.
+pub fn park(period: Duration) {
+    std::thread::park_timeout(next_at(period).saturating_duration_since(Instant::now()));
+}
+
 fn next_at(period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     let now = Instant::now();

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blackbox::BlackBox;
 use crate::logs::LogCounts;
-use crate::series::{Forecast, Range, Sampler};
+use crate::series::{Forecast, Sampler};
 use crate::top_clients::ClientCounter;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::refusals::table::RefusalView;
@@ -292,7 +292,7 @@ impl Alarms {
             );
             found.push(Finding::new(Code::DiskFull, me, cause, to_do));
         }
-        if let Forecast::In { seconds, bytes_per_day, .. } = self.sampler.history(Range::Fine).forecast
+        if let Forecast::In { seconds, bytes_per_day, .. } = self.sampler.forecast()
             && seconds < FORECAST_ALARM.as_secs()
         {
             let hours = seconds / 3600;

@@ -429,6 +429,10 @@ impl Sampler {
         }
     }
 
+    pub(crate) fn forecast(&self) -> Forecast {
+        self.series.lock().forecast(self.disk.reserve())
+    }
+
     #[must_use]
     pub fn history(&self, range: Range) -> History {
         let series = self.series.lock();

@@ -132,6 +132,8 @@ pub struct Membership {
     beat_ms: u64,
     /// While the node is leaving, when it repeats its goodbye.
     goodbye_ms: Option<u64>,
+    /// The timer for gossip while there are no updates to pass on, and when it last fired. It would only wake an idle node.
+    paused_gossip: Option<(Timer<Id>, u64)>,
 }
 
 impl Membership {
@@ -154,6 +156,7 @@ impl Membership {
             skips: 0,
             beat_ms: now_ms.saturating_add(millis(MEMBER_BEAT)),
             goodbye_ms: None,
+            paused_gossip: None,
         }
     }
 
@@ -243,6 +246,13 @@ impl Membership {
                 return;
             }
             self.skips = self.score;
+        }
+        if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
+            // `foca` starts another timer when it reconnects, and only `foca` knows which of the two counts.
+            if let Some((other, _)) = self.paused_gossip.replace((timer, now_ms)) {
+                let _counted_nowhere: Result<_, _> = self.swim.handle_timer(other, &mut self.out);
+            }
+            return;
         }
         // `foca` retries by itself.
         let _counted_nowhere: Result<_, _> = self.swim.handle_timer(timer, &mut self.out);
@@ -431,6 +441,10 @@ impl Membership {
     }
 
     fn end_turn(&mut self, now_ms: u64) {
+        if let Some((timer, fired_ms)) = self.paused_gossip.take_if(|_| self.swim.updates_backlog() > 0) {
+            let period_ms = millis(GOSSIP_EVERY);
+            self.timers.add(now_ms + period_ms - now_ms.saturating_sub(fired_ms) % period_ms, timer);
+        }
         self.take_timers(now_ms);
         for (to, packet) in std::mem::take(&mut self.out.packets) {
             self.send(to, &packet);

@@ -552,3 +552,15 @@ fn the_same_seed_is_the_same_history() {
     assert_eq!(history(1), history(1));
     assert_ne!(history(1).0, history(2).0);
 }
+
+#[test]
+fn gossip_pauses_without_updates_and_resumes_with_the_next_one() {
+    let paused =
+        |world: &World| world.nodes.values().filter_map(|node| node.member.as_ref()?.paused_gossip.as_ref()).count();
+    let mut world = World::new(3, 1);
+    world.until(20_000, World::all_up);
+    world.until(20_000, |world| paused(world) == 3);
+    world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
+    world.until(3_000, |world| paused(world) == 0);
+    world.until(20_000, |world| world.all_see(3, Status::Down) && paused(world) == 2);
+}
