@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -59,10 +59,20 @@ impl Group {
 /// This process's control group for the controller `what`, then its ancestors.
 fn groups_for(what: &str) -> Vec<PathBuf> {
     // A process can move to another group, but the trees stay mounted. The kernel takes long to list all mounts.
-    static MOUNTS: LazyLock<String> = LazyLock::new(|| {
-        read("/proc/self/mountinfo").split_inclusive('\n').filter(|line| line.contains(" - cgroup")).collect()
-    });
-    groups_in(&read("/proc/self/cgroup"), &MOUNTS, what)
+    static MOUNTS: OnceLock<String> = OnceLock::new();
+    groups_in(&read("/proc/self/cgroup"), cached_mounts(&MOUNTS, Path::new("/proc/self/mountinfo")), what)
+}
+
+/// The lines about control groups in a `mountinfo`. After a failed read, the next call tries again.
+fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
+    if let Some(mounts) = cache.get() {
+        return mounts;
+    }
+    let all = read(file);
+    if all.is_empty() {
+        return "";
+    }
+    cache.get_or_init(|| all.split_inclusive('\n').filter(|line| line.contains(" - cgroup")).collect())
 }
 
 /// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree (cgroup v1) or shares
@@ -160,7 +170,17 @@ pub fn memory_total() -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Group, groups_in, number, quota};
+    use super::{Group, OnceLock, cached_mounts, groups_in, number, quota};
+
+    #[test]
+    fn a_failed_read_of_the_mounts_is_not_cached() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("mountinfo");
+        let cache = OnceLock::new();
+        assert_eq!(cached_mounts(&cache, &file), "");
+        std::fs::write(&file, "1 - tmpfs\n2 - cgroup2\n").unwrap();
+        assert_eq!(cached_mounts(&cache, &file), "2 - cgroup2\n");
+    }
 
     #[test]
     fn numbers_are_read_behind_their_whole_name() {
