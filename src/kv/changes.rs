@@ -7,10 +7,9 @@ use tokio::time::timeout;
 use super::Keys;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::limits::ANSWER_BUDGET;
-use ringfort_base::time;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::message::{Request, RequestFrame, Response, Why};
+use ringfort_proto::message::{Request, Response, Why};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
 use ringfort_runtime::cluster::view::Lane;
 use ringfort_store::partition::feeds::Polled;
@@ -53,11 +52,7 @@ impl Keys {
             return self.changes(node, bucket, after).await;
         }
         let request = Request::Changes { bucket, after };
-        let left_ms = time::millis(ANSWER_BUDGET);
-        let view = self.view().index;
-        let steady_ms = time::steady_ms().0;
-        let stamp = self.0.cluster.stamp();
-        let body = RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp, request }.encode();
+        let body = self.0.cluster.frame(request, ANSWER_BUDGET).encode();
         let answer = self.0.cluster.ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET).await.ok()?;
         if let Response::Changes(page) = answer.response { Some(*page) } else { None }
     }

@@ -8,12 +8,11 @@ use super::write_rules;
 use crate::Keys;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
-use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::owners_of;
 use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, Sealed, WireKey};
-use ringfort_runtime::cluster::view::{Lane, View, now_ms};
+use ringfort_runtime::cluster::view::{Lane, View};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 
@@ -105,11 +104,7 @@ impl Keys {
         let send = |merges: Vec<Merge>| async move {
             let count = merges.len();
             let cluster = &self.0.cluster;
-            let left_ms = time::millis(ANSWER_BUDGET);
-            let stamp = cluster.stamp();
-            let request = Request::Merges(merges);
-            let frame =
-                RequestFrame { epoch: 0, view: view.index, steady_ms: now_ms(), left_ms, floor: 0, stamp, request };
+            let frame = RequestFrame { view: view.index, ..cluster.frame(Request::Merges(merges), ANSWER_BUDGET) };
             if cluster.is_up(owner)
                 && let Ok(answer) = cluster.ask(owner, Lane::Requests, frame.encode(), ANSWER_BUDGET).await
                 && let Response::Merged(merged) = answer.response

@@ -13,7 +13,6 @@ use super::queue::Mail;
 use crate::coordinator::batcher::{Batcher, Turn};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
-use ringfort_base::time;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
@@ -140,10 +139,7 @@ fn ask(acceptor: &Arc<Acceptor>, from: NodeId, letters: Vec<usize>, questions: V
             Answers { from, letters, answers: acceptor.answer(questions).await, view, steady_ms: None }
         });
     }
-    let left_ms = time::millis(ANSWER_BUDGET);
-    let stamp = cluster.stamp();
-    let request = Request::Votes(questions);
-    let frame = RequestFrame { epoch: 0, view, steady_ms: now_ms(), left_ms, floor: 0, stamp, request };
+    let frame = RequestFrame { view, ..cluster.frame(Request::Votes(questions), ANSWER_BUDGET) };
     let answer = cluster.ask(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
     Box::pin(async move {
         match answer.await {
