@@ -260,3 +260,16 @@ impl Repair {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{BYTES_PER_KEY, REST_MAX, Survey};
+
+    #[test]
+    fn a_partition_rests_by_its_keys_its_new_keys_and_its_bytes_up_to_a_limit() {
+        let rest = |keys, bytes, added| Survey { keys, bytes, ..Survey::begin(0, 7) }.rest(added);
+        assert!(rest(0, 0, 7).is_zero());
+        assert_eq!([rest(50, 0, 7), rest(0, 0, 57), rest(0, 50 * BYTES_PER_KEY, 7)].map(|it| it.as_secs()), [5; 3]);
+        assert_eq!(rest(1 << 40, 0, 7), REST_MAX);
+    }
+}

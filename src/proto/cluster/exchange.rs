@@ -58,8 +58,8 @@ pub struct CopyState {
     pub differs_since_ms: Option<u64>,
     /// When the last comparison ended.
     compared_ms: Option<u64>,
-    /// This node's root at the last complete comparison, if it was outdated then.
-    compared_sum: Option<u64>,
+    /// If a root was outdated at the last complete comparison: this node's root, and the other's if only that one was.
+    compared_sums: Option<(u64, Option<u64>)>,
     comparing: bool,
 }
 
@@ -94,12 +94,13 @@ impl Ledger {
         }
         let last_ms = copy.compared_ms.max(copy.same_ms);
         // A comparison reads the partition on both owners, so a busy one gets no more than one for each scan.
-        let is_new = copy.compared_sum != Some(mine.sum);
+        let sums = (mine.sum, mine.settled.then_some(theirs.sum));
+        let is_new = copy.compared_sums != Some(sums);
         let due = settled || is_new && last_ms.is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
         let begins = due && !copy.comparing && asks(me, other, partition);
         if begins {
             copy.comparing = true;
-            copy.compared_sum = (!mine.settled).then_some(mine.sum);
+            copy.compared_sums = (!settled).then_some(sums);
         }
         begins
     }
@@ -115,7 +116,7 @@ impl Ledger {
                 copy.differs_since_ms = None;
             }
         } else {
-            copy.compared_sum = None;
+            copy.compared_sums = None;
         }
     }
 

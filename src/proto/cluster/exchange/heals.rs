@@ -4,8 +4,9 @@
 //! found ─ pause before the recheck ─ fetch and send ─ no writes ─ rescan ─ next round of roots: equal
 //! ```
 //!
-//! Each step assumes that the whole partition moves, so the estimate errs on the long side. A repair takes longer only
-//! if its comparison failed (a lost response, a full disk). The next round then starts another.
+//! Each step assumes that the whole partition moves, so the estimate errs on the long side. A repair takes longer if its
+//! comparison failed (a lost response, a full disk), and the next round then starts another. On a node that takes writes, the
+//! rescan of a large partition can wait ten minutes.
 
 use crate::cluster::exchange::LOOK_AGAIN_MS;
 use ringfort_base::limits::{

@@ -78,6 +78,25 @@ fn a_busy_partition_is_compared_once_for_each_scan() {
     assert!(compares(root(2, true), complete), "the writes have ended");
 }
 
+#[test]
+fn a_settled_owner_compares_once_for_each_scan_of_a_busy_one() {
+    let mut ledger = Ledger::default();
+    let partition = mine_to_ask();
+    let mut now_ms = 0;
+    let compares = |theirs| {
+        now_ms += BUSY_ROOT_MS;
+        let begins = ledger.roots(ME, OTHER, partition, (root(9, true), theirs), now_ms);
+        if begins {
+            ledger.ended(OTHER, partition, Some(Ended::default()), now_ms);
+        }
+        begins
+    };
+    assert_eq!(
+        [root(1, false), root(1, false), root(2, false), root(2, true)].map(compares),
+        [true, false, true, true]
+    );
+}
+
 fn some() -> Leaves {
     let mut leaves = Leaves::default();
     leaves.add(9);
