@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use openraft::{Config, EmptyNode, Raft, RaftMetrics, RaftState, ServerState, SnapshotPolicy, TokioInstant};
 use parking_lot::{Mutex, MutexGuard};
+use ringfort_store::cache_size;
 use tokio::sync::{Semaphore, watch};
 
 use crate::lane::{LaneError, Link, Network, RaftLane};
@@ -384,7 +385,7 @@ impl Inner {
 
     /// Starts a snapshot if the log has grown enough.
     fn snapshot_if_due(self: &Arc<Self>) {
-        if self.log.logged() >= CONTROL_SNAPSHOT_BYTES {
+        if self.log.logged() >= cache_size::scaled(CONTROL_SNAPSHOT_BYTES) {
             self.log.begin_anew();
             let group = Arc::clone(self);
             spawn("control snapshot", async move { group.raft.trigger().snapshot().await });

@@ -1,7 +1,7 @@
 //! The storage layer owns the data files. The journal is the source of truth, and the index follows it.
 
 pub mod appended;
-mod cache_size;
+pub mod cache_size;
 pub mod clock;
 pub mod crashes;
 pub mod damage;

@@ -4,12 +4,13 @@
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
+use ringfort_store::cache_size;
 
 use crate::coordinator::Done;
 use ringfort_base::id::{BucketId, OpId};
 
 /// The answers take about 1 MiB of memory at this limit.
-const ANSWERS_KEPT_MAX: usize = 4096;
+const ANSWERS_KEPT_MAX: u64 = 4096;
 
 /// Oldest first. The key includes the bucket id, because a recreated bucket has the same operation ids.
 #[derive(Default)]
@@ -18,7 +19,7 @@ pub(crate) struct Answered(Mutex<VecDeque<((BucketId, OpId), Done)>>);
 impl Answered {
     pub(super) fn keep(&self, op: (BucketId, OpId), done: Done) {
         let mut answers = self.0.lock();
-        if answers.len() >= ANSWERS_KEPT_MAX {
+        if answers.len() as u64 >= cache_size::scaled(ANSWERS_KEPT_MAX) {
             answers.pop_front();
         }
         answers.push_back((op, done));
@@ -41,7 +42,7 @@ mod tests {
     #[test]
     fn the_latest_answers_are_kept() {
         let answered = Answered::default();
-        for op in 0..=ANSWERS_KEPT_MAX as u64 {
+        for op in 0..=ANSWERS_KEPT_MAX {
             answered.keep(
                 (BucketId(1), OpId(op.into())),
                 Done { context: Context::new(), stamp: Stamp(op), acked_by: Vec::new() },
