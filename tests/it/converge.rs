@@ -346,6 +346,53 @@ pub async fn kill(cluster: &Cluster, node: usize) {
     eventually("the end of the node", async || DataDir::open(&data).is_ok().then_some(())).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_purged_partition_is_not_searched_again_and_again_while_its_scan_rests() {
+    let cluster = cluster().await;
+    let client = cluster.client(0);
+    let put = async |key: &str| {
+        let path = format!("/v1/kv/t/{key}");
+        eventually("a write", async || (call(&client, "PUT", &path, &[], "v").await.status == 200).then_some(())).await;
+    };
+    let is_beside = |key: &String| partition_of(BUCKET, key.as_bytes()) == partition_of(BUCKET, b"gone");
+    let mut keys = (0..u32::MAX).map(|number| format!("k{number}")).filter(is_beside);
+    // Enough for a rest of more than a minute.
+    for key in keys.by_ref().take(700).chain(["gone".to_owned()]) {
+        put(&key).await;
+    }
+    delete(&cluster, "gone").await;
+    eventually("a scan", async || {
+        let all = futures_util::future::join_all((0..3).map(|node| convergence(&cluster, node))).await;
+        all.into_iter().all(|said| said.is_some_and(|said| said["unsettled"] == 0)).then_some(())
+    })
+    .await;
+    let searches = async || {
+        let mut sum = 0;
+        for member in 1..=3 {
+            let inside = call(&client, "GET", &format!("/v1/members/{member}/inside"), &[], "").await.json();
+            let task = inside["tasks"].as_array().unwrap().iter().find(|task| task["name"] == "looking for tombstones");
+            sum += task.map_or(0, |task| task["begun"].as_u64().unwrap());
+        }
+        sum
+    };
+    let mut trickle = async || {
+        put(&keys.next().unwrap()).await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    };
+    let began = Instant::now();
+    while purged(&cluster).await < 3 {
+        assert!(began.elapsed() < Duration::from_secs(90), "the tombstone stays");
+        trickle().await;
+    }
+    let before = searches().await;
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(24) {
+        trickle().await;
+    }
+    let after = searches().await;
+    assert!(before > 0 && after <= before + 1, "{before} searches until the purge, and then {after}");
+}
+
 fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }

@@ -85,12 +85,18 @@ impl Repair {
         let members: BTreeSet<NodeId> =
             view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some()).collect();
         let live = self.cluster.live();
-        let begins = view.assignment(partition).now.owners.first() == Some(&me);
+        // Just after a start, no tombstone counts as due.
+        let begins = view.assignment(partition).now.owners.first() == Some(&me) && !memory().just_begun;
         if !begins || !self.is_at_rest(&view, partition) || !members.iter().all(|node| live.contains(node)) {
             return;
         }
         let Ok((tombstones, highest)) = self.tombstones(&view, partition).await else { return };
         if tombstones.is_empty() {
+            // The next scan may be minutes away. It finds the tombstones that are not due yet.
+            let changed = self.store.changed(partition);
+            if let Some(outdated) = self.surveys.lock().get_mut(&partition).filter(|survey| survey.as_of < changed) {
+                outdated.tombstones_from_ms = None;
+            }
             return;
         }
         let others = members.into_iter().filter(|node| *node != me).collect();
