@@ -9,6 +9,7 @@
 #![expect(clippy::disallowed_methods, reason = "no part of a node")]
 
 mod clients;
+mod counts;
 mod peers;
 mod process;
 mod ringfort;
@@ -21,7 +22,7 @@ use std::process::ExitCode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
-const COMPARED: [&str; 7] = ["writes", "reads", "strong", "latency", "node", "import", "quiet"];
+const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
 const SINGLE: [&str; 6] = ["tls", "idle", "keys", "backup", "devices", "storm"];
 
 pub fn setting(name: &str, default: u64) -> u64 {
@@ -76,6 +77,7 @@ async fn main() -> ExitCode {
             "node" => speed::node(&all).await,
             "import" => scale::import(&all).await,
             "quiet" => scale::quiet(&all).await,
+            "counts" => counts::run(&all).await,
             "tls" => speed::new_connections(&binary).await,
             "idle" => scale::idle_connections(&binary).await,
             "keys" => scale::many_keys(&binary).await,

@@ -40,6 +40,10 @@ impl Processes {
         self.children.push(child.unwrap_or_else(|error| panic!("{command:?}: {error}")));
     }
 
+    pub fn ids(&self) -> impl Iterator<Item = u32> {
+        self.children.iter().map(Child::id)
+    }
+
     /// A supervisor and nginx have workers.
     fn with_workers(&self) -> Vec<String> {
         let family = |child: &Child| {

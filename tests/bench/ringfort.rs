@@ -25,6 +25,16 @@ pub fn output(mut command: Command) -> String {
 
 impl Ringfort {
     pub async fn start(binary: &Path, nodes: usize, tls: Option<&Certificate>) -> Self {
+        Self::start_through(binary, nodes, tls, |_, node| node).await
+    }
+
+    /// `wrap` may put another program in front of each node.
+    pub async fn start_through(
+        binary: &Path,
+        nodes: usize,
+        tls: Option<&Certificate>,
+        wrap: fn(&Processes, Command) -> Command,
+    ) -> Self {
         let mut ports = free_ports(2 * nodes);
         let scheme = if tls.is_some() { "https" } else { "http" };
         let peer_ports = ports.split_off(nodes);
@@ -42,7 +52,7 @@ impl Ringfort {
                 this.run(&format!("invite --save n{at}.join"));
                 run.args(["--join", &format!("@n{at}.join")]);
             }
-            this.processes.spawn(run);
+            this.processes.spawn(wrap(&this.processes, run));
             this.processes.until("start", async || this.ring(at)).await;
         }
         let is_at_rest = |ring: Value| {
