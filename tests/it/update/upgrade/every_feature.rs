@@ -35,6 +35,10 @@ const READS: [&str; 16] = [
     "buckets/tries",
 ];
 
+/// The reads that return a user's bytes.
+const STORED_VALUES: [&str; 4] =
+    ["kv/accounts/balance", "kv/visitors/ann", "documents/tariff", "cache/quotes/a?of=prices/a"];
+
 async fn done(client: &Client, method: &str, path: &str, document: Value) -> Reply {
     let reply = ask(client, method, path, document).await;
     assert!(reply.status < 300, "{method} {path}: {reply:?}");
@@ -105,6 +109,9 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
             assert!(fields.remove("volume").is_none_or(|volume| volume == 0), "{reply:?}");
             fields.remove("warnings");
             text = fleet.to_string();
+        } else if !STORED_VALUES.contains(&path) {
+            // Releases write the fields of their own JSON objects in different orders.
+            text = reply.json().to_string();
         }
         all.insert(path, (reply.status, reply.header("etag").map(str::to_owned), text));
     }
