@@ -137,7 +137,7 @@ pub async fn backup(binary: &Path) {
     compare("three nodes: seconds for the backup of a million rows", &[backup], "their import", &[import]);
     assert_eq!(output(ours.processes.command("zgrep", "-c ^{.key all.gz")).trim(), MILLION.to_string());
     let empty = Ringfort::start(binary, 3, None).await;
-    empty.run("bucket rm bench --yes");
+    empty.run("bucket rm bench");
     let restore = seconds_of(&empty, &format!("restore {}", ours.processes.dir().join("all.gz").display()));
     compare("three nodes: seconds for their restore", &[restore], "their import", &[import]);
 }
