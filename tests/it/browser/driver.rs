@@ -22,6 +22,7 @@ use crate::support::PATIENCE;
 
 /// How WebDriver names a reference to an element in JSON (W3C WebDriver, 12.1).
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+const STALE: &str = "stale element reference";
 
 /// No sandbox, because tests run as root in places without user namespaces; nothing that calls home.
 const FLAGS: [&str; 13] = [
@@ -269,11 +270,17 @@ impl Browser {
             let path = format!("/session/{}/element/{element}/{action}", self.session);
             let (failed, value) = self.try_request(Method::POST, &path, &body).await;
             // A live piece was replaced in between: the same is there again, and a person would use that.
-            if !failed || value["error"] != "stale element reference" {
+            if !failed || !(value["error"] == STALE || self.is_replaced(&element).await) {
                 assert!(!failed, "{css}: {} {}", value["error"], value["message"]);
                 return;
             }
         }
+    }
+
+    /// Chromedriver acts in several steps. If the element is replaced between two, it reports other errors than [`STALE`].
+    async fn is_replaced(&self, element: &str) -> bool {
+        let path = format!("/session/{}/element/{element}/name", self.session);
+        self.try_request(Method::GET, &path, &Value::Null).await.1["error"] == STALE
     }
 
     /// Clicks so far.
