@@ -52,6 +52,10 @@ pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 /// A sorted map on disk. Reads from any thread, writes from one.
 pub trait Index: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
+    /// Like [`Self::get`], but a large object may share the index's memory.
+    fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
+        Ok(self.get(key)?.map(Into::into))
+    }
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;
     /// Like [`Self::apply`], for objects that the index may keep instead of copying them.

@@ -39,6 +39,8 @@ pub const CURRENT: &str = "current";
 /// The names of keyspaces, and their settings.
 pub(super) const NAMES_DIR: &str = "keyspaces/0";
 
+/// A smaller object is copied, or a cache that holds it would keep its whole block in memory.
+const SHARED_BYTES_MIN: usize = 32 * 1024;
 /// The polling interval for flushes, because fjall offers no notification.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Writes wait once this many memtables are unflushed, or this many runs are unmerged. These are fjall's own limits.
@@ -198,6 +200,11 @@ fn discard_journal(dir: &Path) -> io::Result<()> {
 impl Index for FjallIndex {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
         Ok(self.objects.get(key).map_err(from_fjall)?.map(|object| object.to_vec()))
+    }
+
+    fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
+        let found = self.objects.get(key).map_err(from_fjall)?;
+        Ok(found.map(|object| if object.len() >= SHARED_BYTES_MIN { object.into() } else { RecordBytes::new(&object) }))
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {

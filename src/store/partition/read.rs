@@ -71,7 +71,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     pub(super) fn read_index(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
-        let Some(bytes) = self.shared.index.get(key.as_bytes()).map_err(|error| self.noted(key, error.into()))? else {
+        let Some(bytes) =
+            self.shared.index.get_shared(key.as_bytes()).map_err(|error| self.noted(key, error.into()))?
+        else {
             // In a lost range of the index, a missing key may have existed.
             if self.shared.unreadable.contains(key.as_bytes()) {
                 let detail = "the part of the index it would be in is lost".to_owned();
@@ -80,7 +82,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             return Ok(None);
         };
         codec::verify(key.as_bytes(), &bytes).map_err(|error| self.undecodable(key, &error))?;
-        Ok(Some(bytes.into()))
+        Ok(Some(bytes))
     }
 
     fn decode(&self, key: &IndexKey, sealed: Option<RecordBytes>) -> Result<Option<Object>, StoreError> {
