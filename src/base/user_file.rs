@@ -105,12 +105,45 @@ enum Kind {
     Staged {
         part: PathBuf,
         target: PathBuf,
+        /// The part outlives a failure.
+        resumes: bool,
     },
 }
 
 impl Output {
     /// Opens a file for writing. `-` is standard output, and a directory is an error.
     pub fn create(path: &Path, privacy: Privacy) -> io::Result<Self> {
+        Self::open(path, privacy, false)
+    }
+
+    /// Like [`Self::create`], but continues the `.part` file of an interrupted command, and leaves one after a failure.
+    /// The caller must verify the content, and call [`Self::read_kept`] before it writes.
+    pub fn resume(path: &Path) -> io::Result<Self> {
+        Self::open(path, Privacy::Public, true)
+    }
+
+    /// Passes on what an interrupted command has written.
+    pub fn read_kept(&mut self, mut each: impl FnMut(&[u8])) -> io::Result<()> {
+        let mut piece = vec![0; 64 * 1024];
+        while matches!(self.kind, Kind::Staged { .. }) {
+            match self.file.read(&mut piece)? {
+                0 => break,
+                len => each(piece.split_at(len).0),
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes back all that was written. Returns false for a stream, where that is impossible.
+    pub fn clear(&mut self) -> io::Result<bool> {
+        if matches!(self.kind, Kind::Stream) {
+            return Ok(false);
+        }
+        self.file.set_len(0)?;
+        self.file.rewind().map(|()| true)
+    }
+
+    fn open(path: &Path, privacy: Privacy, resumes: bool) -> io::Result<Self> {
         let target = follow_links(path)?;
         let stream = |file| Self { file, kind: Kind::Stream };
         match descriptor(&target) {
@@ -121,14 +154,16 @@ impl Output {
             _ => {}
         }
         let file = match open_exactly(&target, OFlags::WRONLY, 0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Self::stage(target, privacy, None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Self::stage(target, privacy, None, resumes);
+            }
             opened => opened?,
         };
         let old = file.metadata()?;
         if !old.is_file() {
             return Ok(stream(file));
         }
-        match Self::stage(target, privacy, Some(&old)) {
+        match Self::stage(target, privacy, Some(&old), resumes) {
             Err(error)
                 if [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem].contains(&error.kind()) =>
             {
@@ -139,18 +174,23 @@ impl Output {
         }
     }
 
-    /// Creates `TARGET.part`, in the place of one that an interrupted command left.
-    fn stage(target: PathBuf, privacy: Privacy, old: Option<&Metadata>) -> io::Result<Self> {
+    /// Creates `TARGET.part`, or with `resumes` opens the one that an interrupted command left.
+    fn stage(target: PathBuf, privacy: Privacy, old: Option<&Metadata>, resumes: bool) -> io::Result<Self> {
         let part = with_suffix(&target, ".part");
         let left = open_exactly(&part, OFlags::RDONLY | OFlags::NONBLOCK, 0);
         if left.is_ok_and(|left| matches!(left.try_lock(), Err(TryLockError::WouldBlock))) {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another command is writing this file"));
         }
-        let _none = fs::remove_file(&part);
         let mode = if privacy == Privacy::Secret || old.is_some() { 0o600 } else { 0o666 };
-        let file = open_exactly(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?;
+        let file = match resumes.then(|| open_own(&part)).flatten() {
+            Some(left) => left,
+            None => {
+                let _none = fs::remove_file(&part);
+                open_exactly(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?
+            }
+        };
         let _unsupported = file.try_lock();
-        let output = Self { file, kind: Kind::Staged { part, target } };
+        let output = Self { file, kind: Kind::Staged { part, target, resumes } };
         if let Some(old) = old.filter(|_| privacy == Privacy::Public) {
             fchown(&output.file, Some(old.uid()), Some(old.gid()))?;
             output.file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
@@ -172,7 +212,7 @@ impl Output {
         if !matches!(self.kind, Kind::Stream) {
             self.file.sync_all()?;
         }
-        let Kind::Staged { part, target } = &self.kind else { return Ok(()) };
+        let Kind::Staged { part, target, .. } = &self.kind else { return Ok(()) };
         match fs::rename(part, target) {
             // The target is a mount point, such as a single file in a container.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
@@ -180,7 +220,7 @@ impl Output {
                 let _not_the_owner = mounted.set_permissions(self.file.metadata()?.permissions());
                 self.file.rewind()?;
                 io::copy(&mut self.file, &mut mounted)?;
-                return mounted.sync_all();
+                return mounted.sync_all().and_then(|()| fs::remove_file(part));
             }
             renamed => renamed?,
         }
@@ -189,6 +229,13 @@ impl Output {
         self.kind = Kind::Stream;
         Ok(())
     }
+}
+
+/// Opens a regular file of this user. Another user could have placed any other there, and change it later.
+fn open_own(path: &Path) -> Option<File> {
+    let file = open_exactly(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
+    let about = file.metadata().ok()?;
+    (about.is_file() && about.nlink() == 1 && about.uid() == rustix::process::geteuid().as_raw()).then_some(file)
 }
 
 impl Write for Output {
@@ -204,7 +251,9 @@ impl Write for Output {
 
 impl Drop for Output {
     fn drop(&mut self) {
-        if let Kind::Staged { part, .. } = &self.kind {
+        if let Kind::Staged { part, resumes, .. } = &self.kind
+            && !(*resumes && self.file.metadata().is_ok_and(|about| about.len() > 0))
+        {
             let _gone = fs::remove_file(part);
         }
     }
