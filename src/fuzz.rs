@@ -72,6 +72,7 @@ pub const TARGETS: [(&str, Target); 17] = [
 
 /// Records, objects and contexts. A body that decodes encodes to something that decodes to the same.
 pub fn codecs(bytes: &[u8]) {
+    let _row = ringfort_proto::files::Row::decode(bytes);
     let _decoded = object_record::decode(bytes);
     let _parsed = IndexKey::parse(bytes);
     let Ok(key) = Key::new(b"EDDF".to_vec()) else { return };

@@ -62,7 +62,7 @@ pub(crate) const ROUTES: Routes = Routes {
 #[schemars(rename = "Bucket")]
 pub struct BucketView {
     pub name: String,
-    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register"]))]
+    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file"]))]
     pub kind: String,
     pub n: u8,
     pub r: u8,
@@ -91,7 +91,7 @@ pub enum Consistency {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "BucketWish")]
 pub struct BucketDocument {
-    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register"]))]
+    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file"]))]
     pub kind: Option<String>,
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub n: Option<u8>,
@@ -190,6 +190,7 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
         "strong" => Ok(Kind::Strong),
         "register" => Ok(Kind::Register),
         "map" => Ok(Kind::Map),
+        "file" => Ok(Kind::File),
         "counter" | "set" | "flag" => {
             let detail =
                 format!("a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed");
@@ -198,7 +199,7 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
         }
         other => {
             let detail = format!(
-                "kind is `{}`; it is siblings, lww, map, strong or register; nothing was changed",
+                "kind is `{}`; it is siblings, lww, map, strong, register or file; nothing was changed",
                 other.escape_default()
             );
             Err(Problem::unprocessable("out_of_range", detail))

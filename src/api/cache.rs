@@ -192,7 +192,7 @@ fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Descri
     let refusals = [
         (400, "The id, a parameter or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
-        (409, "An update is not finished", Content::Problem),
+        (409, "A bucket holds files, or an update is not finished", Content::Problem),
         (414, "The id is longer than 1 KiB", Content::Problem),
         (
             422,

@@ -71,6 +71,7 @@ pub(crate) async fn poll(
     headers: HeaderMap,
     (wait, is_required): (Duration, bool),
 ) -> Result<Response, Problem> {
+    node.control.view_with(&bucket).await?.named(&bucket)?;
     let waiter = match node.watches.waiter(&caller, &bucket, &key).await {
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
@@ -117,7 +118,7 @@ fn describe_changes() -> Described {
     let responses = [
         (200, events, Content::Events),
         (404, "There is no such bucket", Content::Problem),
-        (409, "An update is not finished, or too many buckets are watched", Content::Problem),
+        (409, "The bucket holds files, an update is not finished, or too many buckets are watched", Content::Problem),
     ];
     describe::plain(&responses).taking(CHANGES_PARAMETERS)
 }

@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::parameter::{self, Form, Parameter};
+use crate::ranges;
 use crate::{changes, describe};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{LIST_PAGE_MAX, VALUE_BYTES_MAX};
@@ -184,7 +185,7 @@ pub(crate) fn all(value: &Value, request: &HeaderMap) -> Result<Response, Proble
             absent().into_response()
         }
         Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
-        Some(only) if !several => raw(only, value.now_ms),
+        Some(only) if !several => ranges::of_value(only, value.now_ms, request, &etag),
         Some(_) => {
             let mut response = (StatusCode::MULTIPLE_CHOICES, Json(siblings(value))).into_response();
             never_executed(response.headers_mut());
@@ -224,7 +225,7 @@ fn siblings(value: &Value) -> Siblings {
 }
 
 /// A value as it was stored, in a form that no browser executes.
-fn raw(sibling: &Sibling, now_ms: u64) -> Response {
+pub(crate) fn raw(sibling: &Sibling, now_ms: u64) -> Response {
     let (content_type, body) = sibling.live(now_ms).unwrap_or_else(|| unreachable!("only live ones are served"));
     harmless(content_type, sibling.coding(), body)
 }
@@ -364,6 +365,8 @@ pub fn read_request(uri: &Uri, headers: &HeaderMap) {
     let _options = parameter::parse(uri, WRITE_PARAMETERS)
         .and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));
     let _known = etag::is_known(headers, b"\"\"");
+    let _range = ringfort_http::range::wanted(headers, b"\"\"", 1000);
+    let _digest = crate::files::named_digest(uri, headers);
     if let Ok(content_type) = content_type(headers) {
         let _served = (is_executable(&content_type), header_value(&content_type));
     }
@@ -453,12 +456,16 @@ fn describe_read() -> Described {
         (304, "The value is still the one with this ETag", Content::Nothing),
         (400, "The key or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket or value", Content::Problem),
-        (409, "With `wait`: an update is not finished, or too many buckets are watched", Content::Problem),
+        (
+            409,
+            "The bucket holds files. With `wait`: an update is not finished, or too many buckets are watched",
+            Content::Problem,
+        ),
         (414, "The key is longer than 1 KiB", Content::Problem),
         (422, "A parameter is out of range", Content::Problem),
         (500, "What is stored for this key is damaged", Content::Problem),
     ];
-    describe::plain(&responses).taking(READ_PARAMETERS)
+    ranges::describe(describe::plain(&responses).taking(READ_PARAMETERS))
 }
 
 pub(crate) fn describe_write() -> Described {
@@ -514,7 +521,11 @@ pub(crate) fn written() -> Described {
         (400, "The key, the context or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (408, "The body came too slowly", Content::Problem),
-        (409, "The idempotency key was used for another request, or there are too many siblings", Content::Problem),
+        (
+            409,
+            "The bucket takes no values, the idempotency key was used for another request, or there are too many siblings",
+            Content::Problem,
+        ),
         (412, "The condition does not hold; nothing was changed", Content::Problem),
         (413, "The value is larger than 1 MiB, or all values of the key are together", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),

@@ -187,6 +187,7 @@ const PARAMETERS: &[Parameter] = &[
 fn describe_list() -> Described {
     describe::ok::<ListPage>("A page, in byte order").taking(PARAMETERS).with(&[
         (404, "There is no such bucket or index", Content::Problem),
+        (409, "The bucket holds files", Content::Problem),
         (422, "The index holds numbers, and a condition is none", Content::Problem),
         (500, "What is stored is damaged", Content::Problem),
     ])

@@ -144,6 +144,7 @@ fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Descri
     let refusals = [
         (400, "The id or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
+        (409, "The bucket holds files", Content::Problem),
         (414, "The id is far too long", Content::Problem),
     ];
     describe::plain(&refusals).with(responses).taking(parameters)
@@ -164,7 +165,7 @@ fn describe_renew() -> Described {
             Content::json::<PresenceReceipt>(),
         ),
         (408, "The body came too slowly", Content::Problem),
-        (409, "A limit is reached, or an update is not finished", Content::Problem),
+        (409, "The bucket holds files, a limit is reached, or an update is not finished", Content::Problem),
         (413, "The value is larger than 1 KiB", Content::Problem),
         (422, "The TTL is out of range, or the value is not UTF-8", Content::Problem),
         UNKNOWN,

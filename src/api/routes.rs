@@ -6,6 +6,7 @@ use axum::{Json, routing};
 use serde_json::Value;
 
 use crate::endpoint::{Endpoint, Routes};
+use crate::files;
 use crate::openapi::Document;
 use crate::{
     admin, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents, events,
@@ -24,6 +25,7 @@ const FILES: &[&Routes] = &[
     &lists::ROUTES,
     &batch::ROUTES,
     &register::ROUTES,
+    &files::ROUTES,
     &admin::ROUTES,
     &audit::ROUTES,
     &backup::ROUTES,

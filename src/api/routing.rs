@@ -11,8 +11,10 @@ use serde_json::json;
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use crate::files::download::FileRequest;
 use crate::kv::Siblings;
 use crate::parameter::{self, Form, Parameter};
+use crate::ranges;
 use crate::{describe, documents, kv};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
@@ -23,6 +25,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::documents::routes;
 use ringfort_proto::documents::routes::{Table, Target};
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -42,7 +45,7 @@ pub(crate) const ROUTES: Routes = Routes {
                 "GET",
                 DEVICE_PATH,
                 Need::ReadValues,
-                "Follow the routing table: a redirect, or a value",
+                "Follow the routing table: a redirect, a value or a file",
                 || routing::get(follow),
             )
             .counted_as(Operation::Get)
@@ -172,13 +175,18 @@ async fn follow(
             }
             Target::Value { .. } if !method.is_safe() => Err(Problem::unprocessable(
                 "unsuitable",
-                "this path leads to a bucket, which a route only reads; write to it below /v1/kv",
+                "this path leads to a bucket, which a route only reads; write to it below /v1/kv or /v1/files",
             )),
             Target::Value { bucket, key } if !caller.reaches(Need::ReadValues, &bucket, fleet::Target::Key(&key)) => {
                 Err(caller.out_of_reach("this path leads outside").into())
             }
             Target::Value { bucket, key } => {
                 let key = Key::new(key).map_err(NodeError::from)?;
+                if node.control.view_with(&bucket).await?.of_any_kind(&bucket)?.definition.kind == Kind::File {
+                    let file = node.files.bucket(&bucket).await?.file(key);
+                    return Box::pin(FileRequest { node: node.clone(), caller, file, method, headers }.answer_now())
+                        .await;
+                }
                 kv::all(&node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(kv::absent)?, &headers)
             }
         }
@@ -230,8 +238,9 @@ fn describe_write() -> Described {
 }
 
 fn describe_follow() -> Described {
-    describe::plain(&[
-        (200, "The value from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
+    ranges::describe(Described::default()).with(&[
+        (412, "A file does not fit `If-Match`", Content::Problem),
+        (200, "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
         (300, "Several concurrent values", Content::json::<Siblings>()),
         (304, "The value is still the one of `If-None-Match`", Content::Nothing),
         (307, "`Location` is the rule's URL with the request's path and query", Content::Nothing),

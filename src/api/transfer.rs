@@ -272,6 +272,7 @@ fn describe_export() -> Described {
     let responses = [
         (200, "All rows in key order; without its last chunk it is not all", Content::Rows),
         (404, "There is no such bucket", Content::Problem),
+        (409, "The bucket holds files", Content::Problem),
         (422, "A value cannot be a row of CSV", Content::Problem),
     ];
     describe::plain(&responses).taking(EXPORT_PARAMETERS)

@@ -18,6 +18,7 @@ pub mod about;
 pub mod buckets;
 pub mod edit;
 pub mod fields;
+pub mod files;
 pub mod find;
 pub mod imports;
 pub mod indexes;

@@ -23,6 +23,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::telemetry::OPERATIONS;
 
 mod charts;
@@ -301,7 +302,9 @@ pub fn command(node: &Node, what: &str, place: &str) -> String {
     let url = node.addresses.first_to_open().unwrap_or_default();
     // No device knows the authority of a new cluster.
     let ca = if url.starts_with("https:") { " --cacert ringfort-ca.pem" } else { "" };
-    format!("curl{ca} {what}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/kv/{place}'")
+    let bucket = node.control.bucket_here(place.split(['/', '?']).next().unwrap_or_default());
+    let api = if bucket.is_ok_and(|bucket| bucket.definition.kind == Kind::File) { "files" } else { "kv" };
+    format!("curl{ca} {what}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/{api}/{place}'")
 }
 
 async fn first_steps(node: &Node) -> Option<FirstSteps> {

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use ringfort_http::problem::Problem;
+use ringfort_proto::kv::object::check_content_type;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::worker;
 
@@ -116,6 +117,13 @@ impl Upload {
             fields.values.insert(name, String::from_utf8_lossy(&value).into_owned());
         }
         Ok(fields)
+    }
+
+    /// The type that the browser gives the file.
+    #[must_use]
+    pub fn content_type(&self) -> String {
+        let given = self.file.as_ref().and_then(Field::content_type).map(|given| given.essence_str());
+        given.filter(|given| check_content_type(given).is_ok()).unwrap_or("application/octet-stream").to_owned()
     }
 
     /// The file's bytes. A form without a file gives an error.

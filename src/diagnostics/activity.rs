@@ -124,6 +124,12 @@ impl Activities {
             let minute = kept::unseal(&minute.0).pop();
             activity.machines.insert(node, MachineActivity { samples: kept::unseal(&samples.0), minute });
         }
+        let state = self.control.state();
+        for (_, bucket) in state.user_buckets() {
+            if let Some(chunks) = state.chunks_of(bucket.id).and_then(|chunks| activity.sizes.remove(&chunks.id)) {
+                activity.sizes.entry(bucket.id).or_default().bytes = chunks.bytes;
+            }
+        }
         activity.changes = self.changes_since(span).await;
         let activity = Arc::new(activity);
         self.cache.lock().insert(range, (begun, Arc::clone(&activity)));

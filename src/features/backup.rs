@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use ringfort_proto::control::schemas::Schema;
@@ -17,12 +18,14 @@ use crate::backup::format::{Access, BucketHead, Head, Part, SavedTask, Writer};
 use crate::documents::DocumentService;
 use crate::export;
 use crate::export::Lines;
+use crate::files::Files;
 use crate::fleets::manage;
 use crate::sinks::{SinkService, saved};
 use crate::tasks::TaskService;
 use ringfort_base::{release, time};
 use ringfort_kv::Keys;
 use ringfort_proto::documents::Documents;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::register::refused_bucket;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
@@ -35,6 +38,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
 mod claim;
+mod file_buckets;
 mod files;
 pub mod format;
 mod health;
@@ -55,6 +59,7 @@ pub struct Backups {
     tasks: Arc<TaskService>,
     documents: Arc<DocumentService>,
     sinks: Arc<SinkService>,
+    files: Arc<Files>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     stopping: Stopping,
@@ -90,6 +95,7 @@ impl Backups {
         tasks: Arc<TaskService>,
         documents: Arc<DocumentService>,
         sinks: Arc<SinkService>,
+        files: Arc<Files>,
     ) -> Self {
         Self {
             control: runtime.control.clone(),
@@ -98,6 +104,7 @@ impl Backups {
             tasks,
             documents,
             sinks,
+            files,
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
@@ -143,7 +150,9 @@ impl Backups {
         let documents = Arc::clone(&self.documents);
         let sinks = Arc::clone(&self.sinks);
         let permits = Arc::clone(&self.permits);
+        let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
+            let output = Output { to: &to, permits: &permits };
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for (name, bucket) in state.visible_buckets() {
                 // Skip a bucket that is being restored, because a partial one would later look complete.
@@ -151,13 +160,16 @@ impl Backups {
                     continue;
                 }
                 let Ok(writer) = saved else { break };
-                let lines = export::rows_of(&keys, bucket, Arc::clone(&place));
-                saved = save(writer, Part::Bucket(head_of(&state, name, bucket)), lines, &permits, &to).await;
+                let head = Part::Bucket(head_of(&state, name, bucket));
+                saved = if bucket.definition.kind == Kind::File {
+                    Box::pin(file_buckets::save(writer, head, &files, (name, bucket.id), &output)).await
+                } else {
+                    save(writer, head, export::rows_of(&keys, bucket, Arc::clone(&place)), &output).await
+                };
                 if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
                     let Ok(writer) = saved else { break };
                     let head = Part::Refused { register: name.clone() };
-                    saved =
-                        save(writer, head, export::rows_of(&keys, refused, Arc::clone(&place)), &permits, &to).await;
+                    saved = save(writer, head, export::rows_of(&keys, refused, Arc::clone(&place)), &output).await;
                 }
             }
             let last = match async { save_undelivered(saved?, &sinks, &state, &to).await }.await {
@@ -187,34 +199,42 @@ fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
     }
 }
 
-/// Writes a bucket. While this node is serving requests, it pauses after each piece for as long as the piece took.
-async fn save(
-    mut writer: Writer,
-    head: Part,
-    mut lines: Lines,
-    permits: &Permits,
-    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
-) -> Result<Writer, NodeError> {
+/// Where the buckets of a backup go.
+struct Output<'o> {
+    to: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
+    permits: &'o Permits,
+}
+
+impl Output<'_> {
+    /// Compresses and sends one piece. While this node serves requests, it then pauses for as long as the piece took.
+    async fn write(
+        &self,
+        mut writer: Writer,
+        began: Instant,
+        piece: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
+    ) -> Result<Writer, NodeError> {
+        writer = worker::block(DOING, move || piece(&mut writer).map(|()| writer).map_err(failed)).await?;
+        let ready = writer.take();
+        let took = began.elapsed();
+        if !ready.is_empty() && self.to.send(Ok(ready.into())).await.is_err() {
+            return Err(NodeError::Unknown);
+        }
+        if self.permits.inside_now() > 0 {
+            tokio::time::sleep(took).await;
+        }
+        Ok(writer)
+    }
+}
+
+/// Writes a bucket of values.
+async fn save(mut writer: Writer, head: Part, mut lines: Lines, output: &Output<'_>) -> Result<Writer, NodeError> {
     writer.part(&head).map_err(failed)?;
     loop {
         let began = time::mono();
         let (piece, rest) = lines.next().await?;
         let Some(piece) = piece else { return Ok(writer) };
         lines = rest;
-        let ready;
-        (writer, ready) = worker::block(DOING, move || {
-            writer.lines(&piece).map_err(failed)?;
-            let ready = writer.take();
-            Ok((writer, ready))
-        })
-        .await?;
-        let took = began.elapsed();
-        if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
-            return Err(NodeError::Unknown);
-        }
-        if permits.inside_now() > 0 {
-            tokio::time::sleep(took).await;
-        }
+        writer = output.write(writer, began, move |writer| writer.lines(&piece)).await?;
     }
 }
 

@@ -182,6 +182,7 @@ impl Imports {
     ) -> Result<Import, NodeError> {
         check_bucket_name(name).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))?;
         self.control.view().check_writable(name)?;
+        self.control.state().check_no_files(name)?;
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;

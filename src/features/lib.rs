@@ -5,6 +5,7 @@ pub mod backup;
 pub mod cache;
 pub mod documents;
 pub mod export;
+pub mod files;
 pub mod fleets;
 pub mod import;
 pub mod indexes;

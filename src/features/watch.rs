@@ -77,7 +77,7 @@ impl Watches {
 
     /// The number of a bucket that may be watched.
     async fn resolve(&self, caller: &Caller, bucket: &str) -> Result<BucketId, NodeError> {
-        let id = self.control.view_with(bucket).await?.named(bucket)?.id;
+        let id = self.control.view_with(bucket).await?.of_any_kind(bucket)?.id;
         Box::pin(self.control.require_level(caller, Level::ONE)).await?;
         Ok(id)
     }

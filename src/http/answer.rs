@@ -11,6 +11,7 @@ use hyper::body::{Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::admission::AnswerPart;
+use crate::admission::download::FileBody;
 use crate::connection::Exchange;
 use crate::connections::ConnectionTable;
 use crate::problem::Problem;
@@ -37,6 +38,9 @@ pub async fn hand_over(
 ) -> Response<Answer> {
     let piece_bytes = if version == Version::HTTP_2 { H2_PIECE_BYTES } else { ANSWER_PIECE_BYTES };
     let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0);
+    if bytes == 0 && response.extensions().get::<FileBody>().is_some() {
+        exchange.mark_as_file();
+    }
     let mut response = response;
     let mut room = None;
     let mut of_share = None;

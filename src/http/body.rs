@@ -100,7 +100,8 @@ pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
     Ok(all)
 }
 
-fn announced(headers: &HeaderMap) -> Option<u64> {
+#[must_use]
+pub fn announced(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()).and_then(|length| length.parse().ok())
 }
 

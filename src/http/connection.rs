@@ -13,6 +13,8 @@ use ringfort_base::time;
 
 /// How long a client may read nothing of a ready response before its connection is cut.
 const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a file. At the minimum rate the socket's buffers take minutes to drain.
+const FILE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The minimum read rate once a client has kept a response waiting for [`ANSWER_STALL_TIMEOUT`] in total.
 const ANSWER_BYTES_PER_S_MIN: u64 = 1024;
 
@@ -60,13 +62,15 @@ struct Reader {
     taken: u64,
     /// Bytes handed to it.
     handed: u64,
+    reads_file: bool,
 }
 
 impl Reader {
     /// How long its current wait may last.
     fn patience(&self) -> Duration {
         let earned = Duration::from_secs(self.taken / ANSWER_BYTES_PER_S_MIN);
-        ANSWER_STALL_TIMEOUT.min((ANSWER_STALL_TIMEOUT + earned).saturating_sub(self.waited))
+        let longest = if self.reads_file { FILE_STALL_TIMEOUT } else { ANSWER_STALL_TIMEOUT };
+        longest.min((longest + earned).saturating_sub(self.waited))
     }
 }
 
@@ -125,11 +129,13 @@ impl OpenConnection {
         self.state().exchanges.iter().any(|(_, reader)| reader.owes_since.is_some())
     }
 
-    /// Since when a response has been waiting for the client, if that is at least [`ANSWER_PATIENCE`].
+    /// Since when a response has been waiting for the client, if that is at least [`ANSWER_PATIENCE`]. Files do
+    /// not count: they have their own limit, and cutting one frees no memory for responses.
     #[must_use]
     pub fn stalls_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
-        let oldest = state.exchanges.iter().filter_map(|(_, reader)| reader.owes_since).min();
+        let oldest =
+            state.exchanges.iter().filter_map(|(_, reader)| reader.owes_since.filter(|_| !reader.reads_file)).min();
         oldest.filter(|since| now.saturating_duration_since(*since) >= ANSWER_PATIENCE)
     }
 
@@ -169,7 +175,9 @@ impl OpenConnection {
             let now = time::mono();
             let wait = match self.overstays_at() {
                 Some((at, how)) if at <= now => return how,
-                Some((at, _)) => at.saturating_duration_since(now),
+                Some((at, Overstayed::Resting)) => at.saturating_duration_since(now),
+                // A response with less patience may follow a file.
+                Some((at, Overstayed::Cut)) => at.saturating_duration_since(now).min(ANSWER_STALL_TIMEOUT),
                 // No timeout that starts now can expire sooner.
                 None => ANSWER_STALL_TIMEOUT,
             };
@@ -188,6 +196,12 @@ pub struct Exchange {
 }
 
 impl Exchange {
+    pub fn mark_as_file(&self) {
+        if let Some(reader) = self.connection.state().reader(self.number) {
+            reader.reads_file = true;
+        }
+    }
+
     /// Notes that this many bytes are ready for the client.
     pub fn hand_out(&self, bytes: u64) {
         let now = time::mono();

@@ -16,6 +16,7 @@ pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderVal
     let path = request.uri().path();
     let is_data = [
         "/v1/kv/",
+        "/v1/files/",
         "/v1/changes/",
         "/v1/cache/",
         "/v1/presence/",

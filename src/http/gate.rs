@@ -64,7 +64,11 @@ impl Drop for PanicCounter<'_> {
     }
 }
 
-pub async fn enter(State(gate): State<Gate>, request: Request, next: Next) -> Response {
+pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+    // The handlers of `GET` answer `HEAD` too, for which no range is defined.
+    if request.method() == axum::http::Method::HEAD {
+        request.headers_mut().remove(header::RANGE);
+    }
     let started = time::mono();
     if let Err(problem) = host::check(&gate.node, &request) {
         return misdirected(problem);

@@ -29,6 +29,7 @@ pub mod peer;
 pub mod problem;
 pub mod query;
 mod quick;
+pub mod range;
 pub mod reach;
 pub mod refusals;
 pub mod rescue;

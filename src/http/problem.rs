@@ -179,7 +179,12 @@ impl From<NodeError> for Problem {
             NodeError::Field { fault, .. } => refused(Refusal::Field { edit: None, fault }, detail),
             NodeError::IndexBuilding(_) => new(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1),
             NodeError::Corrupt { .. } => new(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed"),
-            NodeError::TooLarge { .. } => new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed"),
+            NodeError::WrongDigest { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").outcome("failed"),
+            NodeError::UploadBroken(_) => new(StatusCode::BAD_REQUEST, "body_broken").outcome("failed"),
+            NodeError::FileChanged => new(StatusCode::SERVICE_UNAVAILABLE, "file_changed").retry_after(1),
+            NodeError::TooLarge { .. } | NodeError::FileTooLarge => {
+                new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed")
+            }
             NodeError::Stopping => new(StatusCode::SERVICE_UNAVAILABLE, "stopping").outcome("failed").retry_after(1),
             // Not 401: a device must try another node, not discard its token.
             NodeError::NotAMember => new(StatusCode::SERVICE_UNAVAILABLE, "not_a_member").outcome("failed"),

@@ -30,6 +30,8 @@ pub struct Route<S: 'static = Node> {
     pub operation: Operation,
     /// Whether it counts against the volume that a device may write.
     pub stores: bool,
+    /// The body is a file. The handler limits and meters it, and the request takes no slot.
+    pub takes_file: bool,
     /// For people and the OpenAPI document.
     pub summary: &'static str,
     pub handler: fn() -> MethodRouter<S>,
@@ -55,13 +57,18 @@ impl<S> Route<S> {
         let touches = Touches::Everything;
         let operation = Operation::Other;
         let stores = matches!(need, Need::WriteValues);
-        Self { method, path, need, touches, operation, stores, summary, handler, direct: None }
+        Self { method, path, need, touches, operation, stores, takes_file: false, summary, handler, direct: None }
     }
 
     /// Marks a write that leaves nothing on disk for long.
     #[must_use]
     pub const fn storing_nothing(self) -> Self {
         Self { stores: false, ..self }
+    }
+
+    #[must_use]
+    pub const fn taking_a_file(self) -> Self {
+        Self { takes_file: true, ..self }
     }
 
     /// Gives the route its own counter in the metrics.

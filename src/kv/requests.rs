@@ -360,10 +360,12 @@ impl Keys {
                 }
                 options
             }
-            Kind::Siblings | Kind::Strong | Kind::Register if state.is_empty() => {
+            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File if state.is_empty() => {
                 WriteOptions { if_absent: true, ..options }
             }
-            Kind::Siblings | Kind::Strong | Kind::Register => WriteOptions { if_match: Some(vec![state]), ..options },
+            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File => {
+                WriteOptions { if_match: Some(vec![state]), ..options }
+            }
         };
         self.put(bucket, key, action, options).await
     }
@@ -405,10 +407,10 @@ impl Keys {
         self.get_from(&view, bucket, key, options).await
     }
 
-    /// [`Self::get`] without the strong fields of a record, which a watch does not see.
+    /// [`Self::get`] without the strong fields of a record, which a watch does not see. Of a file it reads the row.
     pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with(bucket).await?;
-        self.get_from(&view, view.named(bucket)?, key, ReadOptions::default()).await
+        self.get_from(&view, view.of_any_kind(bucket)?, key, ReadOptions::default()).await
     }
 
     pub(super) async fn get_from(

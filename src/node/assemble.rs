@@ -45,6 +45,7 @@ use ringfort_features::backup::Backups;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::export::Exports;
+use ringfort_features::files::Files;
 use ringfort_features::fleets::Fleets;
 use ringfort_features::import::Imports;
 use ringfort_features::indexes::Indexes;
@@ -132,7 +133,9 @@ pub(crate) fn assemble(
     let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
     let watches = Arc::new(Watches::new(runtime, keys.clone()));
     let sinks = Arc::new(SinkService::new(runtime, keys.clone()));
-    let backups = Arc::new(Backups::new(runtime, keys.clone(), tasks.clone(), documents.clone(), sinks.clone()));
+    let files = Arc::new(Files::new(runtime, keys.clone()));
+    let backups =
+        Arc::new(Backups::new(runtime, keys.clone(), tasks.clone(), documents.clone(), sinks.clone(), files.clone()));
     let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
     let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone()));
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
@@ -167,6 +170,7 @@ pub(crate) fn assemble(
         cache.clone(),
         presence.clone(),
         registers.clone(),
+        files.clone(),
         fleets.clone(),
         indexes.clone(),
         keys.strong().clone(),
@@ -287,6 +291,7 @@ pub(crate) fn assemble(
         site,
         indexes,
         registers,
+        files,
         cache,
         durability,
         handoff,

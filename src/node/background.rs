@@ -16,6 +16,7 @@ use ringfort_diagnostics::series::Sampler;
 use ringfort_diagnostics::snmp::SnmpAgent;
 use ringfort_features::backup::Backups;
 use ringfort_features::documents::DocumentService;
+use ringfort_features::files::Files;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::presence::Presence;
 use ringfort_features::sinks::SinkService;
@@ -48,6 +49,7 @@ pub fn keep_all(node: &Node) {
     kept("tasks", &node.tasks, TaskService::run);
     kept("documents", &node.documents, DocumentService::run);
     kept("indexes", &node.indexes, Indexes::run);
+    kept("files", &node.files, Files::run);
     kept("presence", &node.presence, Presence::run);
     kept("sinks", &node.sinks, SinkService::run);
     kept("site", &node.site, SiteService::run);

@@ -45,6 +45,7 @@ use ringfort_features::backup::Backups;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::export::Exports;
+use ringfort_features::files::Files;
 use ringfort_features::fleets::Fleets;
 use ringfort_features::import::Imports;
 use ringfort_features::indexes::Indexes;
@@ -118,6 +119,7 @@ pub struct Parts {
     pub site: Arc<SiteService>,
     pub indexes: Arc<Indexes>,
     pub registers: Arc<Registers>,
+    pub files: Arc<Files>,
     pub cache: Arc<Cache>,
 
     pub durability: Arc<Durability>,

@@ -40,6 +40,7 @@ pub mod bytes;
 pub mod difference;
 mod documents;
 pub mod election;
+mod files;
 pub mod fleets;
 mod floors;
 pub mod format;

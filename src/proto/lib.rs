@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod control;
 pub mod diagnostics;
 pub mod documents;
+pub mod files;
 pub mod kv;
 pub mod log;
 pub mod message;

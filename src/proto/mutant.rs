@@ -83,6 +83,12 @@ pub enum Mutant {
     LinkIgnoresDeletes,
     /// A site purges a deleted record while the other may still add to its counter.
     PurgeARemovedCounter,
+    /// The sweeper of files reads a row before it lists the chunks.
+    SweepReadsTheRowFirst,
+    /// An upload becomes current although its row has dropped it.
+    CommitADroppedUpload,
+    /// An uploader deletes its chunks although its commit may have taken effect.
+    DeleteAfterAnUnknownCommit,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -50,6 +50,14 @@ const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
 /// Bytes of all other request bodies held in memory at once.
 const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
+/// Concurrent uploads of files. Each holds about 256 KiB.
+const UPLOADS_MAX: usize = 256;
+
+/// Concurrent downloads of files. Each takes about as much memory as eight idle connections.
+fn downloads_max(connections: usize) -> usize {
+    (connections / 8).max((connections / 2).clamp(1, 1024))
+}
+
 pub type Permit = OwnedSemaphorePermit;
 
 /// The permits of a running request.
@@ -58,7 +66,7 @@ pub struct Slot {
     _of_share: Option<Permit>,
 }
 
-/// The permits of a long poll or a stream.
+/// The permits of a long poll, a stream or the transfer of a file.
 pub struct WaitPlace {
     _of_all: Permit,
     _of_share: Option<Part>,
@@ -79,6 +87,8 @@ pub struct Permits {
     owner_streams: Arc<Semaphore>,
     log_searches: Arc<Semaphore>,
     long_polls: Arc<Semaphore>,
+    downloads: Arc<Semaphore>,
+    uploads: Arc<Semaphore>,
 }
 
 impl Permits {
@@ -101,6 +111,8 @@ impl Permits {
             owner_streams: free(OWNER_STREAMS_MAX),
             log_searches: free(LOG_SEARCHES_MAX),
             long_polls: free(waits),
+            downloads: free(downloads_max(connections.all)),
+            uploads: free(UPLOADS_MAX),
             connections,
         }
     }
@@ -113,6 +125,11 @@ impl Permits {
         let turn = timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned());
         turn.await.ok().and_then(Result::ok).filter(|_| pauses() == before).ok_or(NodeError::Busy)
     }
+}
+
+fn take_place(places: &Arc<Semaphore>, caller: &Caller, pool: Pool) -> Result<WaitPlace, NodeError> {
+    let of_share = caller.share.as_ref().map(|share| share.take(pool, 1)).transpose()?;
+    Ok(WaitPlace { _of_all: take(places, 1)?, _of_share: of_share })
 }
 
 fn take(places: &Arc<Semaphore>, many: usize) -> Result<Permit, NodeError> {
@@ -128,8 +145,23 @@ impl Permits {
 
     /// A permit for a long poll or a change stream. It also counts against the caller's share.
     pub fn enter_long_poll(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
-        let of_share = caller.share.as_ref().map(|share| share.take(Pool::Waits, 1)).transpose()?;
-        Ok(WaitPlace { _of_all: take(&self.long_polls, 1)?, _of_share: of_share })
+        take_place(&self.long_polls, caller, Pool::Waits)
+    }
+
+    pub fn enter_download(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
+        take_place(&self.downloads, caller, Pool::Downloads)
+    }
+
+    pub fn enter_upload(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
+        take_place(&self.uploads, caller, Pool::Uploads)
+    }
+
+    pub fn downloads_now(&self) -> usize {
+        downloads_max(self.connections.all) - self.downloads.available_permits()
+    }
+
+    pub fn uploads_now(&self) -> usize {
+        UPLOADS_MAX - self.uploads.available_permits()
     }
 
     pub fn enter_log_search(&self) -> Result<Permit, NodeError> {

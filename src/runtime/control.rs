@@ -87,12 +87,12 @@ impl Control {
     /// tries to catch up with the leader before it reports the bucket as missing.
     pub async fn view_with(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
         let view = self.view();
-        if view.named(bucket).is_ok() {
+        if view.of_any_kind(bucket).is_ok() {
             return Ok(view);
         }
         self.catch_up_if_possible().await;
         let view = self.view();
-        view.named(bucket)?;
+        view.of_any_kind(bucket)?;
         Ok(view)
     }
 

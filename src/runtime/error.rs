@@ -146,6 +146,15 @@ pub enum NodeError {
     /// The second site refused the request, or was unreachable.
     #[error("{0}")]
     OtherSite(String),
+    #[error("a file has at most 1 GiB; nothing was changed")]
+    FileTooLarge,
+    #[error("the upload has the SHA-256 {found}, not the one that it named; nothing was changed")]
+    WrongDigest { found: String },
+    #[error("the upload is incomplete: {0}; nothing was changed")]
+    UploadBroken(String),
+    /// The chunks of a version were deleted while it was read.
+    #[error("the file was replaced or deleted during its download; try again")]
+    FileChanged,
     /// An import or export cannot be done as asked.
     #[error("{0}")]
     Unsuitable(String),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::check::Promise;
 use crate::faults::Fault;
+use crate::world::files::FileCounts;
 use crate::world::{Plan, Report, run};
 use ringfort_proto::mutant::Mutant;
 
@@ -39,6 +40,8 @@ pub struct Campaign {
     pub outlived_a_removal: u64,
     /// Payments that the bound of a strong field refused.
     pub refused_payments: u64,
+    pub files: FileCounts,
+    has_files: bool,
     is_strong: bool,
     has_maps: bool,
 }
@@ -70,7 +73,8 @@ impl Campaign {
 
     /// Runs of one plan, from its seed on.
     pub fn like(plan: &Plan, count: u64) -> Self {
-        let mut campaign = Self { is_strong: plan.strong, has_maps: plan.maps, ..Self::default() };
+        let mut campaign =
+            Self { is_strong: plan.strong, has_maps: plan.maps, has_files: plan.files, ..Self::default() };
         let from = plan.seed;
         let began = processor_time();
         let seeds = from..from + count + count * REJECTED_PERCENT_MAX / 100 + 5;
@@ -84,6 +88,7 @@ impl Campaign {
             campaign.repaired += report.repaired;
             campaign.announced += report.announced;
             campaign.cached += report.cached;
+            campaign.files.add(report.files);
             campaign.delivered += report.delivered;
             campaign.outlived_a_removal += report.outlived_a_removal;
             campaign.refused_payments += report.refused_payments;
@@ -138,9 +143,14 @@ impl Campaign {
                 self.outlived_a_removal, self.refused_payments
             );
         }
+        if self.has_files {
+            text += &format!("; {:?}", self.files);
+        }
         if let Some((seed, report)) = &self.violation {
             let watched = if self.is_strong {
                 " --strong"
+            } else if self.has_files {
+                " --files"
             } else if self.has_maps {
                 " --maps"
             } else if self.announced > 0 {
@@ -201,6 +211,7 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .chain(STRONG_MUTANTS)
         .chain(MAP_MUTANTS)
         .chain(SITE_MUTANTS)
+        .chain(FILE_MUTANTS)
         .find(|mutant| format!("{mutant:?}") == name)
 }
 
@@ -214,7 +225,7 @@ pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
     [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance, Linearizable]
         .into_iter()
-        .chain([Merged, Bounded])
+        .chain([Merged, Bounded, Whole])
         .find(|promise| format!("{promise:?}") == name)
 }
 
@@ -265,3 +276,7 @@ pub const MAP_MUTANTS: [Mutant; 4] =
 /// Those that only a world with two sites can catch.
 pub const SITE_MUTANTS: [Mutant; 3] =
     [Mutant::OneActorForAllBuckets, Mutant::LinkIgnoresDeletes, Mutant::PurgeARemovedCounter];
+
+/// Those that only a world with files can catch.
+pub const FILE_MUTANTS: [Mutant; 3] =
+    [Mutant::SweepReadsTheRowFirst, Mutant::CommitADroppedUpload, Mutant::DeleteAfterAnUnknownCommit];

@@ -54,6 +54,8 @@ pub enum Promise {
     Merged,
     /// A strong field is within its bound, and is the sum of its payments.
     Bounded,
+    /// No current file loses a chunk.
+    Whole,
 }
 
 /// A promise that was broken, and how, in words.

@@ -1,7 +1,7 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --duels | --sites] [--trace]`:
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --duels | --sites] [--trace]`:
 //! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
 //! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`;
-//! `--maps` has records and a strong field; `--sites` runs `sites.rs`.
+//! `--maps` has records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`.
 
 use std::process::ExitCode;
 
@@ -20,6 +20,7 @@ fn main() -> ExitCode {
     let mut sinks = false;
     let mut strong = false;
     let mut maps = false;
+    let mut files = false;
     let mut duels = false;
     let mut sites = false;
     let mut arguments = std::env::args().skip(1);
@@ -30,6 +31,7 @@ fn main() -> ExitCode {
             ("--sinks", &mut sinks),
             ("--strong", &mut strong),
             ("--maps", &mut maps),
+            ("--files", &mut files),
             ("--duels", &mut duels),
             ("--sites", &mut sites),
             ("--calm", &mut calm),
@@ -51,7 +53,7 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --duels, --sites, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --duels, --sites, --trace"
             );
             return ExitCode::from(64);
         }
@@ -75,13 +77,16 @@ fn main() -> ExitCode {
     }
     let faults = (calm || !faults.is_empty()).then_some(faults);
     if let Some(seed) = seed {
-        let report = ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks, strong, maps });
+        let report =
+            ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files });
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
-    let campaign =
-        Campaign::like(&Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps }, count);
+    let campaign = Campaign::like(
+        &Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files },
+        count,
+    );
     println!("{}", campaign.in_words());
     verdict(campaign.violation.is_none())
 }

@@ -5,7 +5,7 @@ use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
 };
-use ringfort_sim::{MAP_MUTANTS, SITE_MUTANTS, Stall, sites};
+use ringfort_sim::{FILE_MUTANTS, MAP_MUTANTS, SITE_MUTANTS, Stall, sites};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
@@ -107,6 +107,9 @@ fn every_mutant_is_caught() {
         | Mutant::OneActorForAllBuckets
         | Mutant::LinkIgnoresDeletes
         | Mutant::PurgeARemovedCounter
+        | Mutant::SweepReadsTheRowFirst
+        | Mutant::CommitADroppedUpload
+        | Mutant::DeleteAfterAnUnknownCommit
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| RARE.iter().all(|(rare, _)| rare != mutant)) {
@@ -310,5 +313,22 @@ fn every_mutant_of_sites_is_caught() {
     for mutant in SITE_MUTANTS {
         let is_caught = |seed| sites::run(seed, Some(mutant), &mut sites::Counts::default()).is_err();
         assert!((0..MUTANT_SEEDS).any(is_caught), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn no_current_file_loses_a_chunk_and_all_other_chunks_go() {
+    let campaign = Campaign::like(&Plan { files: true, ..Plan::default() }, 40);
+    assert!(campaign.violation.is_none() && campaign.accepted == 40, "{}", campaign.in_words());
+    let counts = campaign.files;
+    let all = [counts.commits, counts.unknown_commits, counts.refused_commits, counts.chunks_read, counts.orphans];
+    assert!(all.iter().all(|count| *count >= 10), "{counts:?}");
+}
+
+#[test]
+fn every_mutant_of_files_is_caught() {
+    for mutant in FILE_MUTANTS {
+        let plan = Plan { files: true, mutant: Some(mutant), looks_for: Some(Promise::Whole), ..Plan::default() };
+        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
     }
 }

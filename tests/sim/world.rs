@@ -16,7 +16,7 @@ use crate::queue::Us;
 use crate::rng::Rng;
 use crate::words;
 use ringfort_base::id::OpId;
-use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::cluster::ring::numbers::Numbers;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
@@ -66,6 +66,8 @@ pub struct Plan {
     pub strong: bool,
     /// Whether two buckets are maps, and the third holds a strong field.
     pub maps: bool,
+    /// Whether the buckets hold the rows and chunks of files. Such a world also loses disks.
+    pub files: bool,
 }
 
 /// How a run ended.
@@ -107,6 +109,7 @@ pub struct Report {
     pub outlived_a_removal: u64,
     /// Payments that the bound of a strong field refused.
     pub refused_payments: u64,
+    pub files: files::FileCounts,
     /// The last lines, where the run was traced.
     pub trace: Vec<String>,
 }
@@ -131,6 +134,8 @@ pub struct World {
     has_sinks: bool,
     is_strong: bool,
     has_maps: bool,
+    has_files: bool,
+    files: files::Files,
     /// Takes the place of all drawn faults.
     stall: Option<stalls::Stall>,
     balances: balances::Balances,
@@ -143,6 +148,8 @@ pub struct World {
 mod balances;
 mod caches;
 mod devices;
+pub mod files;
+mod nemesis;
 mod rest;
 mod sinks;
 pub mod stalls;
@@ -184,6 +191,7 @@ fn run_world(mut world: World, plan: &Plan) -> Report {
         cached: world.io.cached,
         outlived_a_removal: world.io.reference.records.outlived_a_removal,
         refused_payments: world.balances.refused,
+        files: world.files.counts,
         delivered: world.io.changes.receivers.values().map(|receiver| receiver.table.len() as u64).sum(),
         trace: world.io.take_trace(),
     }
@@ -204,7 +212,7 @@ fn map_buckets() -> Vec<Bucket> {
 impl World {
     fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed);
-        let draw = if plan.strong {
+        let draw = if plan.strong || plan.files {
             Faults::draw_for_strong_keys
         } else if plan.sinks {
             Faults::draw_for_sinks
@@ -216,7 +224,12 @@ impl World {
         let hosts = if moves { 6 } else { *rng.pick(&[3, 3, 5]) };
         let mut buckets = if plan.maps { map_buckets() } else { buckets() };
         buckets.iter_mut().filter(|_| plan.strong).for_each(|bucket| bucket.kind = Kind::Strong);
-        let (partition_of, bucket_of) = keys(buckets.len());
+        let mut counts = vec![KEYS; buckets.len()];
+        if plan.files {
+            buckets = [Kind::File, Kind::Lww].map(|kind| Bucket { kind, ..buckets[0] }).into();
+            counts = vec![KEYS, files::CHUNK_KEYS];
+        }
+        let (partition_of, bucket_of) = keys(&counts);
         let kinds: Vec<_> = bucket_of.iter().map(|bucket| buckets[*bucket].kind).collect();
         let first_machines = if moves { 3 } else { hosts };
         let logs: Vec<_> =
@@ -229,7 +242,7 @@ impl World {
         let (clients, pause) =
             if faults.enabled().is_empty() { CROWD } else { (CLIENTS, if plan.maps { PAUSE / 3 } else { PAUSE }) };
         let clients = (0..clients).map(|_| Client::new(bucket_of.len(), pause)).collect();
-        let last_reads = vec![false; bucket_of.len()];
+        let last_reads = vec![plan.files; bucket_of.len()];
         let tombstones = rng.chance(500_000) && !plan.sinks;
         let memory = if tombstones { MEMORY_MS * 1000 } else { Us::MAX };
         let reference = Reference::new(&kinds, memory);
@@ -254,6 +267,8 @@ impl World {
             has_sinks: plan.sinks,
             is_strong: plan.strong,
             has_maps: plan.maps,
+            has_files: plan.files,
+            files: files::Files::default(),
             stall: None,
             balances: balances::Balances::default(),
             wishes: BTreeMap::new(),
@@ -267,7 +282,7 @@ impl World {
     }
 
     fn begin(&mut self) {
-        if self.is_strong || self.has_maps {
+        if self.is_strong || self.has_maps || self.has_files {
             self.begin_strong();
         }
         for node in &mut self.nodes {
@@ -429,6 +444,9 @@ impl World {
                 let checked = self.check_histories();
                 self.io.check(checked);
             }
+            if self.has_files {
+                self.io.check(self.check_files());
+            }
             let checked = self.is_at_rest();
             self.io.check(checked);
             return;
@@ -439,160 +457,14 @@ impl World {
             format!("long after all is well, nobody can read the keys {silent:?}"),
         )));
     }
-
-    fn nemesis(&mut self) {
-        if let Some(stall) = self.stall {
-            return self.move_during(stall);
-        }
-        if self.calm || self.io.faults.enabled().is_empty() {
-            return;
-        }
-        let again = self.io.rng.within(200_000, 2_000_000);
-        self.io.queue.after(again, Event::Nemesis);
-        let fault = self.next_fault();
-        let host = self.io.rng.below(self.nodes.len() as u64) as usize;
-        let other = self.io.rng.below(self.nodes.len() as u64) as usize;
-        self.io.trace(|| format!("nemesis: {fault:?} at n{}", node_of(host)));
-        match fault {
-            Fault::Loss | Fault::Twice | Fault::Late => {}
-            Fault::SlowDisk => self.slow_disks(100_000),
-            Fault::OneWay => {
-                // Never from itself.
-                let other = if other == host { (host + 1) % self.nodes.len() } else { other };
-                self.io.net.cut(host, other, fault);
-                self.mend_later();
-            }
-            Fault::Split => self.split(host),
-            Fault::Crash => self.nodes[host].crash_in = Some(self.io.rng.below(40) as u32),
-            Fault::PowerCut => self.power_cut(),
-            Fault::Pause => self.pause(host),
-            Fault::Clock => {
-                self.nodes[host].clock_ms = self.io.rng.below(7_200_000) as i64 - 3_600_000;
-                if self.is_strong || self.has_maps {
-                    self.io.faults.hit(Fault::Clock);
-                }
-            }
-            Fault::Layout => self.other_machines(),
-            Fault::Numbers => self.other_numbers(),
-            Fault::OldView => self.old_view(host),
-            Fault::Vanish => self.vanish(host),
-            Fault::LostDisk => self.lose_disk(host),
-            Fault::Receiver => self.receiver_fails(),
-        }
-    }
-
-    /// Any of this run's, and every second time one that has not hit yet.
-    fn next_fault(&mut self) -> Fault {
-        let missed = self.io.faults.missed(self.io.net.counts);
-        let from =
-            if missed.is_empty() || self.io.rng.chance(500_000) { self.io.faults.enabled() } else { missed.as_slice() };
-        *self.io.rng.pick(from)
-    }
-
-    fn mend_later(&mut self) {
-        let later = self.io.rng.within(300_000, 4_000_000);
-        self.io.queue.after(later, Event::Mend);
-    }
-
-    /// A group is cut off; one node may still reach both sides.
-    fn split(&mut self, host: Host) {
-        let bridge = self.io.rng.chance(500_000).then(|| (host + 1) % self.nodes.len());
-        let side: Vec<bool> = (0..self.nodes.len()).map(|_| self.io.rng.chance(500_000)).collect();
-        for from in 0..self.nodes.len() {
-            for to in 0..self.nodes.len() {
-                if side[from] != side[to] && Some(from) != bridge && Some(to) != bridge {
-                    self.io.net.cut(from, to, Fault::Split);
-                }
-            }
-        }
-        self.mend_later();
-    }
-
-    fn slow_disks(&mut self, at_least: Us) {
-        let until = self.io.queue.now() + self.io.rng.within(at_least, 1_800_000);
-        for node in &mut self.nodes {
-            if self.io.rng.chance(500_000) {
-                node.stuck_until = until;
-            }
-        }
-    }
-
-    fn old_view(&mut self, host: Host) {
-        self.io.old_view_until[host] = self.io.queue.now() + self.io.rng.within(500_000, 8_000_000);
-    }
-
-    fn power_cut(&mut self) {
-        for host in 0..self.nodes.len() {
-            if self.io.lives[host].1 {
-                self.nodes[host].crash(&mut self.io);
-                let back = self.io.rng.within(50_000, 1_500_000);
-                self.io.queue.after(back, Event::Restart(host));
-            }
-        }
-        self.io.faults.hit(Fault::PowerCut);
-    }
-
-    fn pause(&mut self, host: Host) {
-        if self.nodes[host].paused.is_none() && self.io.lives[host].1 {
-            self.nodes[host].paused = Some(self.io.queue.now());
-            self.io.faults.hit(Fault::Pause);
-            let until = self.io.rng.within(50_000, 6_000_000);
-            self.io.queue.after(until, Event::Resume(host));
-        }
-    }
-
-    fn other_machines(&mut self) {
-        if self.is_anything_gone() {
-            return;
-        }
-        let mut machines: Vec<NodeId> = (0..self.nodes.len()).map(node_of).collect();
-        // Often only a few are left, so that a partition's old and new owners have nobody in common.
-        let left = *self.io.rng.pick(&[1, 3, 3, 3, 4, 5, 6]);
-        while machines.len() > left {
-            let gone = self.io.rng.below(machines.len() as u64) as usize;
-            machines.remove(gone);
-        }
-        // A plan finds some busy, and some behind.
-        if self.io.faults.has(Fault::SlowDisk) && self.io.rng.chance(700_000) {
-            self.slow_disks(1_000_000);
-        }
-        if self.io.faults.has(Fault::OldView) && self.io.rng.chance(700_000) {
-            let host = self.io.rng.below(self.nodes.len() as u64) as usize;
-            self.old_view(host);
-        }
-        let before = self.io.log.len();
-        self.change(&Change::Machines(machines));
-        if self.io.log.len() > before {
-            self.io.faults.hit(Fault::Layout);
-        }
-    }
-
-    fn other_numbers(&mut self) {
-        if self.is_anything_gone() || self.nodes.iter().any(|node| node.refills) {
-            return;
-        }
-        let bucket = self.io.rng.below(self.io.log.last().buckets.len() as u64) as usize;
-        let choices = [(1, 1, 1), (3, 2, 2), (3, 3, 1), (5, 3, 3), (5, 4, 2), (2, 2, 1), (4, 3, 2)];
-        let (n, r, w) = *self.io.rng.pick(&choices);
-        let (r, w) = if self.io.log.last().buckets[bucket].kind.is_strong() { (n / 2 + 1, n / 2 + 1) } else { (r, w) };
-        if self.io.log.last().buckets[bucket].kind == Kind::Lww && 2 * w <= n {
-            // Two writes may have no owner in common: then the clocks alone decide, and nothing is promised.
-            return;
-        }
-        let before = self.io.log.len();
-        self.change(&Change::Numbers(bucket, Numbers { n, r, w }));
-        if self.io.log.len() > before {
-            self.io.faults.hit(Fault::Numbers);
-        }
-    }
 }
 
-/// Keys of every bucket, with their partitions.
-fn keys(buckets: usize) -> (Vec<PartitionId>, Vec<usize>) {
+/// So many keys of each bucket, with their partitions. A bucket uses few partitions, so that their keys meet.
+fn keys(counts: &[usize]) -> (Vec<PartitionId>, Vec<usize>) {
     let mut partition_of = Vec::new();
     let mut bucket_of = Vec::new();
-    for bucket in 0..buckets {
-        for number in 0..KEYS {
+    for (bucket, count) in counts.iter().enumerate() {
+        for number in (0..KEYS).cycle().take(*count) {
             let key = Key::new(vec![number as u8]).unwrap_or_else(|_| unreachable!("one byte"));
             partition_of.push(IndexKey::new(BucketId(bucket as u32), &key).partition());
             bucket_of.push(bucket);

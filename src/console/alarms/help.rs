@@ -33,9 +33,12 @@ pub fn link(code: Code) -> &'static str {
         Code::TaskFailing | Code::MailFailing | Code::SnmpFailing => {
             "/manual/operation/refusals-and-failing-jobs#jobs-that-fail"
         }
-        Code::BackupFailed | Code::RestoreUnfinished | Code::SourceFailed | Code::SavesFenced | Code::IndexFailing => {
-            "/manual/operation/alarms#backups-and-data"
-        }
+        Code::BackupFailed
+        | Code::RestoreUnfinished
+        | Code::SourceFailed
+        | Code::SavesFenced
+        | Code::IndexFailing
+        | Code::FileBucketFailing => "/manual/operation/alarms#backups-and-data",
         Code::SinkBehind | Code::SinkParked | Code::LogFull | Code::SiteFailing | Code::SiteClockSkew => {
             "/manual/operation/alarms#sinks-and-the-second-site"
         }

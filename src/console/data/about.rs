@@ -55,6 +55,7 @@ struct About {
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
     takes_imports: bool,
+    holds_files: bool,
     fields: Fields,
     /// Its quorums are majorities, and its values never expire.
     is_strong: bool,
@@ -95,7 +96,8 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         strong_fields: node.control.state().schema(view.id).strong.iter().cloned().collect(),
         said,
         import_lines: snippets::import(origin, bucket),
-        takes_imports: definition.kind != Kind::Register,
+        takes_imports: !matches!(definition.kind, Kind::Register | Kind::File),
+        holds_files: definition.kind == Kind::File,
         fields,
         is_strong: definition.kind.is_strong(),
         bucket: bucket.to_owned(),

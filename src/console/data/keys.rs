@@ -105,6 +105,9 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
+    if data::files::is_one(&node, &bucket).await? {
+        return Box::pin(data::files::list(&node, &visit, &uri, bucket)).await;
+    }
     if register::is_one(&node, &bucket).await? {
         return Box::pin(register::ids(&node, &visit, &uri, bucket)).await;
     }

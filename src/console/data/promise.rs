@@ -46,7 +46,8 @@ pub fn of(definition: &Definition) -> Promise {
             Kind::Lww => "If two devices write the same key at the same moment, the later one stays.",
             Kind::Strong => "If two devices write the same key at the same moment, the machines agree which is first. Compare-and-set holds across all machines.",
             Kind::Map => "If two devices write the same record at the same moment, its fields merge: counters add up, sets keep all that was put, and of plain values the later one stays.",
-Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
+            Kind::File => "If two devices upload the same file at the same moment, the upload that ends last stays. A download gets one whole version.",
+            Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
         },
         split: kind.is_strong().then_some(
             "In a network split, only the side with most of a key's copies answers. The other side refuses reads and writes.",
@@ -58,6 +59,7 @@ Kind::Register => "Each id has one holder at a time, and only the holder can sav
         },
         life: match life(ttl_ms) {
             None if kind == Kind::Register => "An id and its last state stay until the register is removed.".to_owned(),
+            None if kind == Kind::File => "A file stays until it is deleted. It cannot have a time to live.".to_owned(),
             None if kind == Kind::Strong => "A value stays until it is deleted. It cannot have a time to live.".to_owned(),
             None => "A value stays until it is deleted.".to_owned(),
             Some(life) => format!("A value is deleted {life} after it was written."),
@@ -90,6 +92,7 @@ pub fn kind_words(kind: Kind) -> &'static str {
         Kind::Lww => "the later one stays",
         Kind::Strong => "the machines agree which is first",
         Kind::Register => "only the holder writes",
+        Kind::File => "the later file stays",
         Kind::Map => "their fields merge",
     }
 }

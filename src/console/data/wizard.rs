@@ -29,7 +29,7 @@ struct Answers {
     loss: String,
     /// May a read be stale? `yes`, `no`.
     stale: String,
-    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong` or `register`.
+    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong`, `register` or `file`.
     writers: String,
     /// The strong fields of a map, with commas.
     strong: String,
@@ -79,6 +79,7 @@ impl Answers {
             "strong" => Kind::Strong,
             "register" => Kind::Register,
             "map" => Kind::Map,
+            "file" => Kind::File,
             _ => Kind::Siblings,
         }
     }
@@ -184,7 +185,7 @@ mod tests {
     fn every_combination_of_answers_is_a_valid_bucket_and_weak_only_where_stale_is_fine() {
         for loss in ["yes", "no", "never"] {
             for stale in ["yes", "no"] {
-                for writers in ["nobody", "others", "strong", "register"] {
+                for writers in ["nobody", "others", "strong", "register", "file"] {
                     let form = Form::parse(&format!("name=a&loss={loss}&stale={stale}&writers={writers}")).unwrap();
                     let definition = Answers::of(&form).definition(None);
                     assert_eq!(definition.check(), Ok(()), "{loss} {stale}");

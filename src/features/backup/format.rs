@@ -9,6 +9,9 @@
 //! order
 //! {"key":"a","value":1}
 //! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
+//! {"file":{"key":"a.img","size":70000,"sha256":"…",…}}              format 3; in place of a value
+//! {"bytes":"…"}                                                     the next 64 KiB of that file, in base64
+//! {"abandoned":{}}                                                  that file was deleted or replaced; ignore it
 //! {"undelivered":{"sink":"erp","bucket":"devices","entry":"…"}}     format 2
 //! {"end":{"lines":4,"sha256":"…"}}                                  covers all earlier lines
 //! ```
@@ -23,6 +26,7 @@ use flate2::write::GzEncoder;
 use ringfort_proto::kv::index;
 use serde::{Deserialize, Serialize};
 
+use super::file_buckets::FileHead;
 use crate::documents::backup::SavedVersion;
 use crate::fleets::manage::SavedFleet;
 use crate::sinks::saved::SavedChange;
@@ -38,7 +42,8 @@ use ringfort_proto::sources;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
-/// The newest format. Format 2 adds what needs format level 1, and format 3 allows gaps in the numbers of a document's versions.
+/// The newest format. Format 2 adds what needs format level 1, and format 3 adds files
+/// and allows gaps in the numbers of a document's versions.
 pub const FORMAT: u32 = of_level(Level::NEWEST);
 
 /// The format that a cluster writes. The oldest release that runs at its level can restore it, as after a rollback.
@@ -142,6 +147,11 @@ pub enum Part {
     Refused {
         register: String,
     },
+    File(FileHead),
+    /// The next bytes of the last file, in base64.
+    Bytes(String),
+    /// The last file is incomplete. Its new version follows, if it has one.
+    Abandoned {},
     /// These follow the last bucket.
     Undelivered(SavedChange),
     End(End),

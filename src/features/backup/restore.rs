@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use super::file_buckets::{Uploader, Verifier};
 use crate::backup::claim::Claim;
 use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
 use crate::backup::{Backups, refused};
@@ -21,6 +22,7 @@ use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
 use ringfort_proto::register::{floor_after_restore, refused_bucket};
@@ -51,7 +53,7 @@ pub struct RestoreReport {
     /// When the backup began.
     pub made: String,
     pub buckets: Vec<String>,
-    /// Values stored durably.
+    /// Values and files stored durably.
     pub stored: u64,
     /// Values skipped because they had expired.
     pub expired: u64,
@@ -90,7 +92,7 @@ struct Contents {
     head: Option<Head>,
     access: Access,
     buckets: Vec<BucketHead>,
-    /// The number of values in the selected buckets.
+    /// The number of lines with values or files in the selected buckets.
     rows: u64,
     has_undelivered: bool,
     fleets: Vec<SavedFleet>,
@@ -151,6 +153,7 @@ impl Contents {
         let mut reader = Reader::open(file).map_err(refused)?;
         let mut contents = Self::default();
         let mut is_wanted = false;
+        let mut verifier = Verifier::default();
         let now_ms = time::wall_ms();
         loop {
             let number = reader.number() + 1;
@@ -158,8 +161,11 @@ impl Contents {
                 1 => refused(format!("this is no backup of ringfort ({wrong})")),
                 _ => refused(wrong),
             })?;
+            if let Some(Line::Part(part)) = &line {
+                verifier.take(part)?;
+            }
             match line {
-                None => return Ok(contents),
+                None => return verifier.end_file().map(|()| contents),
                 Some(Line::Value(text)) => {
                     exported::read(text, now_ms).map_err(|(_, wrong)| refused(format!("line {number}: {wrong}")))?;
                     contents.rows += u64::from(is_wanted);
@@ -177,7 +183,8 @@ impl Contents {
                     }
                     Part::Fleet(fleet) => contents.fleets.push(fleet),
                     Part::Undelivered(_) => contents.has_undelivered = true,
-                    Part::Version(_) | Part::Refused { .. } | Part::End(_) => {}
+                    Part::File(_) | Part::Bytes(_) => contents.rows += u64::from(is_wanted),
+                    Part::Version(_) | Part::Refused { .. } | Part::Abandoned {} | Part::End(_) => {}
                 },
             }
         }
@@ -319,6 +326,9 @@ impl Backups {
             let mut kept = Vec::new();
             let mut last_numbers = BTreeMap::new();
             while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
+                if matches!(*part, Part::Bucket(_)) {
+                    break;
+                }
                 let Part::Version(saved) = *part else { continue };
                 let named = format!("document {}", saved.document);
                 let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
@@ -458,9 +468,13 @@ fn store(
     let mut buckets = buckets.iter();
     let mut current = None::<&Bucket>;
     let mut name = String::new();
+    let mut uploader = Uploader::new(Arc::clone(&backups.files));
     loop {
         let number = reader.number() + 1;
-        let Some(line) = reader.next_line().map_err(refused)? else { return storing.finish() };
+        let Some(line) = reader.next_line().map_err(refused)? else {
+            let report = storing.finish()?;
+            return Ok(ImportReport { stored: report.stored + uploader.finish()?, ..report });
+        };
         match line {
             Line::Value(text) => {
                 let Some(bucket) = current else { continue };
@@ -469,6 +483,13 @@ fn store(
                 storing.restored(number, &name, entry)?;
             }
             Line::Part(part) => {
+                if let Some(bucket) = current.filter(|bucket| bucket.definition.kind == Kind::File) {
+                    claim.check_writable(bucket)?;
+                    uploader.take(&backups.files.bucket_by_id(&name, bucket.id).ok_or(NodeError::Unknown)?, &part)?;
+                    if matches!(*part, Part::File(_) | Part::Bytes(_)) {
+                        storing.count()?;
+                    }
+                }
                 if let (Part::Refused { .. }, Some(register)) = (&*part, current) {
                     let refused = backups.control.state().buckets.get(&refused_bucket(register.id)).cloned();
                     storing.turn_to(refused.ok_or(NodeError::Unknown)?)?;

@@ -215,7 +215,7 @@ impl Storing {
         self.list(RowError { line, column: 1, reason }, row)
     }
 
-    fn count(&mut self) -> Result<(), NodeError> {
+    pub(crate) fn count(&mut self) -> Result<(), NodeError> {
         if let Some(lease) = &mut self.lease {
             lease.check_blocking()?;
         }

@@ -77,6 +77,7 @@ impl Watches {
         after: Option<EventId>,
     ) -> Result<Subscription, NodeError> {
         let id = self.resolve(caller, bucket).await?;
+        self.control.state().check_no_files(bucket)?;
         let mut subscription = Subscription {
             watches: Arc::clone(self),
             bucket: bucket.to_owned(),

@@ -35,6 +35,12 @@ impl Watches {
 }
 
 impl Waiter {
+    /// Whether the watch is over, so that [`Self::changed`] no longer waits.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.read.has_changed().is_err()
+    }
+
     /// Waits until the key's values differ from `known`, which came from a quorum read, and returns the new ones.
     pub async fn changed(&mut self, known: Option<&Value>) -> Result<Option<Value>, NodeError> {
         let state = Keys::state_of(known);

@@ -9,12 +9,17 @@ use futures_util::StreamExt;
 use ringfort_node::Node;
 use ringfort_proto::access::credential::Credential;
 
+/// Marks a response that streams a file. It holds little memory, so its reader may be slow.
+#[derive(Clone, Copy)]
+pub struct FileBody;
+
 /// Checks the credential before each piece. The body then fails instead of ending, so no client takes it for complete.
 /// Event streams check for themselves, because they tell the client why they end.
 #[must_use]
 pub fn guard(node: &Node, credential: Option<Credential>, response: Response) -> Response {
     let is_download = response.body().size_hint().exact().is_none()
         && response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind != "text/event-stream");
+    let is_download = is_download || response.extensions().get::<FileBody>().is_some();
     let Some(credential) = credential.filter(|_| is_download) else { return response };
     let node = node.clone();
     response.map(|body| {

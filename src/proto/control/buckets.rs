@@ -5,6 +5,7 @@ use crate::cluster::ring::numbers::Numbers;
 use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Bucket, Refused, State};
+use crate::files::chunks_bucket;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
 use crate::{cache, presence};
@@ -46,6 +47,9 @@ impl State {
         if definition.kind == Kind::Register {
             self.add_register(id, &definition);
         }
+        if definition.kind == Kind::File {
+            self.add_chunks_bucket(id, &definition);
+        }
         Ok(Applied::Made)
     }
 
@@ -62,11 +66,12 @@ impl State {
         let changed = bucket.redefined(definition, &mut layout)?;
         let strong = self.strong_bucket_for(bucket.id, &changed.definition, &mut layout)?;
         let refused = self.refused_bucket_for(bucket.id, &changed.definition, &mut layout)?;
+        let chunks = self.chunks_bucket_for(bucket.id, &changed.definition, &mut layout)?;
         if changed == *bucket && refused.is_none() {
             return Ok(Applied::Unchanged);
         }
         self.layout = layout;
-        self.buckets.extend(strong.into_iter().chain(refused).chain([(name.clone(), changed)]));
+        self.buckets.extend(strong.into_iter().chain(refused).chain(chunks).chain([(name.clone(), changed)]));
         self.let_log_follow(&name);
         self.settle();
         Ok(Applied::Changed)
@@ -143,6 +148,7 @@ impl State {
         match self.buckets.remove(&name) {
             Some(removed) => {
                 self.buckets.remove(&presence::rows_bucket(removed.id));
+                self.buckets.remove(&chunks_bucket(removed.id));
                 self.remove_register(removed.id);
                 self.remove_schema(removed.id);
                 self.advance_without_removed_buckets();

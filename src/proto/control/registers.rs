@@ -26,10 +26,9 @@ pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
 /// An owner stores a proposal before it knows whether that is chosen, so it cannot log it as a change.
 pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
     if kind.is_strong() {
-        let why = format!(
-            "bucket `{name}` is of kind {}, which no sink or second site can send; watch or export it",
-            kind.name()
-        );
+        let instead = if kind == Kind::File { "copy its files with `ringfort file`" } else { "watch or export it" };
+        let why =
+            format!("bucket `{name}` is of kind {}, which no sink or second site can send; {instead}", kind.name());
         return Err(Reason::Invalid.because(why));
     }
     Ok(())

@@ -191,6 +191,7 @@ impl State {
 
     fn put_index(&mut self, bucket: &str, name: String, index: &index::Definition) -> Result<Applied, Refused> {
         let Bucket { id, definition, .. } = self.user_bucket(bucket)?;
+        self.check_no_files(bucket)?;
         let schema = self.schema(*id);
         let id = *id;
         let invalid = |why: String| Reason::Invalid.because(why);

@@ -62,6 +62,7 @@ impl State {
             return Err(Reason::Full.because(format!("there are {SOURCES_MAX} sources already; remove one first")));
         }
         self.check_no_register(&definition.bucket)?;
+        self.check_no_files(&definition.bucket)?;
         self.check_target(&name, &definition)?;
         let put_task = TaskCommand::Put { name: name.clone(), definition: Box::new(task), fence_floor: 0, at_ms };
         let applied = self.change_tasks(put_task)?;

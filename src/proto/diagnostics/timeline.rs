@@ -441,6 +441,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::SinkParked
         | Code::SavesFenced
         | Code::IndexFailing
+        | Code::FileBucketFailing
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
@@ -525,6 +526,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::SinkParked
         | Code::SavesFenced
         | Code::IndexFailing
+        | Code::FileBucketFailing
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed

@@ -19,12 +19,14 @@ pub enum Kind {
     Register,
     /// JSON objects whose fields merge: see `kv::map`.
     Map,
+    /// Strong keys that name the chunks of large values: see `files`.
+    File,
 }
 
 impl Kind {
     #[must_use]
     pub fn is_strong(self) -> bool {
-        matches!(self, Self::Strong | Self::Register)
+        matches!(self, Self::Strong | Self::Register | Self::File)
     }
 
     #[must_use]
@@ -35,13 +37,13 @@ impl Kind {
             Self::Strong => "strong",
             Self::Register => "register",
             Self::Map => "map",
+            Self::File => "file",
         }
     }
 }
 
 /// Why strong keys have no time to live.
-pub const NO_TTL: &str =
-    "a strong bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
+pub const NO_TTL: &str = "a strong bucket, file bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
 
 /// Decides which data is shed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

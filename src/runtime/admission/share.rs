@@ -57,6 +57,8 @@ pub enum Pool {
     Bodies,
     /// Bytes of large responses that the caller has not read yet.
     Answers,
+    Downloads,
+    Uploads,
 }
 
 impl Pool {
@@ -70,6 +72,8 @@ impl Pool {
         match self {
             Self::Requests => format!("{limit} requests open"),
             Self::Waits => format!("{limit} watches and long polls open"),
+            Self::Downloads => format!("{limit} downloads open"),
+            Self::Uploads => format!("{limit} uploads open"),
             Self::Watches => format!("{limit} buckets watched"),
             Self::SmallBodies | Self::Bodies => format!("{} MiB of bodies on their way", limit / MIB),
             Self::Answers => format!("{} MiB of answers on their way", limit / MIB),
@@ -85,6 +89,8 @@ struct Limits {
     small_bodies: usize,
     bodies: usize,
     answers: usize,
+    downloads: usize,
+    uploads: usize,
 }
 
 impl Limits {
@@ -102,6 +108,9 @@ impl Limits {
             bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
             // The largest batch response fits.
             answers: ANSWER_BYTES_IN_FLIGHT_MAX / 4,
+            // Twice the connections that a download manager opens, because a broken one lingers.
+            downloads: 32,
+            uploads: 8,
         }
     }
 
@@ -116,6 +125,8 @@ impl Limits {
             small_bodies: most(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             bodies: most(BODY_BYTES_IN_FLIGHT_MAX),
             answers: most(ANSWER_BYTES_IN_FLIGHT_MAX),
+            downloads: most(super::downloads_max(connections)),
+            uploads: most(super::UPLOADS_MAX),
         }
     }
 
@@ -127,6 +138,8 @@ impl Limits {
             Pool::SmallBodies => self.small_bodies,
             Pool::Bodies => self.bodies,
             Pool::Answers => self.answers,
+            Pool::Downloads => self.downloads,
+            Pool::Uploads => self.uploads,
         }
     }
 }
@@ -210,6 +223,8 @@ struct Held {
     small_bodies: AtomicUsize,
     bodies: AtomicUsize,
     answers: AtomicUsize,
+    downloads: AtomicUsize,
+    uploads: AtomicUsize,
 }
 
 /// The owner's rate state, with the limits that applied to its latest request.
@@ -242,6 +257,8 @@ impl Share {
             Pool::SmallBodies => &self.held.small_bodies,
             Pool::Bodies => &self.held.bodies,
             Pool::Answers => &self.held.answers,
+            Pool::Downloads => &self.held.downloads,
+            Pool::Uploads => &self.held.uploads,
         }
     }
 

@@ -162,8 +162,15 @@ impl View {
         self.state.layout.assignment(partition)
     }
 
-    /// A bucket whose keys may be read and written. Fails if it does not exist or is being restored.
-    pub fn named(&self, bucket: &str) -> Result<&Bucket, NodeError> {
+    /// A bucket whose values may be read and written. Fails like [`Self::of_any_kind`], and for a file bucket.
+    pub fn named(&self, name: &str) -> Result<&Bucket, NodeError> {
+        let bucket = self.of_any_kind(name)?;
+        bucket.check_holds_values(name)?;
+        Ok(bucket)
+    }
+
+    /// Fails if the bucket does not exist or is being restored.
+    pub fn of_any_kind(&self, bucket: &str) -> Result<&Bucket, NodeError> {
         self.check_open(bucket)?;
         self.defined(bucket)
     }

@@ -35,7 +35,7 @@ impl Control {
 
     /// Names the key by its hash, because keys may contain personal data and many people read the audit.
     fn edit_in_words(&self, bucket: &str, key: &Key) -> Option<String> {
-        let id = self.view().named(bucket).ok()?.id;
+        let id = self.view().of_any_kind(bucket).ok()?.id;
         Some(format!("changes a value in bucket `{bucket}` by hand (key {:016x})", ring::hash_of(id, key.as_bytes())))
     }
 }

@@ -29,6 +29,9 @@ impl World {
         if self.is_strong {
             return self.strong_turn(client);
         }
+        if self.has_files && self.clients[client].doing.is_none() {
+            return self.file_turn(client);
+        }
         if self.has_maps && self.balance_turn(client) {
             return;
         }
@@ -90,7 +93,7 @@ impl World {
     }
 
     /// Sends what a device is doing to some node.
-    fn ask(&mut self, client: usize) {
+    pub(super) fn ask(&mut self, client: usize) {
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let device = &mut self.clients[client];
         device.turn += 1;
@@ -173,6 +176,7 @@ impl World {
         let device = &mut self.clients[client];
         if let Word::Decided { turn, end } = word {
             return match device.turn == turn {
+                true if self.has_files => self.file_end(client, *end),
                 true if self.has_maps => self.balance_end(client, *end),
                 true => self.strong_end(client, *end),
                 false => {}
@@ -191,6 +195,7 @@ impl World {
                     self.io.read_while_purged += u64::from(now > self.disturbed_at);
                     self.disturbed_at = self.disturbed_at.max(now);
                 }
+                self.files.note_answer(client, found.as_ref().is_some_and(|object| object.live(0).next().is_some()));
                 self.clients[client].seen[doing.key] = found.map(|object| object.context.clone());
                 if self.calm && now > crate::world::ROUGH + LAST_READS {
                     self.last_reads[doing.key] = true;
@@ -203,6 +208,7 @@ impl World {
                 self.io.check(checked);
                 self.io.trace(|| format!("c{client}: {:?} is done", doing.op));
                 self.acked += 1;
+                self.files.note_answer(client, true);
                 self.clients[client].seen[doing.key] = Some(context);
                 if doing.keyed && self.io.rng.chance(100_000) {
                     self.repeat_late(client, &doing);

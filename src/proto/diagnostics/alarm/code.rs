@@ -86,6 +86,8 @@ pub enum Code {
     SavesFenced,
     /// A machine cannot build or keep its indexes on fields.
     IndexFailing,
+    /// A stored file lacks a chunk, or the space of old uploads cannot be freed.
+    FileBucketFailing,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -95,7 +97,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 49] = [
+pub const CODES: [Code; 50] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -142,6 +144,7 @@ pub const CODES: [Code; 49] = [
     Code::SinkParked,
     Code::SavesFenced,
     Code::IndexFailing,
+    Code::FileBucketFailing,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -341,6 +344,7 @@ impl Code {
             Self::IndexFailing => {
                 warning(45, "index_failing", "cannot build its indexes on fields").patience_ms(15_000, 0)
             }
+            Self::FileBucketFailing => warning(49, "file_bucket_failing", "has a problem with a file bucket"),
             Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
             Self::SiteFailing => warning(42, "site_failing", "cannot exchange changes with its second site"),

@@ -1,0 +1,264 @@
+//! `/v1/files`: uploads, deletes and lists of files. [`download`] sends them.
+
+pub(crate) mod download;
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
+use crate::{kv, lists};
+use ringfort_base::{codec, schema, time};
+use ringfort_features::files::{FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
+use ringfort_http::problem::Problem;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::files::{KEY_BYTES_MAX, Precondition, Version};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::telemetry::Operation;
+
+const FILE: &str = "/v1/files/{bucket}/{*key}";
+
+pub(crate) const ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", FILE, Need::ReadValues, "Download a file, or a range of it", || {
+                routing::get(download::read)
+            })
+            .counted_as(Operation::Get)
+            .touching(Touches::Key),
+            download::describe,
+        ),
+        Endpoint::new(
+            Route::new("PUT", FILE, Need::WriteValues, "Upload a file; answers when it is on disk", || {
+                routing::put(upload)
+            })
+            .taking_a_file()
+            .touching(Touches::Key),
+            describe_upload,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", FILE, Need::WriteValues, "Delete a file", || routing::delete(remove))
+                .counted_as(Operation::Delete)
+                .touching(Touches::Key),
+            describe_remove,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/files/{bucket}", Need::ReadValues, "List files in byte order", || {
+                routing::get(list)
+            })
+            .counted_as(Operation::List)
+            .touching(Touches::Keys),
+            describe_list,
+        ),
+    ],
+    in_path: &[parameter::path(
+        "key",
+        "Everything behind the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
+        Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX })),
+        "meter.img",
+    )],
+};
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "StoredFile")]
+pub struct FileView {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::base64)]
+    pub key_b64: Option<String>,
+    pub size: u64,
+    /// In hexadecimal.
+    pub sha256: String,
+    /// The SHA-256 in quotes.
+    pub etag: String,
+    pub content_type: String,
+    /// When the upload ended.
+    #[schemars(transform = schema::time)]
+    pub at: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct FileList {
+    pub files: Vec<FileView>,
+    /// The `after` of the next page. A page may be short although more follow.
+    pub next: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::base64)]
+    pub next_b64: Option<String>,
+}
+
+impl FileView {
+    fn of(file: &FileRef, version: Version) -> Self {
+        let (key, key_b64) = lists::spelled(file.key().as_bytes().to_vec());
+        Self {
+            key,
+            key_b64,
+            size: version.size,
+            sha256: codec::hex(&version.sha256),
+            etag: version.etag(),
+            content_type: version.content_type,
+            at: time::rfc3339(version.at_ms),
+        }
+    }
+}
+
+async fn file_of(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
+    let (bucket, key) = path::bucket_and_id(uri.path())?;
+    Ok(node.files.bucket(&bucket).await?.file(key))
+}
+
+/// The members of a header that is a list, from all its lines.
+fn members(headers: &HeaderMap, name: &str) -> Vec<String> {
+    let all = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned()).collect()
+}
+
+fn if_match(headers: &HeaderMap) -> Precondition {
+    Precondition { if_match: Some(members(headers, "if-match")).filter(|etags| !etags.is_empty()), if_absent: false }
+}
+
+fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
+    let none_match = members(headers, "if-none-match");
+    if none_match.iter().any(|etag| etag != "*") {
+        return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));
+    }
+    Ok(Precondition { if_absent: !none_match.is_empty(), ..if_match(headers) })
+}
+
+/// The SHA-256 that an upload names, by `?sha256=` or as RFC 9530 says. A digest that cannot be checked is refused.
+pub(crate) fn named_digest(uri: &Uri, headers: &HeaderMap) -> Result<Option<[u8; 32]>, Problem> {
+    let bad = |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
+    let mut named = Vec::new();
+    if let Some(hex) = parameter::parse(uri, &[SHA256])?.text("sha256")? {
+        named
+            .push(codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(|| bad("`sha256` has 64 hexadecimal digits"))?);
+    }
+    for name in ["content-digest", "repr-digest"].into_iter().filter(|name| headers.contains_key(*name)) {
+        let read =
+            |member: &String| codec::from_base64(member.strip_prefix("sha-256=:")?.split_once(':')?.0)?.try_into().ok();
+        let digest = members(headers, name).iter().rev().find_map(read);
+        named.push(digest.ok_or_else(|| bad(&format!("the header {name} must have `sha-256=:BASE64:`")))?);
+    }
+    named.dedup();
+    if named.len() > 1 { Err(bad("the request names different digests")) } else { Ok(named.pop()) }
+}
+
+fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
+    kv::check_whole(headers)?;
+    // A client would decode the download, and its ranges and digest would then be those of other bytes.
+    if members(headers, "content-encoding").iter().any(|coding| !coding.eq_ignore_ascii_case("identity")) {
+        let detail = "a file is stored as it is sent; leave Content-Encoding out; nothing was changed";
+        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoded_file", detail));
+    }
+    let content_type = Some(kv::content_type(headers)?).filter(|given| !given.is_empty());
+    Ok(UploadOptions {
+        content_type: content_type.unwrap_or_else(|| "application/octet-stream".to_owned()),
+        size: body::announced(headers),
+        sha256: named_digest(uri, headers)?,
+        precondition: precondition(headers)?,
+        at_ms: None,
+    })
+}
+
+/// Files take no `Idempotency-Key`, which the usual advice names.
+fn write_problem(error: NodeError) -> Problem {
+    let mut problem = Problem::from(error);
+    if problem.status == StatusCode::GATEWAY_TIMEOUT {
+        problem.detail = "too few machines confirmed this in time; it may or may not take effect; repeat it".to_owned();
+    }
+    problem
+}
+
+async fn upload(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let options = upload_options(&parts.uri, &parts.headers)?;
+    let file = file_of(&node, &parts.uri).await?;
+    // The body is read only now, so a client that waits for `100 Continue` sends none in vain.
+    let upload = node.files.begin_upload(&caller, file.clone(), options).await?;
+    let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(write_problem)?;
+    Ok(([(header::ETAG, version.etag())], Json(FileView::of(&file, version))).into_response())
+}
+
+async fn remove(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Result<StatusCode, Problem> {
+    parameter::parse(&uri, &[])?;
+    node.files.delete(&file_of(&node, &uri).await?, precondition(&headers)?).await.map_err(write_problem)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<FileList>, Problem> {
+    let (range, limit) = kv::range(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
+    let bucket = node.files.bucket(&path::segment(uri.path(), 2)?).await?;
+    let page = node.files.list(&bucket, range, limit).await?;
+    let (next, next_b64) = page.next.map(lists::spelled).unwrap_or_default();
+    let files = page.files.into_iter().map(|(file, version)| FileView::of(&file, version)).collect();
+    Ok(Json(FileList { files, next, next_b64 }))
+}
+
+const LIST_PARAMETERS: &[Parameter] = &[kv::PREFIX, kv::AFTER, kv::AFTER_B64, kv::LIMIT];
+const EXAMPLE_ETAG: &str = "\"2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824\"";
+const SHA256: Parameter = parameter::query(
+    "sha256",
+    "Store the file only if it has this SHA-256",
+    Form::Other(|| json!({ "type": "string", "pattern": "^[0-9a-fA-F]{64}$" })),
+    "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824",
+);
+const IF_MATCH: Parameter =
+    parameter::header("If-Match", "Only if the file has one of these ETags", Form::TextUpTo(4096), EXAMPLE_ETAG);
+
+fn describe_bucket() -> Described {
+    describe::plain(&[
+        (400, "The key, a parameter or a header is invalid", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (422, "The bucket is not of kind `file`", Content::Problem),
+        (500, "What is stored is damaged", Content::Problem),
+    ])
+}
+
+fn describe_file() -> Described {
+    describe_bucket().taking(&[IF_MATCH]).with(&[
+        (412, "The condition does not hold; nothing was changed", Content::Problem),
+        (414, "The key is longer than 1 KiB", Content::Problem),
+    ])
+}
+
+fn describe_upload() -> Described {
+    let digest = "sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:";
+    let parameters = [
+        SHA256,
+        parameter::header("Content-Digest", "Like `sha256`, in the form of RFC 9530", Form::TextUpTo(4096), digest),
+        parameter::header("If-None-Match", "`*`: only if there is no such file", Form::TextUpTo(16), "*"),
+    ];
+    let described = describe_file().taking(&parameters).with(&describe::change().responses).with(&[
+        (200, "On disk, and current", Content::json::<FileView>()),
+        (400, "The key or a header is invalid, or the body is incomplete", Content::Problem),
+        (409, "The file has too many unfinished uploads, or this one was dropped", Content::Problem),
+        (413, "The file is larger than 1 GiB", Content::Problem),
+        (415, "The request has a `Content-Encoding`", Content::Problem),
+        (422, "The digest differs, the key is too long, or the bucket is not of kind `file`", Content::Problem),
+    ]);
+    described.body("application/octet-stream", describe::BYTES, json!("hello")).optional()
+}
+
+fn describe_remove() -> Described {
+    describe_file().with(&describe::change().responses).with(&[(204, "There is no such file now", Content::Nothing)])
+}
+
+fn describe_list() -> Described {
+    describe_bucket().taking(LIST_PARAMETERS).with(&[(200, "A page, in byte order", Content::json::<FileList>())])
+}

@@ -1,0 +1,173 @@
+//! Answers `GET` and `HEAD` for a file: conditions, ranges, and the wait for a new version.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream;
+
+use super::{EXAMPLE_ETAG, describe_file, if_match};
+use crate::describe::{Content, Described};
+use crate::kv::{self, header_value};
+use crate::parameter::{self, Form, Parameter};
+use crate::ranges;
+use ringfort_base::codec::{self, Blob};
+use ringfort_features::files::{self, FileRef};
+use ringfort_features::watch::waiter::Waiter;
+use ringfort_http::admission::download::FileBody;
+use ringfort_http::problem::Problem;
+use ringfort_http::range::{self, Wanted};
+use ringfort_http::{etag, long_poll, path};
+use ringfort_kv::requests::Value;
+use ringfort_node::Node;
+use ringfort_proto::files::Version;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+/// A request for a file that its caller may read.
+pub(crate) struct FileRequest {
+    pub(crate) node: Node,
+    pub(crate) caller: Caller,
+    pub(crate) file: FileRef,
+    pub(crate) method: Method,
+    pub(crate) headers: HeaderMap,
+}
+
+pub(super) async fn read(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let (bucket, key) = path::bucket_and_id(uri.path())?;
+    let query = parameter::parse(&uri, PARAMETERS)?;
+    let wait = long_poll::wanted(&query, &headers)?;
+    let file = node.files.bucket(&bucket).await?.file(key);
+    let request = FileRequest { node, caller, file, method, headers };
+    let Some(wait) = wait else { return request.answer_now().await };
+    match request.node.watches.waiter(&request.caller, &bucket, request.file.key()).await {
+        Ok(waiter) => Box::pin(request.poll(&bucket, waiter, wait)).await,
+        Err(error) if query.bytes("wait").is_some() => Err(error.into()),
+        // The wait was only preferred.
+        Err(_) => request.answer_now().await,
+    }
+}
+
+fn version_in(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
+    Ok(files::row_of(row.and_then(|row| row.object.live(row.now_ms).next()))?.current)
+}
+
+impl FileRequest {
+    pub(crate) async fn answer_now(&self) -> Result<Response, Problem> {
+        self.answer(self.node.files.current(&self.file).await?).await
+    }
+
+    /// Whether the client knows this state of the file already.
+    fn knows(&self, version: Option<&Version>) -> bool {
+        version.map_or(!self.headers.contains_key(header::IF_NONE_MATCH), |version| {
+            etag::is_known(&self.headers, version.etag().as_bytes())
+        })
+    }
+
+    async fn poll(self, bucket: &str, mut waiter: Waiter, wait: Duration) -> Result<Response, Problem> {
+        let mut row = self.node.keys.get_watched(bucket, self.file.key()).await?;
+        let known = version_in(row.as_ref())?;
+        let now = self.answer(known.clone()).await?;
+        if !self.knows(known.as_ref()) {
+            return Ok(now);
+        }
+        Ok(long_poll::answer(&self.node.clone(), &self.caller.clone(), now, async move {
+            // The row also changes when an upload begins or an old version expires.
+            let changed = async {
+                loop {
+                    row = waiter.changed(row.as_ref()).await?;
+                    let version = version_in(row.as_ref())?;
+                    if !self.knows(version.as_ref()) || waiter.has_ended() {
+                        return Ok::<_, NodeError>(version);
+                    }
+                }
+            };
+            let version = tokio::select! {
+                changed = tokio::time::timeout(wait, changed) => match changed {
+                    Ok(changed) => changed?,
+                    Err(_over) => self.node.files.current(&self.file).await?,
+                },
+                dismissed = self.node.watches.dismissed(&self.caller) => dismissed.map(|()| known)?,
+            };
+            self.node.control.recheck(&self.caller)?;
+            self.answer(version).await
+        }))
+    }
+
+    /// Evaluates the conditions in the order of RFC 9110 §13.2.2.
+    async fn answer(&self, version: Option<Version>) -> Result<Response, Problem> {
+        let Some(version) = version else {
+            return Ok(Problem::new(StatusCode::NOT_FOUND, "no_such_key", "there is no such file").into_response());
+        };
+        if_match(&self.headers).check(Some(&version)).map_err(files::refused)?;
+        let etag = version.etag();
+        let size = version.size;
+        let mut response = match range::wanted(&self.headers, etag.as_bytes(), size) {
+            _ if self.knows(Some(&version)) => StatusCode::NOT_MODIFIED.into_response(),
+            Wanted::Unsatisfiable => range::unsatisfiable(size),
+            Wanted::Whole => self.content(version, 0..size).await?,
+            Wanted::Part(bytes) => {
+                let mut response = self.content(version, bytes.clone()).await?;
+                range::mark_partial(&mut response, &bytes, size);
+                response
+            }
+        };
+        response.headers_mut().insert(header::ETAG, header_value(&etag));
+        Ok(response)
+    }
+
+    async fn content(&self, version: Version, bytes: Range<u64>) -> Result<Response, NodeError> {
+        let mut response = kv::harmless(&version.content_type, "", &Blob::default());
+        range::advertise(&mut response);
+        let digest = codec::base64(&version.sha256);
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());
+        headers.insert("repr-digest", header_value(&format!("sha-256=:{digest}:")));
+        // aria2 knows only this older form (RFC 3230), and checks a download against it.
+        headers.insert("digest", header_value(&format!("SHA-256={digest}")));
+        if self.method == Method::HEAD {
+            return Ok(response);
+        }
+        let place = self.node.permits.enter_download(&self.caller)?;
+        let mut download = self.node.files.download(self.file.clone(), version, bytes);
+        // A client that resumes where its download failed thus gets the reason.
+        download.read_ahead().await?;
+        // A later failure ends the connection before `Content-Length` is reached, so every client notices it.
+        *response.body_mut() =
+            Body::from_stream(stream::try_unfold((download, place), |(mut download, place)| async move {
+                let next = download.next().await.inspect_err(|error| tracing::info!(%error, "a download broke off"))?;
+                Ok::<_, NodeError>(next.map(|bytes| (bytes, (download, place))))
+            }));
+        response.extensions_mut().insert(FileBody);
+        Ok(response)
+    }
+}
+
+const PARAMETERS: &[Parameter] = &[
+    parameter::query(
+        "wait",
+        "Wait up to 5m for another version than that of `If-None-Match`; without it, for any version",
+        Form::DURATION,
+        "1s",
+    ),
+    parameter::header("If-None-Match", "ETags: 304 if one still fits", Form::TextUpTo(4096), EXAMPLE_ETAG),
+];
+
+pub(super) fn describe() -> Described {
+    ranges::describe(describe_file().taking(PARAMETERS)).with(&[
+        (200, "The file. Its `ETag` is its SHA-256. `HEAD` gives only the headers", Content::Stored),
+        (304, "The file is still the one with this ETag", Content::Nothing),
+        (404, "There is no such bucket or file", Content::Problem),
+        (409, "With `wait`: too many buckets are watched", Content::Problem),
+    ])
+}

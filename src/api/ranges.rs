@@ -1,0 +1,51 @@
+//! Answers a `Range` request for a value, and describes ranges in the OpenAPI document.
+
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::Response;
+
+use crate::describe::{Content, Described};
+use crate::kv;
+use crate::parameter::{self, Form, Parameter};
+use ringfort_http::range::{self, Wanted};
+use ringfort_proto::kv::object::Sibling;
+
+/// A shorter value fits into one packet, so `Accept-Ranges` would only cost its device traffic.
+const ADVERTISED_BYTES_MIN: u64 = 1024;
+
+/// A live value, or the part of it that the request asks for.
+pub(crate) fn of_value(value: &Sibling, now_ms: u64, request: &HeaderMap, etag: &HeaderValue) -> Response {
+    let mut response = kv::raw(value, now_ms);
+    let Some((_, body)) = value.live(now_ms) else { return response };
+    let size = body.0.len() as u64;
+    if size >= ADVERTISED_BYTES_MIN {
+        range::advertise(&mut response);
+    }
+    match range::wanted(request, etag.as_bytes(), size) {
+        Wanted::Whole => response,
+        Wanted::Unsatisfiable => range::unsatisfiable(size),
+        Wanted::Part(bytes) => {
+            let index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
+            *response.body_mut() = Body::from(body.0.slice(index(bytes.start)..index(bytes.end)));
+            range::mark_partial(&mut response, &bytes, size);
+            response
+        }
+    }
+}
+
+const PARAMETERS: &[Parameter] = &[
+    parameter::header("Range", "One range of bytes; with several, all is sent", Form::TextUpTo(256), "bytes=0-99"),
+    parameter::header(
+        "If-Range",
+        "An ETag: send the range if it still fits, and else all",
+        Form::TextUpTo(256),
+        "\"5d41402abc4b2a76b9719d911017c592\"",
+    ),
+];
+
+pub(crate) fn describe(read: Described) -> Described {
+    read.taking(PARAMETERS).with(&[
+        (206, "The bytes that `Content-Range` names", Content::Stored),
+        (416, "The range begins behind the end; `Content-Range` has the size", Content::Problem),
+    ])
+}

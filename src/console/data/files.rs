@@ -1,0 +1,186 @@
+//! The page of a file bucket, in place of that of keys: it lists, uploads and deletes files. Downloads use the API.
+
+use askama::Template;
+use axum::extract::{Request, State};
+use axum::http::Uri;
+
+use crate::form::{Form, SMALL_BYTES_MAX};
+use crate::page::{Answer, Page, Section, Visit};
+use crate::upload::{Fields, Upload};
+use crate::{data, page, show};
+use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::{codec, time};
+use ringfort_features::files::{UPLOAD_STALL_TIMEOUT, UploadOptions};
+use ringfort_http::body;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_kv::list::Range;
+use ringfort_node::Node;
+use ringfort_proto::files::{Precondition, Version};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::error::NodeError;
+
+pub const UPLOAD: &str = "/data/{bucket}/upload";
+pub const DELETE: &str = "/data/{bucket}/delete-file";
+
+/// These keep a page within 150 KiB, also with long keys.
+const ROWS_BYTES_MAX: usize = 48 * 1024;
+const ROW_MARKUP_BYTES: usize = 1024;
+
+const DONE: &[(&str, &str)] =
+    &[("made", "The bucket is made."), ("stored", "The file is stored."), ("deleted", "The file is deleted.")];
+
+#[derive(Template)]
+#[template(path = "data/files.html")]
+struct FilesPage {
+    page: Page,
+    bucket: String,
+    url: String,
+    prefix: String,
+    done: &'static str,
+    wrong: Option<String>,
+    /// The fields of a refused upload.
+    typed: Fields,
+    rows: Vec<Row>,
+    first: Option<String>,
+    next: Option<String>,
+}
+
+struct Row {
+    name: String,
+    /// The key, escaped for a URL.
+    escaped: String,
+    /// The name under which a browser saves it.
+    saved_as: String,
+    size: u64,
+    sha256: String,
+    at: String,
+}
+
+impl Row {
+    fn of(key: &[u8], version: &Version) -> Self {
+        Self {
+            name: data::shown_short(key),
+            escaped: data::escape(key),
+            saved_as: data::shown_short(key.rsplit(|byte| *byte == b'/').next().unwrap_or(key)),
+            size: version.size,
+            sha256: codec::hex(&version.sha256),
+            at: time::rfc3339(version.at_ms),
+        }
+    }
+}
+
+pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+    Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::File)
+}
+
+/// `GET /data/{bucket}` of a file bucket.
+pub async fn list(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+    let query = Query::parse(uri, &["prefix", "after", "done"])?;
+    let bytes = |name| query.bytes(name).unwrap_or_default().to_vec();
+    let listed = FilesPage::read(node, visit, bucket, bytes("prefix"), bytes("after")).await?;
+    page::render(&FilesPage { done: page::done_of(&query, DONE)?, ..listed })
+}
+
+impl FilesPage {
+    async fn read(
+        node: &Node,
+        visit: &Visit,
+        bucket: String,
+        prefix: Vec<u8>,
+        after: Vec<u8>,
+    ) -> Result<Self, NodeError> {
+        let url = data::bucket_url(&bucket);
+        let here = format!("{url}?prefix={}", data::escape(&prefix));
+        let first = (!after.is_empty()).then(|| here.clone());
+        let range = Range { prefix: prefix.clone(), after, way: Way::Forward };
+        let found = node.files.list(&node.files.bucket(&bucket).await?, range, PAGE_ROWS_MAX).await?;
+        let mut next = found.next;
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for (file, version) in &found.files {
+            let row = Row::of(file.key().as_bytes(), version);
+            bytes += ROW_MARKUP_BYTES + 2 * (row.escaped.len() + row.name.len());
+            rows.push(row);
+            if bytes > ROWS_BYTES_MAX && rows.len() < found.files.len() {
+                next = Some(file.key().as_bytes().to_vec());
+                break;
+            }
+        }
+        Ok(Self {
+            page: Page::new(node, visit, Section::Data, &bucket),
+            bucket,
+            url,
+            prefix: String::from_utf8(prefix).unwrap_or_default(),
+            done: "",
+            wrong: None,
+            typed: Fields::default(),
+            rows,
+            first,
+            next: next.map(|key| format!("{here}&after={}", data::escape(&key))),
+        })
+    }
+}
+
+async fn refuse(node: &Node, visit: &Visit, bucket: String, problem: &Problem, typed: Fields) -> Answer {
+    let listed = FilesPage::read(node, visit, bucket, Vec::new(), Vec::new()).await?;
+    page::render_refused(problem, &FilesPage { wrong: Some(show::sentence(&problem.detail)), typed, ..listed })
+}
+
+/// The problem, with this sentence if it is a failed condition.
+fn explained(error: NodeError, sentence: &str) -> Problem {
+    let is_condition = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
+    let problem = Problem::from(error);
+    if is_condition { Problem { detail: sentence.to_owned(), ..problem } } else { problem }
+}
+
+pub async fn upload(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let bucket = data::bucket_of(&parts.uri)?;
+    let mut form = Upload::begin(&parts.headers, body::stream(body, UPLOAD_STALL_TIMEOUT))?;
+    let fields = form.fields().await?;
+    match store(&node, &visit, &bucket, &fields, form).await {
+        Ok(()) => Ok(page::see_other(&format!("{}?done=stored", data::bucket_url(&bucket)))),
+        Err(problem) => refuse(&node, &visit, bucket, &problem, fields).await,
+    }
+}
+
+async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: Upload) -> Result<(), Problem> {
+    let unsuitable = |why: &str| Problem::unprocessable("unsuitable", format!("{why}; nothing was changed"));
+    if fields.file_name.is_empty() {
+        return Err(unsuitable("choose a file first"));
+    }
+    let mut key = fields.text("key").to_owned();
+    if key.is_empty() || key.ends_with('/') {
+        key += &fields.file_name;
+    }
+    let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
+    // A pasted line of `sha256sum` has the file's name behind the digest.
+    let sha256 = fields.text("sha256").split_whitespace().next().map(|hex| {
+        codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(|| unsuitable("a SHA-256 has 64 hexadecimal digits"))
+    });
+    let options =
+        UploadOptions { content_type: form.content_type(), sha256: sha256.transpose()?, ..UploadOptions::default() };
+    let file = node.files.bucket(bucket).await?.file(key.clone());
+    node.files.begin_upload(&visit.caller, file, options).await?.receive(form.file()).await?;
+    node.control.note_edit(&visit.caller, bucket, &key).await;
+    Ok(())
+}
+
+pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let bucket = data::bucket_of(&parts.uri)?;
+    let key = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
+    let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
+    let seen = Precondition { if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]), if_absent: false };
+    let file = node.files.bucket(&bucket).await?.file(key.clone());
+    if let Err(error) = node.files.delete(&file, seen).await {
+        let problem = explained(error, "the file has changed since this page was loaded; nothing was deleted");
+        return refuse(&node, &visit, bucket, &problem, Fields::default()).await;
+    }
+    node.control.note_edit(&visit.caller, &bucket, &key).await;
+    Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&bucket))))
+}

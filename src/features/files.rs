@@ -1,0 +1,268 @@
+//! The file service stores values of up to 1 GiB in chunks. [`ringfort_proto::files`] explains the protocol. This file
+//! reads and edits rows, and the modules move the chunks.
+
+mod download;
+mod health;
+mod sweeper;
+mod upload;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use health::Health;
+use ringfort_base::backoff::Backoff;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+use ringfort_base::limits::{OPERATION_BUDGET, REPAIR_OVERLAY_BYTES};
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_kv::list::Range;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::files::{Chunk, Edit, KEY_BYTES_MAX, Precondition, Refusal, Row, Version};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::{Action, Condition, Sibling, apply};
+use ringfort_proto::kv::rows::Depth;
+use ringfort_proto::kv::strong::operation::{self, Operation};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_store::partition::open::DiskStore;
+
+pub use download::Download;
+pub use upload::{UPLOAD_STALL_TIMEOUT, Upload, UploadOptions};
+
+/// Chunks that this node writes or deletes at a time. They share syncs, and other writes queue behind 2 MiB at most.
+const WRITES_AT_ONCE: usize = 32;
+
+pub struct Files {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    store: Arc<DiskStore>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    stopping: Stopping,
+    keys: Keys,
+    writes: Semaphore,
+    reads: download::Limits,
+    health: Health,
+}
+
+/// A file bucket by its ids, so that a transfer never reaches a later bucket of the same name.
+#[derive(Debug)]
+pub struct FileBucket {
+    name: String,
+    rows: BucketId,
+    chunks: Bucket,
+}
+
+/// The address of a file, which need not exist.
+#[derive(Debug, Clone)]
+pub struct FileRef {
+    bucket: Arc<FileBucket>,
+    key: Key,
+}
+
+/// A page of a list. It may be short or empty although more follow.
+pub struct FilePage {
+    pub files: Vec<(FileRef, Version)>,
+    pub next: Option<Vec<u8>>,
+}
+
+impl FileBucket {
+    #[must_use]
+    pub fn file(self: &Arc<Self>, key: Key) -> FileRef {
+        FileRef { bucket: Arc::clone(self), key }
+    }
+}
+
+impl FileRef {
+    #[must_use]
+    pub fn key(&self) -> &Key {
+        &self.key
+    }
+
+    fn row_key(&self) -> IndexKey {
+        IndexKey::new(self.bucket.rows, &self.key)
+    }
+
+    fn check_key(&self) -> Result<(), NodeError> {
+        let len = self.key.as_bytes().len();
+        if len <= KEY_BYTES_MAX {
+            return Ok(());
+        }
+        let reason = format!("it has {len} bytes, and the key of a file has at most {KEY_BYTES_MAX}");
+        Err(NodeError::OutOfRange { field: "key", reason })
+    }
+}
+
+/// The row in the value of a file bucket's key.
+pub fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
+    value.and_then(|value| value.live(0)).map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
+}
+
+fn decode(body: &Blob) -> Result<Row, NodeError> {
+    Row::decode(&body.0).map_err(|error| NodeError::Corrupt { detail: format!("no row of a file: {error}") })
+}
+
+#[must_use]
+pub fn refused(refusal: Refusal) -> NodeError {
+    match refusal {
+        Refusal::ConditionFailed => apply::Refusal::ConditionFailed.into(),
+        Refusal::TooManyUploads => Reason::Full.because(refusal.to_string()).into(),
+        Refusal::Dropped => Reason::Conflict.because(refusal.to_string()).into(),
+    }
+}
+
+fn is_unknown(error: &NodeError) -> bool {
+    matches!(error, NodeError::Unknown | NodeError::OutcomeUnknown { .. })
+}
+
+/// The pauses between the tries of one step.
+struct Retries {
+    backoff: Backoff,
+    deadline: std::time::Instant,
+}
+
+impl Retries {
+    fn new() -> Self {
+        let backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
+        Self { backoff, deadline: time::mono() + OPERATION_BUDGET }
+    }
+
+    /// Waits for the next try. Returns the error if it is lasting, or the time is over.
+    async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
+        let may_pass = matches!(error, NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::NotSettled);
+        if !may_pass || time::mono() >= self.deadline {
+            return Err(error);
+        }
+        sleep(self.backoff.wait(draw())).await;
+        Ok(())
+    }
+}
+
+impl Files {
+    #[must_use]
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            store: runtime.store.clone(),
+            disk: runtime.disk.clone(),
+            permits: runtime.permits.clone(),
+            stopping: runtime.stopping.clone(),
+            keys,
+            writes: Semaphore::new(WRITES_AT_ONCE),
+            reads: download::Limits::new(),
+            health: Health::default(),
+        }
+    }
+
+    /// The file bucket that a client names.
+    pub async fn bucket(&self, name: &str) -> Result<Arc<FileBucket>, NodeError> {
+        let view = self.control.view_with(name).await?;
+        let bucket = view.of_any_kind(name)?;
+        self.bucket_by_id(name, bucket.id).ok_or_else(|| {
+            let kind = bucket.definition.kind.name();
+            Reason::Invalid.because(format!("bucket `{name}` is of kind {kind}; create one with `--kind file`")).into()
+        })
+    }
+
+    /// Also finds a bucket that is closed to clients. `None` if it is gone or of another kind.
+    pub fn bucket_by_id(&self, name: &str, id: BucketId) -> Option<Arc<FileBucket>> {
+        let chunks = self.control.view().state.chunks_of(id)?.clone();
+        Some(Arc::new(FileBucket { name: name.to_owned(), rows: id, chunks }))
+    }
+
+    pub async fn current(&self, file: &FileRef) -> Result<Option<Version>, NodeError> {
+        Ok(self.row(file).await?.current)
+    }
+
+    /// Like [`Self::current`], and keeps that version readable for an hour.
+    pub async fn pin(self: &Arc<Self>, file: &FileRef) -> Result<Option<Version>, NodeError> {
+        Ok(self.edit(file, &Edit::Pin).await?.current)
+    }
+
+    pub async fn delete(self: &Arc<Self>, file: &FileRef, precondition: Precondition) -> Result<(), NodeError> {
+        self.edit(file, &Edit::Delete(precondition)).await.map(drop)
+    }
+
+    pub async fn list(&self, bucket: &Arc<FileBucket>, range: Range, limit: usize) -> Result<FilePage, NodeError> {
+        let (page, rows) = self.keys.list_bucket(bucket.rows, range, limit, Depth::Whole).await?;
+        let mut files = Vec::new();
+        for (listed, row) in page.keys.into_iter().zip(rows) {
+            let file = bucket.file(Key::new(listed.key)?);
+            files.extend(decode(&row.unwrap_or_default())?.current.map(|version| (file, version)));
+        }
+        Ok(FilePage { files, next: page.next })
+    }
+
+    async fn row(&self, file: &FileRef) -> Result<Row, NodeError> {
+        row_of(Box::pin(self.keys.strong().read(&file.row_key())).await?.as_ref())
+    }
+
+    /// Edits a row, and deletes the chunks that it drops in the background. Returns the new row.
+    async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
+        let (old, new) = self.compare_and_set(file, edit).await?;
+        self.delete_later(file, old.dropped_in(&new));
+        Ok(new)
+    }
+
+    /// Returns the row before and after the edit. It does not check for free space, because deletes need it too.
+    async fn compare_and_set(&self, file: &FileRef, edit: &Edit) -> Result<(Row, Row), NodeError> {
+        let key = file.row_key();
+        let mut retries = Retries::new();
+        loop {
+            let value = Box::pin(self.keys.strong().read(&key)).await?;
+            let old = row_of(value.as_ref())?;
+            let new = old.edited(edit, self.cluster.time_ms()).map_err(refused)?;
+            if new == old {
+                return Ok((old, new));
+            }
+            let condition = value.map_or(Condition::Absent, |it| Condition::Matches(vec![operation::etag(it.dot)]));
+            let action = new.encode().map_or(Action::Delete, |bytes| put(bytes.into()));
+            match Box::pin(self.keys.strong().write(&key, Operation::Write { action, condition, name: None })).await {
+                Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => retries.after(NodeError::Busy).await?,
+                written => return written.map(|_| (old, new)),
+            }
+        }
+    }
+
+    /// Stores or deletes a chunk. Both are safe to repeat.
+    async fn write_chunk(&self, file: &FileRef, chunk: Chunk, action: Action) -> Result<(), NodeError> {
+        let key = chunk.key(&file.key)?;
+        let chunks = &file.bucket.chunks;
+        let _turn = self.writes.acquire().await;
+        let mut retries = Retries::new();
+        loop {
+            // The store refuses all writes when its index is too far behind, so files give way long before.
+            let written = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {
+                Err(NodeError::Busy)
+            } else {
+                Box::pin(self.keys.put_internal(&self.control.view(), chunks, &key, action.clone())).await
+            };
+            // No reader sees a chunk before the commit, so an unknown outcome is a plain failure.
+            let error = match written {
+                Ok(()) => return Ok(()),
+                Err(NodeError::OutcomeUnknown { acked_by }) => {
+                    NodeError::TooFewOwners { answered: acked_by.len(), need: chunks.definition.w.into() }
+                }
+                Err(NodeError::Unknown) => NodeError::Stopping,
+                Err(error) => error,
+            };
+            retries.after(error).await?;
+        }
+    }
+}
+
+fn put(bytes: bytes::Bytes) -> Action {
+    Action::Put { content_type: String::new(), body: Blob(bytes), ttl_ms: None }
+}

@@ -1,0 +1,141 @@
+//! Reads the chunks of one version in order: from this node's disk if it has them, else from their owners. A download
+//! reads only when its client has taken the previous bytes.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures_util::future;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{FileRef, Files, Retries};
+use ringfort_proto::files::{CHUNK_BYTES, Chunk, Version, chunk_count};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// Chunks that a download reads in one go, because each change of thread costs as much as a chunk.
+const BATCH_CHUNKS: usize = 8;
+/// Downloads that may hold a batch: 8 MiB in all. The others read single chunks.
+const BATCHES_MAX: usize = 16;
+/// Threads that read chunks from the disk.
+const DISK_READS_MAX: usize = 4;
+/// Chunks on their way from other nodes. They share a connection with the reads of values.
+const REMOTE_READS_MAX: usize = 16;
+
+/// What all downloads of a node share.
+pub(super) struct Limits {
+    batches: Arc<Semaphore>,
+    disk: Arc<Semaphore>,
+    remote: Semaphore,
+}
+
+impl Limits {
+    pub(super) fn new() -> Self {
+        Self {
+            batches: Arc::new(Semaphore::new(BATCHES_MAX)),
+            disk: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            remote: Semaphore::new(REMOTE_READS_MAX),
+        }
+    }
+}
+
+pub struct Download {
+    files: Arc<Files>,
+    file: FileRef,
+    version: Version,
+    /// The bytes that are not read yet.
+    left: Range<u64>,
+    ready: VecDeque<Bytes>,
+    batch: Option<OwnedSemaphorePermit>,
+}
+
+fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
+    Some(object?.siblings.first()?.live(0)?.1.0.clone())
+}
+
+impl Files {
+    /// Reads nothing yet. `bytes` must lie within the version.
+    pub fn download(self: &Arc<Self>, file: FileRef, version: Version, bytes: Range<u64>) -> Download {
+        assert!(bytes.end <= version.size, "a download ends within its file");
+        Download { files: Arc::clone(self), file, version, left: bytes, ready: VecDeque::new(), batch: None }
+    }
+}
+
+impl Download {
+    /// The next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the version is no longer kept.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, NodeError> {
+        self.read_ahead().await?;
+        Ok(self.ready.pop_front())
+    }
+
+    /// Makes the next bytes ready, if there are any.
+    pub async fn read_ahead(&mut self) -> Result<(), NodeError> {
+        if !self.ready.is_empty() || self.left.is_empty() {
+            return Ok(());
+        }
+        self.batch = self.batch.take().or_else(|| Arc::clone(&self.files.reads.batches).try_acquire_owned().ok());
+        let numbers = chunk_count(self.left.start + 1) - 1..chunk_count(self.left.end);
+        let keys = numbers.take(if self.batch.is_some() { BATCH_CHUNKS } else { 1 }).map(|number| {
+            let key = Chunk { upload: self.version.upload, number }.key(&self.file.key)?;
+            Ok(IndexKey::new(self.file.bucket.chunks.id, &key))
+        });
+        let local = self.read_local(keys.collect::<Result<_, NodeError>>()?).await?;
+        let all = future::try_join_all(local.into_iter().map(|(key, local)| self.or_remote(key, local))).await?;
+        all.into_iter().try_for_each(|chunk| self.push(chunk))
+    }
+
+    async fn read_local(&self, keys: Vec<IndexKey>) -> Result<Vec<(IndexKey, Option<Bytes>)>, NodeError> {
+        let turn = Arc::clone(&self.files.reads.disk).acquire_owned().await;
+        let store = Arc::clone(&self.files.store);
+        worker::block("reading a file", move || {
+            let _turn = turn;
+            // The store reports a damaged chunk, and another owner has it.
+            let read = |key: IndexKey| (key.clone(), store.read(&key).ok().and_then(body_of));
+            Ok(keys.into_iter().map(read).collect())
+        })
+        .await
+    }
+
+    async fn or_remote(&self, key: IndexKey, local: Option<Bytes>) -> Result<Bytes, NodeError> {
+        if let Some(chunk) = local {
+            return Ok(chunk);
+        }
+        let mut retries = Retries::new();
+        let found = loop {
+            let turn = self.files.reads.remote.acquire().await;
+            let read = Box::pin(self.files.keys.read_key(&key, None)).await;
+            drop(turn);
+            match read {
+                Ok(found) => break body_of(found),
+                Err(error) => retries.after(error).await?,
+            }
+        };
+        match found {
+            Some(chunk) => Ok(chunk),
+            None if self.files.row(&self.file).await?.names(self.version.upload) => Err(self.damaged()),
+            None => Err(NodeError::FileChanged),
+        }
+    }
+
+    /// Takes the wanted part of the next chunk.
+    fn push(&mut self, chunk: Bytes) -> Result<(), NodeError> {
+        let begins = self.left.start - self.left.start % CHUNK_BYTES as u64;
+        let within = |offset: u64| usize::try_from(offset - begins).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES));
+        if chunk.len() != within(self.version.size) {
+            return Err(self.damaged());
+        }
+        let wanted = chunk.slice(within(self.left.start)..within(self.left.end));
+        self.left.start += wanted.len() as u64;
+        self.files.health.read_bytes.fetch_add(wanted.len() as u64, Ordering::Relaxed);
+        self.ready.push_back(wanted);
+        Ok(())
+    }
+
+    fn damaged(&self) -> NodeError {
+        NodeError::Corrupt { detail: self.files.health.note_damage(&self.file, &self.version) }
+    }
+}

@@ -1,0 +1,115 @@
+//! What operators see of files: metrics, the alarm, and the part of a bundle.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::{FileRef, Files};
+use ringfort_base::codec;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::files::Version;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+
+/// Failed sweeps in a row that raise the alarm. A restart of another machine causes fewer.
+const FAILED_SWEEPS_MAX: u64 = 5;
+
+/// Counts since this process began, and the present problems.
+#[derive(Default)]
+pub(super) struct Health {
+    pub(super) uploads: AtomicU64,
+    pub(super) broken_uploads: AtomicU64,
+    pub(super) read_bytes: AtomicU64,
+    pub(super) deleted_chunks: AtomicU64,
+    /// The next sweep must search for chunks that no row names.
+    pub(super) has_orphans: AtomicBool,
+    failed_sweeps: AtomicU64,
+    /// The last version that lacked a chunk.
+    damaged: Mutex<Option<(FileRef, Version)>>,
+}
+
+/// Names the file by its digest, because keys must not reach logs and bundles.
+fn damage_in_words(file: &FileRef, version: &Version) -> String {
+    let digest = codec::hex(version.sha256.split_at(6).0);
+    format!("a part of a file in the bucket `{}` is lost; its SHA-256 begins with {digest}", file.bucket.name)
+}
+
+impl Health {
+    /// Raises the alarm, and returns a sentence for the reader.
+    pub(super) fn note_damage(&self, file: &FileRef, version: &Version) -> String {
+        *self.damaged.lock() = Some((file.clone(), version.clone()));
+        damage_in_words(file, version)
+    }
+
+    pub(super) fn note_sweep(&self, outcome: Result<(), NodeError>) {
+        let Err(error) = outcome else { return self.failed_sweeps.store(0, Ordering::Relaxed) };
+        tracing::warn!(%error, "the space of old uploads was not freed");
+        self.failed_sweeps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn forget_problems(&self) {
+        self.note_sweep(Ok(()));
+        *self.damaged.lock() = None;
+    }
+}
+
+impl Files {
+    /// Ends the alarm once the damaged version is replaced or deleted.
+    pub(super) async fn recheck_damage(&self) {
+        let Some((file, version)) = self.health.damaged.lock().clone() else { return };
+        let is_removed = self.control.view().bucket(file.bucket.rows).is_none();
+        if is_removed || self.current(&file).await.is_ok_and(|current| current.as_ref() != Some(&version)) {
+            self.health.damaged.lock().take_if(|(_, damaged)| *damaged == version);
+        }
+    }
+}
+
+impl Subsystem for Files {
+    fn gauges(&self) -> Vec<Gauge> {
+        let Health { uploads, broken_uploads, read_bytes, deleted_chunks, .. } = &self.health;
+        let open = |name, help, count: usize| Gauge { name, help, value: count as u64 };
+        let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
+        vec![
+            open("ringfort_file_downloads_open", "Downloads of files in progress.", self.permits.downloads_now()),
+            open("ringfort_file_uploads_open", "Uploads of files in progress.", self.permits.uploads_now()),
+            total("ringfort_file_uploads_total", "Files that were stored through this machine.", uploads),
+            total("ringfort_file_uploads_broken_total", "Uploads that began and did not finish.", broken_uploads),
+            total("ringfort_file_read_bytes_total", "Bytes of files read for downloads and backups.", read_bytes),
+            total("ringfort_file_chunks_deleted_total", "Deleted chunks of old or broken uploads.", deleted_chunks),
+        ]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let (cause, to_do) = if let Some((file, version)) = &*self.health.damaged.lock() {
+            (
+                format!("A download found that {}.", damage_in_words(file, version)),
+                "Upload that file again, or delete it.",
+            )
+        } else if self.health.failed_sweeps.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX {
+            (
+                "It cannot free the space of old uploads.".to_owned(),
+                "Its log names the cause. It tries again each minute.",
+            )
+        } else {
+            return Vec::new();
+        };
+        vec![Finding::new(Code::FileBucketFailing, me, cause, to_do.to_owned())]
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        let Health { uploads, broken_uploads, read_bytes, deleted_chunks, failed_sweeps, .. } = &self.health;
+        Some(BundlePart::new("files", async move {
+            json!({
+                "downloads_open": self.permits.downloads_now(),
+                "uploads": uploads,
+                "broken_uploads": broken_uploads,
+                "read_bytes": read_bytes,
+                "deleted_chunks": deleted_chunks,
+                "failed_sweeps": failed_sweeps,
+            })
+        }))
+    }
+}

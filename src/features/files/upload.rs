@@ -1,0 +1,229 @@
+//! Cuts an arriving file into chunks, stores them, and commits the new version. An upload that is dropped before its
+//! commit removes what it has stored.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{TryStreamExt, stream};
+use tokio::time::timeout;
+
+use super::{FileRef, Files, Retries, WRITES_AT_ONCE, is_unknown, put};
+use ringfort_base::checksum::Running;
+use ringfort_base::{codec, rng, time};
+use ringfort_proto::files::{
+    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, UploadId, Version, chunk_count,
+};
+use ringfort_runtime::admission::WaitPlace;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// How long one chunk may take to arrive. A third of NB-IoT's rate is enough.
+pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Far below `STALLED_MS`, even with the wait for a chunk.
+const RENEW_EVERY: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, Default)]
+pub struct UploadOptions {
+    pub content_type: String,
+    /// The size that the file must have.
+    pub size: Option<u64>,
+    /// The digest that the file must have.
+    pub sha256: Option<[u8; 32]>,
+    pub precondition: Precondition,
+    /// The time of the original upload, for a restore.
+    pub at_ms: Option<u64>,
+}
+
+pub struct Upload {
+    files: Arc<Files>,
+    caller: Caller,
+    file: FileRef,
+    options: UploadOptions,
+    id: UploadId,
+    size: u64,
+    digest: Running,
+    renewed: Instant,
+    phase: Phase,
+    /// Held until a broken upload is removed, which bounds those removals too.
+    place: Option<WaitPlace>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Uncommitted,
+    /// A commit may have taken effect, or still do so.
+    InDoubt,
+    /// There is nothing to remove.
+    Over,
+}
+
+impl Files {
+    /// Checks all that can be checked before the first byte, and enters the upload into the file's row.
+    pub async fn begin_upload(
+        self: &Arc<Self>,
+        caller: &Caller,
+        file: FileRef,
+        options: UploadOptions,
+    ) -> Result<Upload, NodeError> {
+        file.check_key()?;
+        if options.size > Some(FILE_BYTES_MAX) {
+            return Err(NodeError::FileTooLarge);
+        }
+        self.disk.check_space()?;
+        let place = Some(self.permits.enter_upload(caller)?);
+        let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
+        let extent = Extent { upload: id, chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)) };
+        let begin = Edit::Begin(extent, options.precondition.clone());
+        let mut upload = Upload {
+            files: Arc::clone(self),
+            caller: caller.clone(),
+            file,
+            options,
+            id,
+            size: 0,
+            digest: Running::default(),
+            renewed: time::mono(),
+            phase: Phase::Uncommitted,
+            place,
+        };
+        // In its own task, so that the abort for a client that leaves cannot overtake this edit.
+        let begun = worker::spawn("file-begin", async move {
+            match upload.files.edit(&upload.file, &begin).await {
+                Ok(_) => Ok(upload),
+                Err(error) if is_unknown(&error) => Err(NodeError::NotSettled),
+                Err(error) => {
+                    upload.phase = Phase::Over;
+                    drop(upload);
+                    Err(error)
+                }
+            }
+        });
+        begun.await.unwrap_or(Err(NodeError::Stopping))
+    }
+}
+
+/// Cuts a body into chunks.
+struct Chunker {
+    pieces: Pieces,
+    rest: Bytes,
+}
+
+impl Chunker {
+    /// An empty chunk is the end.
+    async fn next(&mut self) -> Result<Bytes, NodeError> {
+        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        while chunk.len() < CHUNK_BYTES {
+            if self.rest.is_empty() {
+                let Some(piece) = self.pieces.recv().await else { break };
+                let cause = |error: std::io::Error| error.to_string().replace("; nothing was changed", "");
+                self.rest = piece.map_err(|error| NodeError::UploadBroken(cause(error)))?;
+            }
+            chunk.extend_from_slice(&self.rest.split_to(self.rest.len().min(CHUNK_BYTES - chunk.len())));
+        }
+        Ok(chunk.freeze())
+    }
+}
+
+impl Upload {
+    /// Returns when the file is on disk and current.
+    pub async fn receive(mut self, pieces: Pieces) -> Result<Version, NodeError> {
+        Box::pin(self.store_chunks(Chunker { pieces, rest: Bytes::new() })).await?;
+        if let Some(size) = self.options.size.filter(|size| *size != self.size) {
+            return Err(NodeError::UploadBroken(format!("{} of {size} bytes arrived", self.size)));
+        }
+        let sha256 = self.digest.sum();
+        if self.options.sha256.is_some_and(|named| named != sha256) {
+            return Err(NodeError::WrongDigest { found: codec::hex(&sha256) });
+        }
+        // hyper reports some resets of an HTTP/2 stream as the body's end. It drops this future at the next wait.
+        tokio::task::yield_now().await;
+        let version = Version {
+            upload: self.id,
+            size: self.size,
+            sha256,
+            content_type: self.options.content_type.clone(),
+            at_ms: self.options.at_ms.unwrap_or_else(|| self.files.cluster.time_ms()),
+        };
+        self.commit(&Edit::Commit(version.clone(), self.options.precondition.clone())).await?;
+        self.files.health.uploads.fetch_add(1, Ordering::Relaxed);
+        Ok(version)
+    }
+
+    async fn store_chunks(&mut self, chunker: Chunker) -> Result<(), NodeError> {
+        let files = Arc::clone(&self.files);
+        let file = self.file.clone();
+        let chunks = stream::try_unfold((self, chunker), |(upload, mut chunker)| async move {
+            let next = upload.next_chunk(&mut chunker).await?;
+            Ok::<_, NodeError>(next.map(|next| (next, (upload, chunker))))
+        });
+        // Concurrent uploads divide the writes, so that their waiting chunks take little memory.
+        let at_once = (WRITES_AT_ONCE / files.permits.uploads_now().max(1)).max(1);
+        pin!(chunks)
+            .try_for_each_concurrent(at_once, |(chunk, bytes)| files.write_chunk(&file, chunk, put(bytes)))
+            .await
+    }
+
+    async fn next_chunk(&mut self, chunker: &mut Chunker) -> Result<Option<(Chunk, Bytes)>, NodeError> {
+        // Hashing must not keep other requests from this thread.
+        tokio::task::yield_now().await;
+        let bytes = timeout(UPLOAD_STALL_TIMEOUT, chunker.next()).await.map_err(|_elapsed| {
+            NodeError::UploadBroken(format!("less than 64 KiB arrived in {} s", UPLOAD_STALL_TIMEOUT.as_secs()))
+        })??;
+        self.files.control.recheck(&self.caller)?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        if self.size + bytes.len() as u64 > FILE_BYTES_MAX {
+            return Err(NodeError::FileTooLarge);
+        }
+        self.caller.share.as_ref().map_or(Ok(()), |share| share.admit_write(bytes.len()))?;
+        if self.renewed.elapsed() >= RENEW_EVERY {
+            self.renewed = time::mono();
+            // After any other failure there is time for several more tries.
+            if let Err(dropped @ NodeError::Control(_)) = self.files.edit(&self.file, &Edit::Renew(self.id)).await {
+                return Err(dropped);
+            }
+        }
+        let chunk = Chunk { upload: self.id, number: chunk_count(self.size) };
+        self.size += bytes.len() as u64;
+        self.digest.add(&bytes);
+        Ok(Some((chunk, bytes)))
+    }
+
+    async fn commit(&mut self, commit: &Edit) -> Result<(), NodeError> {
+        let mut retries = Retries::new();
+        self.phase = Phase::InDoubt;
+        while let Err(error) = self.files.edit(&self.file, commit).await {
+            retries.after(error).await?;
+        }
+        self.phase = Phase::Over;
+        Ok(())
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        if self.phase == Phase::Over {
+            return;
+        }
+        self.files.health.broken_uploads.fetch_add(1, Ordering::Relaxed);
+        let files = Arc::clone(&self.files);
+        let file = self.file.clone();
+        let extent = Extent { upload: self.id, chunks: chunk_count(self.size) };
+        let is_uncommitted = self.phase == Phase::Uncommitted;
+        let place = self.place.take();
+        worker::spawn("file-abort", async move {
+            let _place = place;
+            // If this fails, the sweeper drops the upload later.
+            let aborted = files.compare_and_set(&file, &Edit::Abort(extent.upload)).await;
+            if is_uncommitted || aborted.is_ok_and(|(_, row)| !row.names(extent.upload)) {
+                files.delete_or_leave(&file, vec![extent]).await;
+            }
+        });
+    }
+}

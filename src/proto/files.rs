@@ -1,0 +1,270 @@
+//! A file is a strong [`Row`] that names an upload, and that upload's chunks in an internal `lww` bucket.
+//!
+//! 1. An uploader draws an id and enters it into the row ([`Edit::Begin`]). Each edit is a compare-and-set.
+//! 2. It writes the chunks. They never change, so any copy of one is right.
+//! 3. [`Edit::Commit`] makes the upload current, if the row still names it. The old version stays for its downloads.
+//! 4. [`Edit::Expire`] drops old versions and stalled uploads. Whoever drops an upload deletes its chunks.
+//! 5. A sweeper finds the chunks that a crash left: it lists chunks, **then** reads their row, and deletes those that
+//!    the row does not name.
+//!
+//! An id enters its row before its first chunk exists, and never returns once it has left. So no chunk of a current
+//! file is deleted, whatever the clocks say. `features::files` drives this, and so does `tests/sim/world/files.rs`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::kv::key::{Key, KeyError};
+use crate::mutant::Mutant;
+use ringfort_base::codec::{self, DecodeError};
+use ringfort_base::id::BucketId;
+
+#[cfg(test)]
+mod tests;
+
+pub const FILE_BYTES_MAX: u64 = 1 << 30;
+/// Part of the stored format. A slow download holds one chunk in memory, and a scan of a neighbouring bucket reads one.
+pub const CHUNK_BYTES: usize = 64 * 1024;
+/// The key of a chunk includes that of its file, and must fit into 1 KiB.
+pub const KEY_BYTES_MAX: usize = 1000;
+/// Unfinished uploads of one key. This keeps its row small.
+pub const UPLOADS_MAX: usize = 32;
+/// Replaced versions of one key. This bounds the space that a client in a loop takes.
+pub const REPLACED_MAX: usize = 4;
+/// How long a download or a backup can go on reading a replaced version.
+pub const KEPT_MS: u64 = 60 * 60_000;
+/// An upload that was not renewed for this long has lost its node.
+pub const STALLED_MS: u64 = 15 * 60_000;
+
+const ROW_VERSION: u8 = 1;
+const ROW_CONTEXT: &[u8] = b"file";
+
+/// The internal bucket that holds the chunks of this one.
+#[must_use]
+pub fn chunks_bucket(of: BucketId) -> String {
+    format!("~chunks.{}", of.0)
+}
+
+#[must_use]
+pub fn chunk_count(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
+}
+
+/// Random, and used for one upload only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UploadId(pub u128);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Chunk {
+    pub upload: UploadId,
+    pub number: u32,
+}
+
+impl Chunk {
+    /// `[upload: 16 bytes][number: 4 bytes][the file's key]`, with big-endian numbers.
+    pub fn key(self, file: &Key) -> Result<Key, KeyError> {
+        Key::new([&self.upload.0.to_be_bytes()[..], &self.number.to_be_bytes(), file.as_bytes()].concat())
+    }
+
+    /// The inverse of [`Self::key`].
+    #[must_use]
+    pub fn parse(key: &[u8]) -> Option<(Self, Key)> {
+        let (upload, rest) = key.split_first_chunk()?;
+        let (number, file) = rest.split_first_chunk()?;
+        let chunk = Self { upload: UploadId(u128::from_be_bytes(*upload)), number: u32::from_be_bytes(*number) };
+        Some((chunk, Key::new(file.to_vec()).ok()?))
+    }
+}
+
+/// A finished upload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    pub upload: UploadId,
+    pub size: u64,
+    pub sha256: [u8; 32],
+    pub content_type: String,
+    pub at_ms: u64,
+}
+
+impl Version {
+    #[must_use]
+    pub fn etag(&self) -> String {
+        format!("\"{}\"", codec::hex(&self.sha256))
+    }
+
+    fn extent(&self) -> Extent {
+        Extent { upload: self.upload, chunks: chunk_count(self.size) }
+    }
+}
+
+/// The chunks that an upload has at most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    pub upload: UploadId,
+    pub chunks: u32,
+}
+
+impl Extent {
+    pub fn all(self) -> impl Iterator<Item = Chunk> {
+        (0..self.chunks).map(move |number| Chunk { upload: self.upload, number })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Row {
+    pub current: Option<Version>,
+    /// The oldest entry comes first.
+    kept: Vec<Kept>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Kept {
+    extent: Extent,
+    reason: Reason,
+    since_ms: u64,
+}
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Reason {
+    Uploading,
+    Replaced,
+    Pinned,
+}
+
+/// `If-Match` and `If-None-Match: *`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Precondition {
+    pub if_match: Option<Vec<String>>,
+    pub if_absent: bool,
+}
+
+impl Precondition {
+    pub fn check(&self, current: Option<&Version>) -> Result<(), Refusal> {
+        let fits = |etag: &String| current.is_some_and(|version| etag == "*" || *etag == version.etag());
+        let matches = self.if_match.as_ref().is_none_or(|etags| etags.iter().any(fits));
+        if matches && !(self.if_absent && current.is_some()) { Ok(()) } else { Err(Refusal::ConditionFailed) }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Edit {
+    /// Must not be repeated after an unknown outcome, because the first try could bring a dropped id back.
+    Begin(Extent, Precondition),
+    /// Shows that an upload goes on.
+    Renew(UploadId),
+    Commit(Version, Precondition),
+    /// Drops an upload unless it was committed.
+    Abort(UploadId),
+    /// Drops the current version and the replaced ones.
+    Delete(Precondition),
+    /// Keeps the current version for [`KEPT_MS`], however often the file changes.
+    Pin,
+    Expire,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("the condition does not hold")]
+    ConditionFailed,
+    #[error("this file has {UPLOADS_MAX} unfinished uploads, which is the most")]
+    TooManyUploads,
+    #[error("the cluster took this upload for a broken one and dropped it; send the file again")]
+    Dropped,
+}
+
+impl Row {
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        codec::unseal(ROW_VERSION, ROW_CONTEXT, bytes)
+    }
+
+    /// `None` for a row that names nothing, and is deleted instead.
+    #[must_use]
+    pub fn encode(&self) -> Option<Vec<u8>> {
+        (*self != Self::default()).then(|| codec::seal(ROW_VERSION, ROW_CONTEXT, self))
+    }
+
+    #[must_use]
+    pub fn names(&self, upload: UploadId) -> bool {
+        self.extents().any(|extent| extent.upload == upload)
+    }
+
+    fn extents(&self) -> impl Iterator<Item = Extent> {
+        self.current.iter().map(Version::extent).chain(self.kept.iter().map(|kept| kept.extent))
+    }
+
+    /// The uploads whose chunks may be deleted once `next` has replaced this row.
+    #[must_use]
+    pub fn dropped_in(&self, next: &Self) -> Vec<Extent> {
+        self.extents().filter(|extent| !next.names(extent.upload)).collect()
+    }
+
+    /// Whether [`Edit::Expire`] would change it.
+    #[must_use]
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.kept.iter().any(|kept| kept.has_expired(now_ms))
+    }
+
+    pub fn edited(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
+        let mut row = self.clone();
+        let kept = |extent, reason| Kept { extent, reason, since_ms: now_ms };
+        let current = self.current.as_ref();
+        match edit {
+            Edit::Begin(extent, precondition) => {
+                precondition.check(current)?;
+                if self.count(Reason::Uploading) >= UPLOADS_MAX {
+                    return Err(Refusal::TooManyUploads);
+                }
+                row.kept.push(kept(*extent, Reason::Uploading));
+            }
+            Edit::Renew(upload) => {
+                let extent = row.take_unfinished(*upload).ok_or(Refusal::Dropped)?;
+                row.kept.push(kept(extent, Reason::Uploading));
+            }
+            Edit::Commit(version, precondition) => {
+                if row.take_unfinished(version.upload).is_none() && !Mutant::CommitADroppedUpload.is_on() {
+                    return Err(Refusal::Dropped);
+                }
+                precondition.check(current)?;
+                row.current = Some(version.clone());
+                row.kept.extend(current.map(|old| kept(old.extent(), Reason::Replaced)));
+                row.drop_excess(Reason::Replaced);
+            }
+            Edit::Abort(upload) => _ = row.take_unfinished(*upload),
+            Edit::Delete(precondition) => {
+                precondition.check(current)?;
+                row.current = None;
+                row.kept.retain(|kept| kept.reason != Reason::Replaced);
+            }
+            Edit::Pin => {
+                row.kept.extend(current.map(|version| kept(version.extent(), Reason::Pinned)));
+                row.drop_excess(Reason::Pinned);
+            }
+            Edit::Expire => row.kept.retain(|kept| !kept.has_expired(now_ms)),
+        }
+        Ok(row)
+    }
+
+    fn count(&self, reason: Reason) -> usize {
+        self.kept.iter().filter(|kept| kept.reason == reason).count()
+    }
+
+    fn take_unfinished(&mut self, upload: UploadId) -> Option<Extent> {
+        let at = self.kept.iter().position(|kept| kept.reason == Reason::Uploading && kept.extent.upload == upload)?;
+        Some(self.kept.remove(at).extent)
+    }
+
+    fn drop_excess(&mut self, reason: Reason) {
+        if self.count(reason) > REPLACED_MAX
+            && let Some(oldest) = self.kept.iter().position(|kept| kept.reason == reason)
+        {
+            self.kept.remove(oldest);
+        }
+    }
+}
+
+impl Kept {
+    /// A time far ahead counts too, or a wrong clock would keep the space for as long as it was ahead.
+    fn has_expired(&self, now_ms: u64) -> bool {
+        let limit_ms = if self.reason == Reason::Uploading { STALLED_MS } else { KEPT_MS };
+        now_ms.abs_diff(self.since_ms) >= limit_ms
+    }
+}
