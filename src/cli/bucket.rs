@@ -42,19 +42,20 @@ pub struct DefinitionArguments {
     /// Its name
     name: String,
     /// If a key is written twice at the same moment: `lww` keeps the last write, `siblings` keeps both, `strong` puts
-    /// them in one order, so compare-and-set holds. `map` merges the fields of JSON objects. `register` gives each id one holder
+    /// them in one order, so compare-and-set holds. `map` merges the fields of JSON objects. `register` gives each id one holder.
+    /// `file` holds files of up to 1 GiB
     #[arg(long)]
     kind: Option<String>,
     /// How many machines keep a copy of each value
     #[arg(long)]
     n: Option<u8>,
-    /// How many of these copies must answer a read; always a majority for `strong` and `register`
+    /// How many of these copies must answer a read; always a majority for `strong`, `register` and `file`
     #[arg(long)]
     r: Option<u8>,
-    /// How many of these copies must be on disk before a write is confirmed; always a majority for `strong` and `register`
+    /// How many of these copies must be on disk before a write is confirmed; always a majority for `strong`, `register` and `file`
     #[arg(long)]
     w: Option<u8>,
-    /// Time to live of values, such as 30d; `none` for ever. Not for `strong` and `register`
+    /// Time to live of values, such as 30d; `none` for ever. Not for `strong`, `register` and `file`
     #[arg(long)]
     ttl: Option<String>,
     /// losable, normal or critical

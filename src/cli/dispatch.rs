@@ -1,7 +1,9 @@
 //! Runs every command but `run`, which starts a node.
 
 use crate::client::Client;
-use crate::{cache, documents, fleets, indexes, machine, monitoring, presence, register, settings, sinks, site, watch};
+use crate::{
+    cache, documents, files, fleets, indexes, machine, monitoring, presence, register, settings, sinks, site, watch,
+};
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 
@@ -61,6 +63,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Index(command) => indexes::run(&client()?, command, as_json).await,
         Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,
         Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
+        Command::File(command) => files::run(&client()?, command, as_json).await,
         Command::Import(options) => transfer::import(&client()?, options, as_json).await,
         Command::Source(command) => sources::source(&client()?, command, as_json).await,
         Command::Sink(command) => sinks::sink(&client()?, command, as_json).await,

@@ -89,7 +89,7 @@ pub enum KvCommand {
 }
 
 /// An ETag has quotes, but a shell takes them away.
-fn quoted(etag: &str) -> Result<String, &'static str> {
+pub(crate) fn quoted(etag: &str) -> Result<String, &'static str> {
     match etag.trim_matches('"') {
         "" => Err("it is empty; `ringfort kv get --etag` prints a key's ETag"),
         "*" => Ok("*".to_owned()),

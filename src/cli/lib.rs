@@ -27,6 +27,7 @@ pub mod documents;
 pub mod event_stream;
 pub mod events;
 pub mod fields;
+mod files;
 mod fleets;
 pub mod indexes;
 pub mod install;
@@ -150,7 +151,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "mail",
         ],
     ),
-    ("Data", &["bucket", "kv", "index", "watch", "import", "source", "sink", "export", "backup", "restore", "load"]),
+    (
+        "Data",
+        &["bucket", "kv", "file", "index", "watch", "import", "source", "sink", "export", "backup", "restore", "load"],
+    ),
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
@@ -270,6 +274,9 @@ pub enum Command {
     /// Read and write values
     #[command(subcommand)]
     Kv(kv::KvCommand),
+    /// Upload and download files of up to 1 GiB
+    #[command(subcommand)]
+    File(files::FileCommand),
     /// Index fields of values, so that `kv find` finds their keys
     #[command(subcommand)]
     Index(indexes::IndexCommand),

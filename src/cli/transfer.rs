@@ -302,7 +302,7 @@ impl Rejected {
 }
 
 /// A file as a request body, read in a blocking thread a few pieces ahead.
-fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progress) -> RequestBody {
+pub(crate) fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progress) -> RequestBody {
     let (to, pieces) = mpsc::channel::<Result<Bytes, io::Error>>(PIECES_AHEAD);
     tokio::task::spawn_blocking(move || {
         let mut piece = vec![0; PIECE_BYTES];
@@ -328,15 +328,15 @@ fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progress) -> Requ
 
 /// A bar on a terminal, plain lines elsewhere.
 #[derive(Clone)]
-struct Progress {
-    bar: ProgressBar,
+pub(crate) struct Progress {
+    pub(crate) bar: ProgressBar,
     plain: bool,
     what: String,
     last_line: std::time::Instant,
 }
 
 impl Progress {
-    fn new(len: Option<u64>, what: &str, plain: bool) -> Self {
+    pub(crate) fn new(len: Option<u64>, what: &str, plain: bool) -> Self {
         let bar = match len {
             Some(len) => ProgressBar::new(len),
             None => ProgressBar::no_length(),
@@ -352,7 +352,7 @@ impl Progress {
         Self { bar, plain: plain || !output::is_terminal(), what: what.to_owned(), last_line: time::mono() }
     }
 
-    fn sent(&mut self, len: usize) {
+    pub(crate) fn sent(&mut self, len: usize) {
         self.bar.inc(len as u64);
         if self.is_due() {
             let rate = self.bar.per_sec() / 1024.0;

@@ -14,9 +14,9 @@ use ringfort_features::import::text::ZIP_MAGIC;
 const SAMPLE_BYTES: u64 = 4096;
 
 pub struct Source {
-    pub(super) reader: Box<dyn Read + Send>,
+    pub(crate) reader: Box<dyn Read + Send>,
     /// None for a pipe.
-    pub(super) len: Option<u64>,
+    pub(crate) len: Option<u64>,
 }
 
 impl Source {

@@ -1,0 +1,146 @@
+//! `ringfort file`.
+
+mod download;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::json;
+
+use crate::client::{Client, escape};
+use crate::kv::quoted;
+use crate::output::{self, Done, Failure};
+use crate::transfer::source::Source;
+use crate::transfer::{self, Progress};
+use ringfort_api::files::{FileList, FileView};
+use ringfort_base::exit::Exit;
+use ringfort_base::units;
+use ringfort_net::client::full;
+
+/// `ringfort file`.
+#[derive(Subcommand, Debug)]
+pub enum FileCommand {
+    /// Upload a file; returns when it is on disk
+    Put(PutArguments),
+    /// Download a file and check its SHA-256; resumes after an interruption
+    Get {
+        /// The bucket
+        bucket: String,
+        /// The key
+        key: String,
+        /// The file or directory to write to; `-` is standard output [default: the last part of the key]
+        to: Option<PathBuf>,
+    },
+    /// List files with size, time and SHA-256
+    Ls {
+        /// The bucket
+        bucket: String,
+        /// Only keys that begin so
+        #[arg(long, default_value = "")]
+        prefix: String,
+    },
+    /// Delete a file
+    Rm {
+        /// The bucket
+        bucket: String,
+        /// The key
+        key: String,
+        /// Delete it only if it still has this SHA-256, else exit with 65
+        #[arg(long, value_name = "SHA256", value_parser = quoted)]
+        if_match: Option<String>,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct PutArguments {
+    /// The bucket, of kind `file`
+    bucket: String,
+    /// The key
+    key: String,
+    /// The file; `-` reads standard input
+    file: PathBuf,
+    /// Its type
+    #[arg(long, default_value = "application/octet-stream")]
+    content_type: String,
+    /// Store it only if it has this SHA-256, else exit with 65
+    #[arg(long)]
+    sha256: Option<String>,
+    /// Store it only if the present file has this SHA-256, else exit with 65
+    #[arg(long, value_name = "SHA256", value_parser = quoted)]
+    if_match: Option<String>,
+    /// Store it only if there is no such file, else exit with 65
+    #[arg(long, conflicts_with = "if_match")]
+    if_absent: bool,
+}
+
+fn path(bucket: &str, key: &str) -> Result<String, Failure> {
+    if key.is_empty() {
+        return Err(Failure::new(Exit::Usage, "the key is empty; nothing was changed"));
+    }
+    Ok(format!("/v1/files/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes())))
+}
+
+pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done {
+    match command {
+        FileCommand::Put(arguments) => put(client, arguments, as_json).await,
+        FileCommand::Get { bucket, key, to } => {
+            download::get(client, &path(bucket, key)?, &target(key, to.as_deref())?, as_json).await
+        }
+        FileCommand::Ls { bucket, prefix } => list(client, bucket, prefix, as_json).await,
+        FileCommand::Rm { bucket, key, if_match } => {
+            let headers = Vec::from_iter(if_match.as_deref().map(|etag| ("if-match", etag)));
+            client.send(Method::DELETE, &path(bucket, key)?, &headers, full("")).await?.bytes().await?;
+            output::note("deleted");
+            Ok(())
+        }
+    }
+}
+
+fn target(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
+    let to = to.unwrap_or(Path::new("."));
+    if !to.is_dir() || to == Path::new("-") {
+        return Ok(to.to_owned());
+    }
+    let unnamed = || Failure::new(Exit::Usage, "this key does not end in a file name; name the file to write to");
+    Ok(to.join(Path::new(key).file_name().ok_or_else(unnamed)?))
+}
+
+async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
+    let PutArguments { bucket, key, file, content_type, sha256, if_match, if_absent } = arguments;
+    let path = transfer::with_query(&path(bucket, key)?, &[("sha256", sha256.as_deref())]);
+    let Source { reader, len } = Source::open(file)?;
+    // The files of `/proc` claim to be empty.
+    let length = len.filter(|len| *len > 0).map(|len| len.to_string());
+    let mut headers = vec![("content-type", content_type.as_str())];
+    headers.extend(length.as_deref().map(|length| ("content-length", length)));
+    headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
+    headers.extend(if_absent.then_some(("if-none-match", "*")));
+    let progress = Progress::new(len, "uploading", false);
+    let answer = client.send(Method::PUT, &path, &headers, transfer::upload_body(reader, progress.clone())).await;
+    progress.bar.finish_and_clear();
+    output::answer(&answer?.json().await?, as_json, |FileView { size, sha256, .. }| {
+        output::note(format_args!("stored {}; SHA-256 {sha256}", units::size(size)));
+    })
+}
+
+async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Done {
+    let path = format!("/v1/files/{}?prefix={}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
+    let mut after = Some(String::new());
+    while let Some(query) = after {
+        let FileList { files, next, next_b64 } = client.get(&format!("{path}{query}")).await?;
+        if as_json {
+            files.iter().for_each(|file| output::line(json!(file)));
+        } else {
+            output::table(&files.into_iter().map(row).collect::<Vec<_>>());
+        }
+        let named = next.map(|key| ("after", key)).or(next_b64.map(|key| ("after_b64", key)));
+        after = named.map(|(name, key)| format!("&{name}={}", escape(key.as_bytes())));
+    }
+    Ok(())
+}
+
+fn row(file: FileView) -> Vec<String> {
+    let key = file.key.unwrap_or_else(|| format!("base64:{}", file.key_b64.unwrap_or_default()));
+    vec![key, units::size(file.size), file.at, file.sha256]
+}

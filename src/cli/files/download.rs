@@ -1,0 +1,161 @@
+//! `ringfort file get` writes to `FILE.part`, resumes it after a break or in the next run, and renames it when its SHA-256
+//! is right.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use hyper::{Method, StatusCode};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use crate::client::{Answer, Client};
+use crate::output::{self, Done, Failure};
+use crate::transfer::Progress;
+use ringfort_base::checksum::Running;
+use ringfort_base::exit::Exit;
+use ringfort_base::user_file::{self, Output};
+use ringfort_base::{codec, time, units};
+use ringfort_net::client::full;
+
+/// A connection that is silent for this long is opened again.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The command gives up after this long without a new byte. A restart of the node takes less.
+const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How often a download begins again, because the file was replaced.
+const RESTARTS_MAX: u32 = 3;
+
+struct Download<'d> {
+    file: &'d Path,
+    to: Output,
+    written: u64,
+    digest: Running,
+    /// The SHA-256 of the version that this run receives.
+    wanted: Option<[u8; 32]>,
+    restarts: u32,
+    progress: Progress,
+    advanced: Instant,
+}
+
+pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool) -> Done {
+    let mut download = Download::open(file).map_err(|error| Failure::io(file.display(), &error))?;
+    if download.written > 0 {
+        output::note(format_args!("resuming after {}", units::size(download.written)));
+    }
+    let done = download.run(client, path).await;
+    let Download { to, written, digest, progress, .. } = download;
+    progress.bar.finish_and_clear();
+    done?;
+    to.finish().map_err(|error| Failure::io(file.display(), &error))?;
+    let sha256 = codec::hex(&digest.sum());
+    match as_json {
+        _ if user_file::is_stdout(file) => {}
+        true => output::json(&json!({ "file": file.to_string_lossy(), "size": written, "sha256": sha256 })),
+        false => output::note(format_args!("{} written to {}; SHA-256 {sha256}", units::size(written), file.display())),
+    }
+    Ok(())
+}
+
+fn stalled<E>(_elapsed: E) -> Failure {
+    Failure::new(Exit::Unavailable, format!("the node sent nothing for {} s", STALL_TIMEOUT.as_secs()))
+}
+
+impl<'d> Download<'d> {
+    fn open(file: &'d Path) -> io::Result<Self> {
+        let mut to = Output::resume(file)?;
+        let mut digest = Running::default();
+        let mut written = 0;
+        to.read_kept(|piece| {
+            digest.add(piece);
+            written += piece.len() as u64;
+        })?;
+        let progress = Progress::new(None, "downloading", false);
+        Ok(Self { file, to, written, digest, wanted: None, restarts: 0, progress, advanced: time::mono() })
+    }
+
+    async fn run(&mut self, client: &Client, path: &str) -> Done {
+        loop {
+            let mut failure = match self.fetch_rest(client, path).await {
+                Ok(()) if self.wanted == Some(self.digest.sum()) => return Ok(()),
+                Ok(()) => {
+                    self.restart()?;
+                    continue;
+                }
+                Err(failure) => failure,
+            };
+            // A wrong address fails at once.
+            if !(failure.exit == Exit::TryAgain || (failure.exit == Exit::Unavailable && self.wanted.is_some())) {
+                return Err(failure);
+            }
+            if self.advanced.elapsed() >= PATIENCE {
+                failure.message.push_str("; run the same command again to resume");
+                return Err(failure);
+            }
+            self.progress.bar.suspend(|| output::note(format_args!("{}; trying again", failure.message)));
+            sleep(RETRY_PAUSE.max(self.advanced.elapsed() / 4)).await;
+        }
+    }
+
+    /// One request. It succeeds when the node has no more bytes to send.
+    async fn fetch_rest(&mut self, client: &Client, path: &str) -> Done {
+        let range = format!("bytes={}-", self.written);
+        let etag = self.wanted.map(|sha256| format!("\"{}\"", codec::hex(&sha256)));
+        let mut headers = Vec::new();
+        if self.written > 0 {
+            headers.push(("range", range.as_str()));
+            headers.extend(etag.as_deref().map(|etag| ("if-range", etag)));
+        }
+        let answer =
+            timeout(STALL_TIMEOUT, client.send(Method::GET, path, &headers, full(""))).await.map_err(stalled)??;
+        let status = answer.head.status;
+        if status == StatusCode::BAD_GATEWAY {
+            return Err(Failure::new(Exit::Unavailable, "the proxy cannot reach the node"));
+        }
+        if ![StatusCode::OK, StatusCode::PARTIAL_CONTENT, StatusCode::RANGE_NOT_SATISFIABLE].contains(&status) {
+            timeout(STALL_TIMEOUT, answer.bytes()).await.map_err(stalled)??;
+            return Err(Failure::new(Exit::BadData, format!("the node answered {status}")));
+        }
+        let named =
+            answer.header("etag").and_then(|etag| codec::from_hex(etag.trim_start_matches("W/").trim_matches('"')));
+        self.wanted = Some(named.ok_or_else(|| Failure::new(Exit::BadData, "the answer has no SHA-256 as its ETag"))?);
+        if status == StatusCode::OK && self.written > 0 {
+            self.restart()?;
+        }
+        if status == StatusCode::RANGE_NOT_SATISFIABLE { Ok(()) } else { self.receive(answer).await }
+    }
+
+    async fn receive(&mut self, mut answer: Answer) -> Done {
+        let rest: u64 = answer.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
+        self.progress.bar.set_length(self.written.saturating_add(rest));
+        self.progress.bar.set_position(self.written);
+        self.progress.bar.reset_eta();
+        let is_stdout = user_file::is_stdout(self.file);
+        let broken = |failure| Failure { exit: Exit::Unavailable, ..failure };
+        while let Some(piece) = timeout(STALL_TIMEOUT, answer.piece()).await.map_err(stalled)?.map_err(broken)? {
+            // `raw` escapes what a terminal would act on.
+            let written = if is_stdout { output::raw(&piece) } else { self.to.write_all(&piece) };
+            written.map_err(|error| Failure::io(self.file.display(), &error))?;
+            self.digest.add(&piece);
+            self.written += piece.len() as u64;
+            self.progress.sent(piece.len());
+            self.advanced = time::mono();
+        }
+        Ok(())
+    }
+
+    fn restart(&mut self) -> Done {
+        let why = "the bytes so far are not those of the current version";
+        self.restarts += 1;
+        if !self.to.clear().map_err(|error| Failure::io(self.file.display(), &error))? || self.restarts > RESTARTS_MAX {
+            return Err(Failure::new(
+                Exit::BadData,
+                format!("{why}; the download is not usable; run the command again"),
+            ));
+        }
+        self.progress.bar.suspend(|| output::note(format_args!("{why}; beginning again")));
+        self.written = 0;
+        self.digest = Running::default();
+        Ok(())
+    }
+}
