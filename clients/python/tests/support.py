@@ -26,11 +26,13 @@ def until(holds):
 
 class Relay:
     """Passes connections on to a node. It cuts the connection in place of the next `lose` answers to writes
-    that contain `writes_with`, and in place of passing on a request that contains `refuse`."""
+    that contain `writes_with`, and in place of passing on a request that contains `refuse`. It also cuts
+    each connection that has carried `cut_after` bytes."""
 
     def __init__(self, url, delay=0.0):
         self.port, self.delay, self.lose, self.writes, self.reads = int(url.rsplit(":", 1)[1]), delay, 0, 0, 0
         self.on_loss, self.writes_with, self.refuse = lambda: None, b"", None
+        self.cut_after = float("inf")
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
         threading.Thread(target=self.accept, daemon=True).start()
@@ -41,8 +43,10 @@ class Relay:
 
     def relay(self, client):
         with suppress(OSError), client, socket.create_connection(("127.0.0.1", self.port)) as node:
-            is_write = False
+            is_write, carried = False, 0
             while data := (ready := select.select([client, node], [], [])[0][0]).recv(65536):
+                if (carried := carried + len(data)) > self.cut_after:
+                    return
                 if ready is client and b" HTTP/1.1\r\n" in data:
                     if self.refuse and self.refuse in data:
                         return
@@ -111,9 +115,9 @@ class ClusterCase(Case):
             assert line, "ringfort dev has ended"
         cls.urls, cls.token = cls.dev["endpoints"], cls.dev["admin_token"]
         cls.db = cls.enterClassContext(ringfort.Client(cls.urls, cls.token))
-        for kind in ("lww", "strong", "map", "register", "siblings"):
+        for kind in ("lww", "strong", "map", "register", "siblings", "file"):
             cls.db.create_bucket(kind, kind)
         # Each node must know the buckets before a test picks one.
         for url in cls.urls:
             with ringfort.Client(url, cls.token, discover=False) as one:
-                until(lambda one=one: len(one.request("GET", "/v1/buckets").json()["buckets"]) == 5)
+                until(lambda one=one: len(one.request("GET", "/v1/buckets").json()["buckets"]) == 6)

@@ -3,6 +3,7 @@
 from .cache import Cache
 from .client import Client, Document
 from .errors import ConditionFailed, Error, Fenced, HeldByOther, Refused, Siblings, Unavailable, UnknownOutcome
+from .files import FileInfo
 from .held import Held
 from .presence import Presence, Present
 from .program import Program, Run
@@ -18,6 +19,7 @@ __all__ = [
     "Error",
     "Event",
     "Fenced",
+    "FileInfo",
     "Held",
     "HeldByOther",
     "Presence",

@@ -1,23 +1,26 @@
 """The calls that a program makes."""
 
 import logging
+import math
 import os
 import random
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from pathlib import Path
 from types import EllipsisType
 from typing import Any, Self
 
 import httpx
 
-from . import reads
+from . import download, files, reads
 from .answers import strong
 from .cache import Cache
 from .errors import ConditionFailed, Error, Refused, Unavailable, UnknownOutcome
+from .files import FileInfo, Source
 from .nodes import Nodes, Retry
 from .presence import Presence, Present, present_ids
 from .process import this_process
@@ -251,6 +254,47 @@ class Client:
         # Without a condition, a late repeat could replace a version that somebody else has added meanwhile.
         retry: Retry = "repeat" if headers else "once"
         return int(self._write("PUT", path, retry, value, headers, query)["version"])
+
+    def put_file(
+        self,
+        bucket: str,
+        key: Key,
+        source: Source,
+        *,
+        content_type: str = "application/octet-stream",
+        sha256: str | None = None,
+        if_match: str | None = None,
+        if_absent: bool = False,
+    ) -> FileInfo:
+        """Uploads bytes, the file at a `Path`, or a binary file from its position on, to a `file` bucket. After a
+        break it begins again at another node, unless the source cannot seek."""
+        headers = {"Content-Type": content_type} | files.condition(if_match)
+        headers |= {"If-None-Match": "*"} if if_absent else {}
+        return files.put(self._nodes, path_of("files", bucket, key), source, headers, sha256)
+
+    def read_file(self, bucket: str, key: Key, *, if_match: str | None = None) -> Generator[bytes, None, None]:
+        """The pieces of one version; they are complete if the loop ends without an error. After a break it goes on at
+        another node, or raises `ConditionFailed` if the file was replaced meanwhile."""
+        return download.pieces(self._nodes, bucket, key, if_match)
+
+    def download_file(self, bucket: str, key: Key, path: str | os.PathLike[str]) -> FileInfo:
+        """Writes to `PATH.part`, and renames that when its SHA-256 is right. It resumes a part that was left."""
+        return download.save(self._nodes, bucket, key, Path(path))
+
+    def file_info(self, bucket: str, key: Key) -> FileInfo | None:
+        return files.info(self._nodes, bucket, key)
+
+    def wait_for_file(self, bucket: str, key: Key, known: str | None, *, timeout: float = math.inf) -> FileInfo | None:
+        """Waits, also through outages, until the file has another ETag than `known`. None stands for no file, in both
+        places. After `timeout` it returns the unchanged state."""
+        return files.changed(self._nodes, bucket, key, known, timeout)
+
+    def list_files(self, bucket: str, prefix: Key = "") -> Iterator[FileInfo]:
+        """The files with a prefix in byte order. Pages are read as you iterate."""
+        return files.listed(self._nodes, bucket, as_bytes(prefix))
+
+    def delete_file(self, bucket: str, key: Key, *, if_match: str | None = None) -> None:
+        self._nodes.ask("DELETE", path_of("files", bucket, key), "repeat", headers=files.condition(if_match))
 
     def program(self, name: str, url: str | None = None, patience: float = 10) -> Program:
         """Starts a heartbeat. After `patience` without one, others may take this program's ids and runs."""

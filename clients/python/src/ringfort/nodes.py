@@ -15,6 +15,7 @@ import httpx
 from .answers import object_in, read, retry_after
 from .errors import Error, Refused, Unavailable, UnknownOutcome, refusal
 from .process import PerProcess
+from .upload import Upload
 from .urls import Query, query_string
 
 Retry = Literal["safe", "repeat", "once"]
@@ -144,26 +145,28 @@ class Nodes:
         *,
         query: Query | None = None,
         headers: Mapping[str, str] | None = None,
-        body: bytes | None = None,
+        body: bytes | Upload | None = None,
         wait: float = 0,
         each: float = 5,
         within: float | None = None,
         is_over: Callable[[], bool] = lambda: False,
+        reader: Callable[[httpx.Response, float], httpx.Response] = read,
     ) -> httpx.Response:
-        """Tries node after node for `within` or `timeout` seconds, each for `each`. A long poll adds `wait` to both."""
+        """Tries node after node for `within` or `timeout` seconds, each for `each`. A long poll adds `wait` to both.
+        An upload takes as long as it needs, and `each` limits its silences."""
         target, headers, tries = path + query_string(query), httpx.Headers(headers), Tries(self)
         deadline, is_in_doubt, failures = time.monotonic() + (within or self.timeout) + wait, False, 0
         if self.is_closed:
             raise Unavailable("the client is closed")
-        url = self.ranked()[0]
+        url, upload = self.ranked()[0], body if isinstance(body, Upload) else None
         while True:
             began = time.monotonic()
             limit = max(0.6, min(each, deadline - began - wait))  # a node works on for 0.5 s after a client hangs up
             failure: Exception
             try:
-                timeout = httpx.Timeout(limit + wait, connect=min(limit, 2))
+                timeout = httpx.Timeout(each if upload else limit + wait, connect=min(limit, 2))
                 request = self.http.build_request(method, url + target, headers=headers, content=body, timeout=timeout)
-                response = read(self.http.send(request, stream=True), began)
+                response = reader(self.http.send(request, stream=True), began)
             except httpx.TransportError as error:
                 failure, may_apply = error, not isinstance(error, NOT_SENT)
             except RuntimeError as error:
@@ -175,6 +178,7 @@ class Nodes:
                     self.demote(url, response.headers.get_list("Ringfort-Nodes", split_commas=True))
                 # Only the routing table redirects. Any other redirect is a proxy's, and has stored nothing.
                 if response.status_code < 400 and (path.startswith("/d/") or not response.has_redirect_location):
+                    response.extensions["ringfort_node"] = url
                     return response
                 failure = refused = refusal(response)
                 if refused.code == "too_many_idempotency_keys" and not is_in_doubt:
@@ -189,7 +193,13 @@ class Nodes:
                 may_apply = could_apply(refused)
                 tries.heed(url, response)
             self.demote(url)
-            if may_apply and retry != "safe" and not is_in_doubt:
+            if upload:
+                is_in_doubt |= may_apply and upload.was_sent_whole
+                if upload.is_spent:
+                    deadline = began
+                elif failures < len(self.order):  # or one long try would leave no time for the next node
+                    deadline += time.monotonic() - began
+            elif may_apply and retry != "safe" and not is_in_doubt:
                 is_in_doubt, deadline = True, began if retry == "once" else min(deadline, began + REPEAT_WITHIN_S)
             failures += 1
             pause = random.uniform(0.5, 1) * min(0.05 * failures, 1) if failures >= len(self.order) else 0

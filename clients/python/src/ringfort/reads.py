@@ -13,9 +13,11 @@ from .urls import Key, Query, path_of
 from .values import Entry, key_in, value_in, value_of
 
 
-def look_up(nodes: Nodes, path: str, absent: str, query: Query | None = None) -> httpx.Response | None:
+def look_up(
+    nodes: Nodes, path: str, absent: str, query: Query | None = None, headers: dict[str, str] | None = None
+) -> httpx.Response | None:
     try:
-        return tagged(nodes.send("GET", path, "safe", query=query))
+        return tagged(nodes.send("GET", path, "safe", query=query, headers=headers))
     except Refused as refused:
         if refused.code == absent:
             return None
