@@ -1,20 +1,22 @@
 // The calls that a program makes.
 
 import { type Document, changed, etagOf, inForce } from "./documents.js";
+import { piecesOf } from "./download.js";
 import { encode } from "./encode.js";
+import { type FileInfo, type UploadOptions, changedFile, currentFile, filesIn, upload } from "./files.js";
 import { read } from "./keys.js";
 import { type Conditions, type Range, type Term, entriesOf } from "./lists.js";
 import { Nodes, type Request } from "./nodes.js";
 import { type Arrival, type Presence, type Present, presentIn, stayPresent } from "./presence.js";
-import { jsonWith } from "./readers.js";
+import { jsonWith, noContent } from "./readers.js";
 import { checked, duration, keyOf, target } from "./target.js";
 import { type Message, messagesOf } from "./topics.js";
 import { uuid7 } from "./uuid.js";
-import { type Entry, strongEtag } from "./values.js";
+import { type Entry, condition } from "./values.js";
 import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
 
 export { Refused, Unavailable, UnknownOutcome } from "./errors.js";
-export type { Conditions, Document, Entry, Message, Presence, Present, Range, Term, WatchEvent };
+export type { Conditions, Document, Entry, FileInfo, Message, Presence, Present, Range, Term, UploadOptions, WatchEvent };
 
 export interface Options {
   /** One node or several. The client finds the others, unless `discover` is false. */
@@ -29,8 +31,6 @@ export interface Abortable {
   /** Once it aborts, a read that fails is not tried again, and throws `Unavailable`. */
   signal?: AbortSignal;
 }
-
-const condition = (ifMatch?: string): Record<string, string> => (ifMatch === undefined ? {} : { "If-Match": strongEtag(String(ifMatch)) });
 
 /** A connection to a cluster. All times are in milliseconds. Keys that are not UTF-8 are left out of lists and watches. */
 export class Client {
@@ -125,6 +125,40 @@ export class Client {
     const retry = ifMatch === undefined ? "once" : "repeat";
     const request: Request = { method: "PUT", target: target(["documents", name], { from: since }), retry, headers, body };
     return (await this.#nodes.send(request, jsonWith<{ version: number }>("version"))).body.version;
+  }
+
+  /** Uploads to a `file` bucket. After a break it begins again at another node. */
+  async putFile(bucket: string, key: string, source: Uint8Array | Blob, options: UploadOptions = {}): Promise<FileInfo> {
+    return upload({ nodes: this.#nodes, bucket, key, signal: checked(options).signal }, source, options);
+  }
+
+  /**
+   * The pieces of one version; they are complete if the loop ends without an error. After a break it goes on at another node, or throws
+   * `Refused` with 412 if the file was replaced meanwhile.
+   */
+  async *readFile(bucket: string, key: string, options: { ifMatch?: string } & Abortable = {}): AsyncGenerator<Uint8Array<ArrayBuffer>> {
+    const { ifMatch, signal } = checked(options);
+    yield* piecesOf({ nodes: this.#nodes, bucket, key, signal }, ifMatch);
+  }
+
+  fileInfo(bucket: string, key: string, { signal }: Abortable = {}): Promise<FileInfo | undefined> {
+    return currentFile({ nodes: this.#nodes, bucket, key, signal });
+  }
+
+  /** Waits, also through outages, until the file has another ETag than `known`. Undefined stands for no file, in both places. */
+  waitForFile(bucket: string, key: string, known: string | undefined, { signal }: Abortable = {}): Promise<FileInfo | undefined> {
+    return changedFile({ nodes: this.#nodes, bucket, key, signal }, known);
+  }
+
+  /** The files with a prefix in byte order. Pages are read as you iterate. */
+  async *listFiles(bucket: string, options: { prefix?: string } & Abortable = {}): AsyncGenerator<FileInfo> {
+    const { prefix, signal } = checked(options);
+    yield* filesIn(this.#nodes, bucket, prefix, signal);
+  }
+
+  async deleteFile(bucket: string, key: string, options: { ifMatch?: string } = {}): Promise<void> {
+    const headers = condition(checked(options).ifMatch);
+    await this.#nodes.send({ method: "DELETE", target: target(["files", bucket, key]), retry: "repeat", headers }, noContent);
   }
 
   /** Each changed key, until the signal aborts. It begins with `reset`, and moves to another node by itself. */

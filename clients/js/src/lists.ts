@@ -31,7 +31,7 @@ interface List {
   segments: string[];
   query: Query;
   /** The member of a page that has the rows. */
-  member: "keys" | "ids";
+  member: "keys" | "ids" | "files";
   signal?: AbortSignal;
 }
 
@@ -41,7 +41,7 @@ export interface Listed<T> {
   lifetime: Lifetime;
 }
 
-interface Page<R> extends Record<"keys" | "ids", R[]> {
+interface Page<R> extends Record<List["member"], R[]> {
   next: string | null;
   next_b64?: string;
 }

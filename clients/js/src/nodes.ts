@@ -5,8 +5,11 @@ import { Pauses } from "./pauses.js";
 import type { Reader } from "./readers.js";
 import { Deadline, Stopwatch, sleep } from "./time.js";
 
-/** `safe` is a read. `repeat` is a write that takes effect once however often it is sent. `once` is any other. */
-export type Retry = "safe" | "repeat" | "once";
+/**
+ * `safe` is a read. `repeat` is a write that takes effect once however often it is sent. `upload` is that of a file, which is sent again
+ * however long its try took. `once` is any other.
+ */
+export type Retry = "safe" | "repeat" | "upload" | "once";
 
 export interface Request {
   method: string;
@@ -21,6 +24,8 @@ export interface Request {
   wait?: number;
   /** Once it aborts, the try that is under way is the last one. With `wait`, that try ends at once. */
   signal?: AbortSignal;
+  /** The caller goes on reading the body after the try, and has to cancel it. */
+  staysOpen?: boolean;
 }
 
 export interface Answer<T> {
@@ -29,6 +34,7 @@ export interface Answer<T> {
   body: T;
   /** Started before the successful try, so the answer is no older than this. */
   sent: Stopwatch;
+  node: string;
 }
 
 interface Probe {
@@ -132,9 +138,13 @@ export class Nodes {
       const others = response.headers.get("Ringfort-Nodes");
       if (others !== null) this.demote(url, others.split(","));
       if (!response.ok && response.status !== 300 && response.status !== 304) throw await refusal(response);
-      return { status: response.status, headers: response.headers, body: await read(response), sent };
-    } finally {
+      const answer = { status: response.status, headers: response.headers, body: await read(response), sent, node: url };
+      if (request.staysOpen) deadline.set(undefined);
+      else deadline.end();
+      return answer;
+    } catch (error) {
       deadline.end();
+      throw error;
     }
   }
 
@@ -165,8 +175,10 @@ export class Nodes {
         pauses.note(url, cause);
         if (request.retry !== "safe" && !isInDoubt && (cause instanceof Refused ? couldApply(cause) : !wasNotSent(cause))) {
           isInDoubt = true;
-          deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
+          if (request.retry !== "upload") deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
         }
+        // One long try would otherwise leave no time for the next node.
+        if (request.retry === "upload" && tries <= this.order.length) deadline += performance.now() - began;
         const pause = tries < this.order.length ? 0 : (0.5 + Math.random() / 2) * Math.min(50 * tries, 1000);
         const next = this.best(pauses);
         const left = deadline - performance.now();

@@ -27,6 +27,8 @@ const UNPACKED_BYTES_MAX = 32 * 1024 * 1024;
 /** A proxy that compresses marks an ETag as weak, but a node compares `If-Match` exactly. */
 export const strongEtag = (etag: string): string => etag.replace(/^W\//, "");
 
+export const condition = (ifMatch?: string): Record<string, string> => (ifMatch === undefined ? {} : { "If-Match": strongEtag(String(ifMatch)) });
+
 export function decode(bytes: Uint8Array, contentType: string): unknown {
   const kind = contentType.toLowerCase();
   // `curl -d` sends JSON as a form. Lists and events go by the same rule.

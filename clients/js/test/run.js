@@ -69,15 +69,17 @@ async function startCluster() {
   }
   const { endpoints: urls, admin_token: token, nodes } = JSON.parse(readFileSync(file, "utf8"));
   const db = new Client({ url: urls[0], token, discover: false });
-  for (const [name, kind] of [["lww", "lww"], ["strong", "strong"], ["many", "lww"]]) await db.request("PUT", `/v1/buckets/${name}`, { kind });
+  for (const [name, kind] of [["lww", "lww"], ["strong", "strong"], ["many", "lww"], ["files", "file"]]) await db.request("PUT", `/v1/buckets/${name}`, { kind });
   const rows = [...Array(1100).keys()].map((n) => `{"id":"${String(n).padStart(4, "0")}","n":${n}}\n`);
   await db.request("POST", "/v1/buckets/many/import?format=ndjson&key=id", rows.join(""));
   await db.request("PUT", "/v1/buckets/many/indexes/n", { field: "/n", type: "number" });
   await db.request("PUT", "/v1/buckets/map", { kind: "map", fields: { balance: "strong" } });
   const slow = await relay(urls[0], (client, piece) => setTimeout(() => client.write(piece), 900));
   const lossy = await relay(urls[0], (client) => client.destroy());
+  const cutting = await relay(urls[0], (client, piece) => (client.bytesWritten < 200_000 ? client.write(piece) : client.end()));
+  const stalling = await relay(urls[0], (client, piece) => client.bytesWritten < 200_000 && client.write(piece));
   const nginx = await startNginx(urls[1]);
-  return { setup: { urls, token, slow, lossy, nginx, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
+  return { setup: { urls, token, slow, lossy, cutting, stalling, nginx, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
 }
 
 try {
