@@ -22,9 +22,9 @@ import traceback
 from nodes import Violation
 from world import AT_END, STEPS, TRAITS, World
 
-FEATURES = ["buckets", "values", "maps", "registers", "documents", "sinks", "sites", "backups", "kills"]
+FEATURES = ["buckets", "values", "maps", "registers", "files", "documents", "sinks", "sites", "backups", "kills"]
 # This seed has every kind of step early. After a change to the steps, choose one that has them again.
-SHORT_RUN = ["--seed", "1550", "--steps", "95", "--every-step"]
+SHORT_RUN = ["--seed", "872", "--steps", "95", "--every-step"]
 STOPS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 
 

@@ -3,7 +3,7 @@ from model import LONG, SHORT, Bucket
 from world import AT_END, step
 
 NAMES = ["ash", "birch", "cedar", "elm", "fir", "oak", "pine"]
-SORTS = ["lww", "strong", "register"] + ["siblings", "map", "map with a strong field"] * 2
+SORTS = ["lww", "strong", "register", "file"] + ["siblings", "map", "map with a strong field"] * 2
 
 
 def define(node, bucket, ttl, **more):

@@ -43,6 +43,10 @@ def digest(thing):
     return hashlib.sha256(repr(thing).encode()).hexdigest()
 
 
+def file_etag(body):
+    return f'"{hashlib.sha256(body).hexdigest()}"'
+
+
 def require_among(content, allowed, what):
     if content not in allowed:
         choices = "\n       or: ".join(sorted(map(brief, allowed)))
@@ -63,6 +67,17 @@ def value_in(row):
     if "value_b64" in row:
         return row["content_type"], base64.b64decode(row["value_b64"])
     return row["content_type"], (row["text"] if "text" in row else json.dumps(row["value"])).encode()
+
+
+def rows(node, path, member):
+    """The keys and rows of all pages of a list."""
+    after = ""
+    while after is not None:
+        page = node.get(path + after)
+        for row in page[member]:
+            yield base64.b64decode(row["key_b64"]) if "key_b64" in row else row["key"].encode(), row
+        last = page.get("next_b64") or page["next"] and base64.b64encode(page["next"].encode())
+        after = last and "&after_b64=" + quote(last, safe="")
 
 
 class Site:
@@ -196,7 +211,7 @@ class World:
         return self.random.choices([*KEYS, FULL_KEY], [8, 4, 4, 2, 2, 1])[0]
 
     def path(self, bucket, key):
-        return f"/v1/kv/{bucket.name}/{quote(key, safe='')}"
+        return f"/v1/{'files' if bucket.kind == 'file' else 'kv'}/{bucket.name}/{quote(key, safe='')}"
 
     def some_ttl(self, bucket):
         is_linked_map = bucket.kind == "map" and bucket.name in self.linked
@@ -222,6 +237,8 @@ class World:
             headers |= {"Idempotency-Key": f"{name}-{attempt}"} if is_keyed else {}
             begin = time.time()
             answer = node.send(method, path, body, headers)
+            if (bucket.kind, method, answer.status) == ("file", "DELETE", 204):
+                answer = answer._replace(status=200)  # the model knows one status for success
             span = begin, time.time()
             allowed = changes[0][0].statuses(changes[0][1], span) | ({503, 504} if time.monotonic() < end else set())
             require(answer.status in allowed or doomed and answer.status == BROKEN,
@@ -260,7 +277,9 @@ class World:
             begin, what = time.time(), f"{bucket} key {brief(key)} through {node.name}"
             content, headers = self.read(node, bucket, key)
             require_among(content, bucket.contents(key, begin), what)
-            if content and bucket.kind != "register":
+            if content and bucket.kind == "file":
+                require(headers["ETag"] == file_etag(content[0][1]), f"{what} has the ETag {headers['ETag']}")
+            elif content and bucket.kind != "register":
                 self.note_etag(bucket.name, key, headers["ETag"], content)
             if len(content) == 1:
                 mortal = {bool(head.ttl) for state in cell.outcomes() for head in cell.heads(state)} or {False}
@@ -271,18 +290,26 @@ class World:
         self.catch_up(bucket)
         for key in sorted(bucket.cells):
             self.check_key(bucket, key)
-        if bucket.kind != "register":
+        if bucket.kind == "file":
+            self.check_file_list(bucket)
+        elif bucket.kind != "register":
             self.check_list(bucket)
 
+    def check_file_list(self, bucket):
+        node, begin = self.via(bucket.site), time.time()
+        # Small pages, so that some hold only deleted files and unfinished uploads.
+        listed = {key: [(row["content_type"], row["size"], row["etag"])]
+                  for key, row in rows(node, f"/v1/files/{bucket.name}?limit=2", "files")}
+        for key in sorted({*listed, *bucket.cells}):
+            allowed = [[(kind, len(body), file_etag(body)) for kind, body in content]
+                       for content in bucket.contents(key, begin)]
+            require(listed.get(key, []) in allowed,
+                    f"{bucket} key {brief(key)} is {listed.get(key)} in the list of {node.name}, not one of {allowed}")
+
     def check_list(self, bucket):
-        node, begin, listed, after = self.via(bucket.site), time.time(), {}, ""
-        while after is not None:
-            page = node.get(f"/v1/kv/{bucket.name}?values=true{after}")
-            for row in page["keys"]:
-                key = base64.b64decode(row["key_b64"]) if "key_b64" in row else row["key"].encode()
-                listed[key] = tuple(map(value_in, row.get("siblings") or [row]))
-            last = page.get("next_b64") or page["next"] and base64.b64encode(page["next"].encode())
-            after = last and "&after_b64=" + quote(last, safe="")
+        node, begin = self.via(bucket.site), time.time()
+        listed = {key: tuple(map(value_in, row.get("siblings") or [row]))
+                  for key, row in rows(node, f"/v1/kv/{bucket.name}?values=true", "keys")}
         for key in sorted({*listed, *bucket.cells}):
             require_among(loosely(listed.get(key, ())), set(map(loosely, bucket.contents(key, begin))),
                           f"{bucket} key {brief(key)} in the list of {node.name}")
