@@ -7,6 +7,7 @@ mod cors;
 mod documents;
 mod driver;
 mod fields;
+mod files;
 mod first;
 mod house;
 mod inspect;

@@ -47,6 +47,7 @@ mod documents;
 mod events;
 mod failure_causes;
 mod failures;
+mod files;
 mod fleets;
 mod full_disk;
 mod handoff;

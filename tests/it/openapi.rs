@@ -149,6 +149,8 @@ async fn answers_are_what_the_document_says() {
         ("POST", "/v1/tasks/airports/run", json!({})),
         ("POST", "/v1/tasks/airports/take?as=1.10000.worker&wait=9s", json!({})),
         ("POST", "/v1/tasks/airports/done", json!({ "fence": 1, "outcome": "ok" })),
+        ("PUT", "/v1/buckets/firmware", json!({ "kind": "file" })),
+        ("PUT", "/v1/files/firmware/a", json!(1)),
         ("PUT", "/v1/presence/airports/1", json!({ "firmware": 2 })),
         ("PUT", "/v1/documents/airports", json!({ "open": true })),
         ("PUT", "/v1/routes", json!({ "rules": [{ "path": "/*", "to": "bucket:airports" }] })),
@@ -185,6 +187,7 @@ async fn answers_are_what_the_document_says() {
         let path = path
             .replace("{id}", "1")
             .replace("{index}", "iata")
+            .replace("/files/airports", "/files/firmware")
             .replace("/v1/kv/airports", "/v1/kv/airports?values=true");
         let reply = call(&owner, "GET", &path, &[], "").await;
         assert_eq!(reply.status, 200, "{path}: {reply:?}");

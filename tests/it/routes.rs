@@ -471,6 +471,8 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/data/{bucket}/restore", "POST", "/v1/register/{bucket}/{id}/restore"),
     ("/data/{bucket}/free", "POST", "/v1/register/{bucket}/{id}/free"),
     ("/data/{bucket}/discard", "DELETE", "/v1/register/{bucket}/{id}/refused/{kept}"),
+    ("/data/{bucket}/upload", "PUT", "/v1/files/{bucket}/{*key}"),
+    ("/data/{bucket}/delete-file", "DELETE", "/v1/files/{bucket}/{*key}"),
     ("/settings/users", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/password", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/scopes", "PUT", "/v1/users/{name}"),

@@ -36,6 +36,7 @@ pub async fn level_waits_for_finish(site: &Site) {
         ("PUT", "/v1/fleets/meters", fleet.as_str()),
         ("POST", "/v1/site/invite", r#"{"buckets":["watched"]}"#),
         ("PUT", "/v1/buckets/devices", r#"{"kind":"register"}"#),
+        ("PUT", "/v1/buckets/firmware", r#"{"kind":"file"}"#),
         ("PUT", "/v1/documents/tariff", "{}"),
         ("PUT", "/v1/buckets/accounts", r#"{"kind":"strong"}"#),
         ("PUT", "/v1/buckets/visitors", r#"{"kind":"map"}"#),

@@ -1,0 +1,85 @@
+//! Files in a cluster: rival uploads, a split, changed numbers, and the return of space after a crash.
+
+use futures_util::future::join_all;
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::{FILE, MIB, OpenUpload, get, noise, put};
+use crate::cluster::Cluster;
+use crate::support::{call, eventually};
+use ringfort_cli::client::Client;
+
+/// Waits until the live chunks have this size. Only the console shows it.
+pub(super) async fn until_chunks(client: &Client, size: &str) {
+    eventually(size, async || get(client, "/data").await.text().contains(&format!(">{size}<")).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_space_of_old_versions_and_of_a_dead_machines_upload_returns() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("firmware", json!({ "kind": "file" })).await;
+    let first = cluster.client(0);
+    let versions: Vec<_> = (0..9).map(|_| noise(MIB)).collect();
+    join_all(versions.iter().enumerate().map(async |(at, bytes)| put(&cluster.client(at % 3), FILE, bytes).await))
+        .await;
+    let current = get(&first, FILE).await.body;
+    assert!(versions.iter().any(|bytes| *bytes == current));
+    let _open = OpenUpload::begin(&cluster.client(2), FILE, &[("content-length", "3000000")], noise(2 * MIB)).await;
+    until_chunks(&first, "7.0 MiB").await;
+    cluster.signal(2, Signal::KILL);
+    // The dead machine's clock must not count, and another must sweep in its place.
+    eventually("one is down", async || get(&first, "/v1/members").await.text().contains("\"down\"").then_some(()))
+        .await;
+    cluster.cut("clock=3700");
+    until_chunks(&first, "1.0 MiB").await;
+    assert!(get(&cluster.client(1), FILE).await.body == current);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_sweeper_finds_chunks_that_no_row_names() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.bucket("firmware", json!({ "kind": "file" })).await;
+    let client = cluster.client(0);
+    let bytes = noise(MIB);
+    put(&client, FILE, &noise(1)).await;
+    put(&client, FILE, &bytes).await;
+    // The first sweep of a process searches, and would find the chunks below too early.
+    cluster.cut("clock=4000");
+    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 1).await;
+    let open = OpenUpload::begin(&client, FILE, &[("content-length", "9000000")], noise(MIB)).await;
+    until_chunks(&client, "2.0 MiB").await;
+    cluster.cut("clock=5000");
+    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 1 + 138).await;
+    // The row has dropped the upload, and its node writes on.
+    open.body.send(Ok(hyper::body::Frame::data(noise(2 * MIB)))).await.unwrap();
+    until_chunks(&client, "3.0 MiB").await;
+    cluster.signal(0, Signal::KILL);
+    assert!(open.answer.await.unwrap().is_none());
+    cluster.start_again(0);
+    cluster.ready(0).await;
+    cluster.cut("clock=6000");
+    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 32).await;
+    assert!(get(&client, FILE).await.body == bytes);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunks_come_from_other_machines_and_follow_a_change_of_n() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("firmware", json!({ "kind": "file", "n": 1 })).await;
+    let first = cluster.client(0);
+    let bytes = noise(3 * MIB);
+    put(&first, FILE, &bytes).await;
+    assert!(get(&cluster.client(1), FILE).await.body == bytes);
+    assert_eq!(call(&first, "PUT", "/v1/buckets/firmware", &[], r#"{"n":3}"#).await.status, 200);
+    eventually("all is copied", async || {
+        let status = get(&first, "/v1/status").await.json();
+        ["moving", "behind", "to_merge"].iter().all(|it| status["ring"][it] == 0).then_some(())
+    })
+    .await;
+    cluster.signal(2, Signal::KILL);
+    assert!(get(&first, FILE).await.body == bytes);
+    cluster.signal(1, Signal::KILL);
+    for method in ["GET", "PUT", "DELETE"] {
+        assert_eq!(call(&first, method, FILE, &[], "").await.problem(), (503, "no_quorum".to_owned()), "{method}");
+    }
+}
