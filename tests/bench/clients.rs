@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use http_body_util::{BodyExt, Full};
+use hyper::Response;
 use hyper::body::Bytes;
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::http::{HeaderMap, request};
 use hyper::{Method, Request, header};
@@ -74,11 +76,15 @@ impl Http {
         Some(Self { sender, bearer: format!("Bearer {token}").try_into().unwrap(), etag: None })
     }
 
-    async fn ask(&mut self, request: request::Builder, body: Bytes) -> Option<(HeaderMap, Bytes)> {
+    async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
         let request = request.header(header::HOST, "127.0.0.1").header(header::AUTHORIZATION, self.bearer.clone());
         self.sender.ready().await.ok()?;
         let answer = self.sender.send_request(request.body(Full::new(body)).unwrap()).await;
-        let (head, body) = answer.ok().filter(|answer| answer.status() == 200)?.into_parts();
+        answer.ok().filter(|answer| answer.status() == 200)
+    }
+
+    async fn ask(&mut self, request: request::Builder, body: Bytes) -> Option<(HeaderMap, Bytes)> {
+        let (head, body) = self.begin(request, body).await?.into_parts();
         Some((head.headers, body.collect().await.ok()?.to_bytes()))
     }
 
@@ -91,6 +97,16 @@ impl Http {
         let request = self.etag.iter().fold(Request::put(path), |request, etag| request.header(header::IF_MATCH, etag));
         self.etag = Some(self.ask(request, body).await?.0.remove(header::ETAG)?);
         Some(())
+    }
+
+    /// Counts the bytes of an answer without keeping them.
+    pub async fn download(&mut self, path: &str) -> Option<usize> {
+        let mut body = self.begin(Request::get(path), Bytes::new()).await?.into_body();
+        let mut bytes = 0;
+        while let Some(frame) = body.frame().await {
+            bytes += frame.ok()?.data_ref()?.len();
+        }
+        Some(bytes)
     }
 
     pub async fn read(&mut self, path: &str) -> Option<()> {

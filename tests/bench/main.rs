@@ -10,6 +10,7 @@
 
 mod clients;
 mod counts;
+mod files;
 mod peers;
 mod process;
 mod ringfort;
@@ -23,7 +24,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
 const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
-const SINGLE: [&str; 6] = ["tls", "idle", "keys", "backup", "devices", "storm"];
+const SINGLE: [&str; 7] = ["files", "tls", "idle", "keys", "backup", "devices", "storm"];
 
 pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
@@ -78,6 +79,7 @@ async fn main() -> ExitCode {
             "import" => scale::import(&all).await,
             "quiet" => scale::quiet(&all).await,
             "counts" => counts::run(&all).await,
+            "files" => files::run(&binary).await,
             "tls" => speed::new_connections(&binary).await,
             "idle" => scale::idle_connections(&binary).await,
             "keys" => scale::many_keys(&binary).await,

@@ -54,7 +54,7 @@ pub async fn redis() -> Peer {
     Peer { processes, ports }
 }
 
-/// Serves one file, `/value`, with a worker for each core.
+/// Serves its directory, which has the file `value`, with a worker for each core.
 pub async fn nginx(tls: Option<&Certificate>) -> Peer {
     let mut processes = Processes::new();
     let ports = free_ports(1);
@@ -75,7 +75,7 @@ pub async fn nginx(tls: Option<&Certificate>) -> Peer {
         "daemon off; worker_processes auto; error_log stderr; pid nginx.pid; events {{ worker_connections 19000; }}
          http {{ access_log off; keepalive_requests 1000000000; keepalive_timeout 600; open_file_cache max=16;
            client_body_temp_path b; proxy_temp_path p; fastcgi_temp_path f; uwsgi_temp_path u; scgi_temp_path s;
-           server {{ listen 127.0.0.1:{port} {secure}; root {dir}; }} }}"
+           server {{ listen 127.0.0.1:{port} {secure}; root {dir}; location /image {{ sendfile on; }} }} }}"
     );
     fs::write(processes.dir().join("nginx.conf"), configuration).unwrap();
     processes.spawn(processes.command("nginx", &format!("-p {dir} -c nginx.conf")));
