@@ -122,26 +122,30 @@ pub fn refused(refusal: Refusal) -> NodeError {
     }
 }
 
+/// Whether the step had no effect, and may succeed in a moment.
+fn may_pass(error: &NodeError) -> bool {
+    matches!(error, NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::NotSettled)
+}
+
 fn is_unknown(error: &NodeError) -> bool {
     matches!(error, NodeError::Unknown | NodeError::OutcomeUnknown { .. })
 }
 
 /// The pauses between the tries of one step.
-struct Retries {
+pub(crate) struct Retries {
     backoff: Backoff,
     deadline: std::time::Instant,
 }
 
 impl Retries {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
         Self { backoff, deadline: time::mono() + OPERATION_BUDGET }
     }
 
     /// Waits for the next try. Returns the error if it is lasting, or the time is over.
-    async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
-        let may_pass = matches!(error, NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::NotSettled);
-        if !may_pass || time::mono() >= self.deadline {
+    pub(crate) async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
+        if !may_pass(&error) || time::mono() >= self.deadline {
             return Err(error);
         }
         sleep(self.backoff.wait(draw())).await;
@@ -256,6 +260,7 @@ impl Files {
                     NodeError::TooFewOwners { answered: acked_by.len(), need: chunks.definition.w.into() }
                 }
                 Err(NodeError::Unknown) => NodeError::Stopping,
+                Err(NodeError::NoSuchBucket { .. }) => NodeError::NoSuchBucket { name: file.bucket.name.clone() },
                 Err(error) => error,
             };
             retries.after(error).await?;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::format::{Part, Writer};
 use super::{Output, failed, refused};
-use crate::files::{FileBucket, FileRef, Files, UploadOptions};
+use crate::files::{FileBucket, FileRef, Files, Retries, UploadOptions};
 use ringfort_base::checksum::Running;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::LIST_PAGE_MAX;
@@ -194,7 +194,13 @@ impl Uploader {
             let file = bucket.file(key);
             self.body = Some(body);
             self.uploads.push_back(worker::spawn("file-restore", async move {
-                files.begin_upload(&Caller::local(), file, options).await?.receive(pieces).await
+                let mut retries = Retries::new();
+                loop {
+                    match files.begin_upload(&Caller::local(), file.clone(), options.clone()).await {
+                        Ok(upload) => return upload.receive(pieces).await,
+                        Err(error) => retries.after(error).await?,
+                    }
+                }
             }));
         }
         Ok(())

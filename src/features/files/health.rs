@@ -86,7 +86,7 @@ impl Subsystem for Files {
         let (cause, to_do) = if let Some((file, version)) = &*self.health.damaged.lock() {
             (
                 format!("A download found that {}.", damage_in_words(file, version)),
-                "Upload that file again, or delete it.",
+                "Upload that file again, or delete it. Until then backups fail.",
             )
         } else if self.health.failed_sweeps.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX {
             (

@@ -10,11 +10,11 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{TryStreamExt, stream};
 use tokio::time::timeout;
 
-use super::{FileRef, Files, Retries, WRITES_AT_ONCE, is_unknown, put};
+use super::{FileRef, Files, Retries, WRITES_AT_ONCE, is_unknown, may_pass, put};
 use ringfort_base::checksum::Running;
 use ringfort_base::{codec, rng, time};
 use ringfort_proto::files::{
-    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, UploadId, Version, chunk_count,
+    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, STALLED_MS, UploadId, Version, chunk_count,
 };
 use ringfort_runtime::admission::WaitPlace;
 use ringfort_runtime::caller::Caller;
@@ -26,6 +26,7 @@ use ringfort_runtime::worker;
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Far below `STALLED_MS`, even with the wait for a chunk.
 const RENEW_EVERY: Duration = Duration::from_secs(120);
+const ABORT_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Default)]
 pub struct UploadOptions {
@@ -74,6 +75,7 @@ impl Files {
         if options.size > Some(FILE_BYTES_MAX) {
             return Err(NodeError::FileTooLarge);
         }
+        caller.share.as_ref().zip(options.size).map_or(Ok(()), |(share, size)| share.check_fits_volume(size))?;
         self.disk.check_space()?;
         let place = Some(self.permits.enter_upload(caller)?);
         let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
@@ -104,6 +106,22 @@ impl Files {
             }
         });
         begun.await.unwrap_or(Err(NodeError::Stopping))
+    }
+
+    /// Returns the row afterwards. It keeps trying until the sweeper takes over, or the uploads that a short split broke
+    /// would block their key that long.
+    async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<Row, NodeError> {
+        let began = time::mono();
+        loop {
+            match self.compare_and_set(file, &Edit::Abort(upload)).await {
+                Err(error)
+                    if (may_pass(&error) || is_unknown(&error)) && time::millis(began.elapsed()) < STALLED_MS =>
+                {
+                    tokio::time::sleep(ABORT_PAUSE).await;
+                }
+                done => return done.map(|(_, row)| row),
+            }
+        }
     }
 }
 
@@ -219,9 +237,8 @@ impl Drop for Upload {
         let place = self.place.take();
         worker::spawn("file-abort", async move {
             let _place = place;
-            // If this fails, the sweeper drops the upload later.
-            let aborted = files.compare_and_set(&file, &Edit::Abort(extent.upload)).await;
-            if is_uncommitted || aborted.is_ok_and(|(_, row)| !row.names(extent.upload)) {
+            let aborted = files.abort(&file, extent.upload).await;
+            if is_uncommitted || aborted.is_ok_and(|row| !row.names(extent.upload)) {
                 files.delete_or_leave(&file, vec![extent]).await;
             }
         });

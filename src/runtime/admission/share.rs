@@ -317,6 +317,19 @@ impl Share {
         self.use_volume(0)
     }
 
+    /// Refuses a file that would use up the whole volume and then fail.
+    pub fn check_fits_volume(&self, bytes: u64) -> Result<(), NodeError> {
+        let per_hour = self.rates.lock().bytes_per_hour;
+        if per_hour == 0 || bytes <= per_hour {
+            return Ok(());
+        }
+        let volume = size::limit_in_words(per_hour);
+        Err(NodeError::OutOfRange {
+            field: "volume",
+            reason: format!("the file is larger than the {volume} that this caller may write in an hour"),
+        })
+    }
+
     /// Counts a write against the volume. `bytes` is the size of its key and value.
     pub fn admit_write(self: &Arc<Self>, bytes: usize) -> Result<(), NodeError> {
         self.use_volume((bytes + WRITE_WEIGHT) as u64)

@@ -83,3 +83,24 @@ async fn chunks_come_from_other_machines_and_follow_a_change_of_n() {
         assert_eq!(call(&first, method, FILE, &[], "").await.problem(), (503, "no_quorum".to_owned()), "{method}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_that_broke_during_a_split_is_removed_when_the_split_ends() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("firmware", json!({ "kind": "file" })).await;
+    let client = cluster.client(0);
+    let open = OpenUpload::begin(&client, FILE, &[], noise(MIB)).await;
+    until_chunks(&client, "1.0 MiB").await;
+    cluster.cut("requests");
+    eventually("the split", async || (get(&client, FILE).await.status == 503).then_some(())).await;
+    open.break_off().await;
+    super::until_metric(&client, "ringfort_file_uploads_broken_total", 1).await;
+    // By the end of this request the first try to abort has failed too.
+    assert_eq!(get(&client, FILE).await.status, 503);
+    cluster.cut("");
+    eventually("no row is left", async || {
+        get(&client, "/data").await.text().contains("\"Keys\" class=\"num\">0<").then_some(())
+    })
+    .await;
+    until_chunks(&client, "0 B").await;
+}
