@@ -2,6 +2,8 @@
 
 pub(crate) mod download;
 
+use std::sync::Arc;
+
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
@@ -15,7 +17,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::parameter::{self, Form, Parameter};
 use crate::{kv, lists};
 use ringfort_base::{codec, schema, time};
-use ringfort_features::files::{FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
+use ringfort_features::files::{FileBucket, FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
@@ -114,13 +116,20 @@ impl FileView {
     }
 }
 
+async fn bucket_of(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> {
+    node.files.bucket(name).await.map_err(|error| {
+        let detail = error.to_string().replace(&format!("create {name}`"), &format!("create {name} --kind file`"));
+        Problem { detail, ..Problem::from(error) }
+    })
+}
+
 async fn file_of(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
-    Ok(node.files.bucket(&bucket).await?.file(key))
+    Ok(bucket_of(node, &bucket).await?.file(key))
 }
 
 /// The members of a header that is a list, from all its lines.
-fn members(headers: &HeaderMap, name: &str) -> Vec<String> {
+pub(crate) fn members(headers: &HeaderMap, name: &str) -> Vec<String> {
     let all = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned()).collect()
 }
@@ -142,8 +151,10 @@ pub(crate) fn named_digest(uri: &Uri, headers: &HeaderMap) -> Result<Option<[u8;
     let bad = |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
     let mut named = Vec::new();
     if let Some(hex) = parameter::parse(uri, &[SHA256])?.text("sha256")? {
-        named
-            .push(codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(|| bad("`sha256` has 64 hexadecimal digits"))?);
+        named.push(
+            codec::from_hex(&hex.to_ascii_lowercase())
+                .ok_or_else(|| bad("`sha256` must have 64 hexadecimal digits"))?,
+        );
     }
     for name in ["content-digest", "repr-digest"].into_iter().filter(|name| headers.contains_key(*name)) {
         let read =
@@ -187,10 +198,19 @@ async fn upload(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let options = upload_options(&parts.uri, &parts.headers)?;
-    let file = file_of(&node, &parts.uri).await?;
-    // The body is read only now, so a client that waits for `100 Continue` sends none in vain.
-    let upload = node.files.begin_upload(&caller, file.clone(), options).await?;
+    let begin = async {
+        let options = upload_options(&parts.uri, &parts.headers)?;
+        let file = file_of(&node, &parts.uri).await?;
+        Ok::<_, Problem>((node.files.begin_upload(&caller, file.clone(), options).await?, file))
+    };
+    // The body is read only afterwards, so a client that waits for `100 Continue` sends none in vain.
+    let (upload, file) = match begin.await {
+        Ok(begun) => begun,
+        Err(problem) => {
+            body::discard(parts.version, body);
+            return Err(problem);
+        }
+    };
     let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(write_problem)?;
     Ok(([(header::ETAG, version.etag())], Json(FileView::of(&file, version))).into_response())
 }
@@ -203,7 +223,7 @@ async fn remove(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Resul
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<FileList>, Problem> {
     let (range, limit) = kv::range(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
-    let bucket = node.files.bucket(&path::segment(uri.path(), 2)?).await?;
+    let bucket = bucket_of(&node, &path::segment(uri.path(), 2)?).await?;
     let page = node.files.list(&bucket, range, limit).await?;
     let (next, next_b64) = page.next.map(lists::spelled).unwrap_or_default();
     let files = page.files.into_iter().map(|(file, version)| FileView::of(&file, version)).collect();
@@ -250,7 +270,11 @@ fn describe_upload() -> Described {
         (409, "The file has too many unfinished uploads, or this one was dropped", Content::Problem),
         (413, "The file is larger than 1 GiB", Content::Problem),
         (415, "The request has a `Content-Encoding`", Content::Problem),
-        (422, "The digest differs, the key is too long, or the bucket is not of kind `file`", Content::Problem),
+        (
+            422,
+            "The digest differs, the key or the size is out of range, or the bucket is not of kind `file`",
+            Content::Problem,
+        ),
     ]);
     described.body("application/octet-stream", describe::BYTES, json!("hello")).optional()
 }

@@ -2,13 +2,16 @@
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 
 use crate::describe::{Content, Described};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
+use ringfort_http::problem::Problem;
 use ringfort_http::range::{self, Wanted};
 use ringfort_proto::kv::object::Sibling;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_runtime::error::NodeError;
 
 /// A shorter value fits into one packet, so `Accept-Ranges` would only cost its device traffic.
 const ADVERTISED_BYTES_MIN: u64 = 1024;
@@ -23,6 +26,7 @@ pub(crate) fn of_value(value: &Sibling, now_ms: u64, request: &HeaderMap, etag: 
     }
     match range::wanted(request, etag.as_bytes(), size) {
         Wanted::Whole => response,
+        _ if !fits_if_match(request, etag) => Problem::from(NodeError::from(Refusal::ConditionFailed)).into_response(),
         Wanted::Unsatisfiable => range::unsatisfiable(size),
         Wanted::Part(bytes) => {
             let index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
@@ -31,6 +35,12 @@ pub(crate) fn of_value(value: &Sibling, now_ms: u64, request: &HeaderMap, etag: 
             response
         }
     }
+}
+
+/// Only a range is checked: a whole value has always ignored the header, and cannot be mixed with another.
+fn fits_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
+    let named = crate::files::members(request, "if-match");
+    named.is_empty() || named.iter().any(|named| named == "*" || etag == named)
 }
 
 const PARAMETERS: &[Parameter] = &[
@@ -46,6 +56,7 @@ const PARAMETERS: &[Parameter] = &[
 pub(crate) fn describe(read: Described) -> Described {
     read.taking(PARAMETERS).with(&[
         (206, "The bytes that `Content-Range` names", Content::Stored),
+        (412, "`If-Match` names another version", Content::Problem),
         (416, "The range begins behind the end; `Content-Range` has the size", Content::Problem),
     ])
 }

@@ -239,7 +239,6 @@ fn describe_write() -> Described {
 
 fn describe_follow() -> Described {
     ranges::describe(Described::default()).with(&[
-        (412, "A file does not fit `If-Match`", Content::Problem),
         (200, "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
         (300, "Several concurrent values", Content::json::<Siblings>()),
         (304, "The value is still the one of `If-None-Match`", Content::Nothing),

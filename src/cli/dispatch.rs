@@ -41,10 +41,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Events(options) => events::events(&client()?, options, as_json).await,
         Command::Timeline(options) => timeline::timeline(&client()?, options, as_json).await,
         Command::Crashes { command } => crashes::crashes(&client()?, command.as_ref(), as_json).await,
-        Command::Bundle(BundleCommand::Open { bundle, key, output }) => {
-            bundle::open(bundle, key.as_deref(), output.as_deref())
-        }
-        Command::Bundle(command) => bundle::bundle(&client()?, command, as_json).await,
+        Command::Bundle(command) => bundles(command, client, as_json).await,
         Command::Mail(command) => bundle::mail(&client()?, command).await,
         Command::Logs(options) => logs::logs(&client()?, options, as_json).await,
         Command::LogLevel(options) => logs::log_level(&client()?, options, as_json).await,
@@ -96,6 +93,14 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Manual => output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error)),
         Command::Completions { shell } => completions(*shell),
     }
+}
+
+/// Opening a bundle needs no running node.
+async fn bundles(command: &BundleCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+    if let BundleCommand::Open { bundle, key, output } = command {
+        return bundle::open(bundle, key.as_deref(), output.as_deref());
+    }
+    bundle::bundle(&client()?, command, as_json).await
 }
 
 /// Some of these commands need no running node.

@@ -5,7 +5,7 @@ mod download;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use serde_json::json;
 
 use crate::client::{Client, escape};
@@ -40,7 +40,7 @@ pub enum FileCommand {
         #[arg(long, default_value = "")]
         prefix: String,
     },
-    /// Delete a file
+    /// Delete a file; exits with 66 if there is none
     Rm {
         /// The bucket
         bucket: String,
@@ -89,8 +89,16 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
         }
         FileCommand::Ls { bucket, prefix } => list(client, bucket, prefix, as_json).await,
         FileCommand::Rm { bucket, key, if_match } => {
-            let headers = Vec::from_iter(if_match.as_deref().map(|etag| ("if-match", etag)));
-            client.send(Method::DELETE, &path(bucket, key)?, &headers, full("")).await?.bytes().await?;
+            // After a typing error, nobody must believe that a bad image is withdrawn.
+            let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
+            let answer = client.send(Method::DELETE, &path(bucket, key)?, &headers, full("")).await?;
+            if if_match.is_none() && answer.head.status == StatusCode::PRECONDITION_FAILED {
+                return Err(Failure::new(
+                    Exit::NoInput,
+                    format!("bucket `{bucket}` has no file `{key}`; nothing was deleted"),
+                ));
+            }
+            answer.bytes().await?;
             output::note("deleted");
             Ok(())
         }

@@ -164,6 +164,10 @@ async fn ranges_are_the_same_for_files_values_and_routes() {
         let beyond = ("range", "bytes=700000-");
         let refused = call(&owner, "GET", path, &[beyond], "").await;
         assert_eq!((refused.status, refused.header("content-range")), (416, Some("bytes */700000")));
+        assert_eq!(
+            call(&owner, "GET", path, &[("range", "bytes=1-"), ("if-match", "\"other\"")], "").await.status,
+            412
+        );
         let weak = format!("W/{etag}");
         for outdated in ["\"other\"", &weak, "Mon, 28 Dec 2026 10:00:00 GMT"] {
             let whole = call(&owner, "GET", path, &[beyond, ("if-range", outdated)], "").await;
@@ -289,6 +293,8 @@ async fn a_device_stays_within_its_patterns_its_share_and_its_volume() {
         assert_eq!(call(&device, method, path, &[], "").await.status, 403, "{method} {path}");
     }
     assert_eq!(get(&device, "/v1/files/firmware?prefix=all/").await.json()["files"][0]["key"], "all/a");
+    let excessive = OpenUpload::begin(&device, own, &[("content-length", "30000000")], noise(1)).await;
+    assert_eq!(excessive.answer.await.unwrap().unwrap().status, 422);
     put(&device, own, &large).await;
     assert_eq!(call(&device, "PUT", own, &[], noise(4 * MIB)).await.problem(), (429, "volume_used_up".to_owned()));
 
@@ -326,6 +332,8 @@ async fn get_resumes_a_part_of_the_same_version_and_discards_any_other() {
         assert_eq!(metric(&owner, "ringfort_file_read_bytes_total").await - before, fetched as u64);
     }
     assert_eq!(file_command(&node, &["get", "firmware", "none", "a.img"]).code, 66);
+    assert_eq!(file_command(&node, &["rm", "firmware", "none"]).code, 66);
+    assert!(file_command(&node, &["ls", "none"]).err.contains("create none --kind file`"));
     assert!(fs::read(dir.path().join("a.img")).unwrap() == bytes && !part.exists());
     assert_eq!(file_command(&node, &["put", "firmware", "a.img", "a.img", "--if-absent"]).code, 65);
     assert_eq!(file_command(&node, &["put", "firmware", "b", "a.img", "--sha256", &sha256(b"")]).code, 65);

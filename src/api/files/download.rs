@@ -47,7 +47,7 @@ pub(super) async fn read(
     let (bucket, key) = path::bucket_and_id(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
-    let file = node.files.bucket(&bucket).await?.file(key);
+    let file = super::bucket_of(&node, &bucket).await?.file(key);
     let request = FileRequest { node, caller, file, method, headers };
     let Some(wait) = wait else { return request.answer_now().await };
     match request.node.watches.waiter(&request.caller, &bucket, request.file.key()).await {
@@ -107,7 +107,8 @@ impl FileRequest {
     /// Evaluates the conditions in the order of RFC 9110 §13.2.2.
     async fn answer(&self, version: Option<Version>) -> Result<Response, Problem> {
         let Some(version) = version else {
-            return Ok(Problem::new(StatusCode::NOT_FOUND, "no_such_key", "there is no such file").into_response());
+            return Ok(Problem::new(StatusCode::NOT_FOUND, "no_such_key", "the bucket has no file with this key")
+                .into_response());
         };
         if_match(&self.headers).check(Some(&version)).map_err(files::refused)?;
         let etag = version.etag();
