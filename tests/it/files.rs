@@ -281,11 +281,11 @@ async fn a_device_stays_within_its_patterns_its_share_and_its_volume() {
     let owner = node.owner();
     let factory = fleets::factory();
     let keys = &fleets::definition(&factory)["keys"];
-    let fleet = json!({ "keys": keys, "read": ["firmware/all/"], "write": ["firmware/{id}/"], "volume": 20 * MIB, "rate": 1000 });
+    let fleet = json!({ "keys": keys, "read": ["firmware/all/"], "write": ["firmware/of/{id}/"], "volume": 20 * MIB, "rate": 1000 });
     assert_eq!(call(&owner, "PUT", "/v1/fleets/meters", &[], fleet.to_string()).await.status, 201);
     let device = client(&node.url().await, Some(&factory.token("meters", "m1", None).unwrap()));
     let shared = "/v1/files/firmware/all/a";
-    let own = "/v1/files/firmware/m1/log";
+    let own = "/v1/files/firmware/of/m1/log";
     // This is more than a device's share of bodies, and that type has its own check of access.
     let large = noise(17 * MIB);
     call(&owner, "PUT", shared, &[("content-type", "text/event-stream")], large.clone()).await;

@@ -61,6 +61,12 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     cluster.bucket("firmware", json!({ "kind": "file" })).await;
     let upload = format!("head -c {mib}M /dev/urandom > image; $BINARY file put firmware a.img image");
     assert!(shell(&cluster, &dir, &upload).status().unwrap().success());
+    // Otherwise a node would still copy or replay the upload while its memory is measured.
+    for node in 0..3 {
+        super::sweeps::until_chunks(&cluster.client(node), &ringfort_base::units::size(mib * MIB as u64)).await;
+    }
+    // The index writes its tables after 5 s without writes.
+    sleep(Duration::from_secs(8)).await;
     // New processes have empty caches, and no memory left from the upload to use again.
     for node in 0..3 {
         cluster.signal(node, Signal::KILL);
