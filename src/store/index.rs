@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use crate::journal::writer::RecordBytes;
 
+mod bulk;
 mod compactor;
 pub mod fjall;
 mod guard;
@@ -55,6 +56,10 @@ pub trait Index: Send + Sync + 'static {
     /// Like [`Self::get`], but a large object may share the index's memory.
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         Ok(self.get(key)?.map(Into::into))
+    }
+    /// Reads a large object without filling the main cache. It may miss the newest changes.
+    fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
+        self.get_shared(key)
     }
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;

@@ -11,7 +11,7 @@
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree, Database, Keyspace};
@@ -21,6 +21,7 @@ use ringfort_base::cgroup;
 
 use super::settings;
 use crate::cache_size;
+use crate::index::bulk::BulkReader;
 use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
 use crate::index::levels::Levels;
@@ -52,6 +53,7 @@ pub struct FjallIndex {
     compactor: Compactor,
     database: Database,
     objects: Keyspace,
+    bulk: OnceLock<BulkReader>,
     /// Used only for timed waits.
     pause: (Mutex<()>, Condvar),
 }
@@ -102,7 +104,7 @@ impl FjallIndex {
         database.supervisor.seqno.fetch_max(next);
         database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());
         let compactor = Compactor::spawn(Levels::new(objects.tree.clone(), guard)).map_err(|error| from_io(&error))?;
-        Ok(Self { compactor, database, objects, pause: (Mutex::new(()), Condvar::new()) })
+        Ok(Self { compactor, database, objects, bulk: OnceLock::new(), pause: (Mutex::new(()), Condvar::new()) })
     }
 
     fn insert<'k>(&self, changes: impl Iterator<Item = (&'k [u8], Option<RecordBytes>)>) -> Result<(), IndexError> {
@@ -205,6 +207,11 @@ impl Index for FjallIndex {
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         let found = self.objects.get(key).map_err(from_fjall)?;
         Ok(found.map(|object| if object.len() >= SHARED_BYTES_MIN { object.into() } else { RecordBytes::new(&object) }))
+    }
+
+    fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
+        let found = self.bulk.get_or_init(BulkReader::new).get(&self.objects.tree, key);
+        Ok(found.map_err(|error| from_fjall(error.into()))?.map(Into::into))
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
@@ -339,6 +346,19 @@ mod tests {
             largest = largest.max(index.objects.tree.active_memtable().size());
         }
         assert!(largest < INDEX_MEMTABLE_BYTES + 1024, "{largest}");
+    }
+
+    #[test]
+    fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
+        let parent = tempfile::tempdir().unwrap();
+        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+        assert!(index.objects.tree.tree_config().descriptor_table.is_some());
+        for object in [Some(vec![1; 70_000]), Some(vec![2; 70_000]), None] {
+            index.apply(&[Change { key: b"k", object: object.as_deref() }]).unwrap();
+            index.settle(time::mono() + Duration::from_secs(60)).unwrap();
+            assert!(index.get_bulk(b"k").unwrap().as_deref() == object.as_deref());
+            assert!(object.is_none() || index.objects.tree.tree_config().cache.size() < 70_000);
+        }
     }
 
     #[test]

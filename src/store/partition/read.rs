@@ -22,6 +22,17 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self.decode(key, self.sealed_up_to(key, self.journal.durable())?)?.map(Arc::new))
     }
 
+    /// Like [`Self::read`], for a large value that never changes. It may still find a value that was just deleted.
+    pub fn read_immutable(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        match self.shared.index.get_bulk(key.as_bytes()) {
+            Ok(Some(sealed)) if codec::verify(key.as_bytes(), &sealed).is_ok() => {
+                Ok(self.decode(key, Some(sealed))?.map(Arc::new))
+            }
+            // It is not in a table yet, or damaged. The ordinary read reports damage.
+            _ => self.read(key),
+        }
+    }
+
     /// Like [`Self::read`], for the context alone.
     pub fn read_context(&self, key: &IndexKey) -> Result<Option<Context>, StoreError> {
         let sealed = self.sealed_up_to(key, self.journal.durable())?;
