@@ -107,6 +107,9 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
 
 fn target(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
     let to = to.unwrap_or(Path::new("."));
+    if to.as_os_str().as_encoded_bytes().ends_with(b"/") && !to.is_dir() {
+        return Err(Failure::new(Exit::Usage, format!("there is no directory {}; create it first", to.display())));
+    }
     if !to.is_dir() || to == Path::new("-") {
         return Ok(to.to_owned());
     }

@@ -9,6 +9,7 @@ mod upload;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -22,7 +23,7 @@ use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::files::{Chunk, Edit, KEY_BYTES_MAX, Precondition, Refusal, Row, Version};
+use ringfort_proto::files::{Chunk, Edit, Extent, KEY_BYTES_MAX, Precondition, Refusal, Row, Version};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Condition, Sibling, apply};
 use ringfort_proto::kv::rows::Depth;
@@ -53,6 +54,8 @@ pub struct Files {
     keys: Keys,
     writes: Semaphore,
     reads: download::Limits,
+    /// Dropped uploads whose deletion failed. The next sweep tries again.
+    undeleted: Mutex<Vec<(FileRef, Extent)>>,
     health: Health,
 }
 
@@ -92,6 +95,14 @@ impl FileRef {
 
     fn row_key(&self) -> IndexKey {
         IndexKey::new(self.bucket.rows, &self.key)
+    }
+
+    /// The layers below know a removed bucket only by its number.
+    fn name_in(&self, mut error: NodeError) -> NodeError {
+        if let NodeError::NoSuchBucket { name } = &mut error {
+            name.clone_from(&self.bucket.name);
+        }
+        error
     }
 
     fn check_key(&self) -> Result<(), NodeError> {
@@ -166,6 +177,7 @@ impl Files {
             keys,
             writes: Semaphore::new(WRITES_AT_ONCE),
             reads: download::Limits::new(),
+            undeleted: Mutex::default(),
             health: Health::default(),
         }
     }
@@ -210,12 +222,12 @@ impl Files {
     }
 
     async fn row(&self, file: &FileRef) -> Result<Row, NodeError> {
-        row_of(Box::pin(self.keys.strong().read(&file.row_key())).await?.as_ref())
+        row_of(Box::pin(self.keys.strong().read(&file.row_key())).await.map_err(|error| file.name_in(error))?.as_ref())
     }
 
     /// Edits a row, and deletes the chunks that it drops in the background. Returns the new row.
     async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
-        let (old, new) = self.compare_and_set(file, edit).await?;
+        let (old, new) = self.compare_and_set(file, edit).await.map_err(|error| file.name_in(error))?;
         self.delete_later(file, old.dropped_in(&new));
         Ok(new)
     }
@@ -260,8 +272,7 @@ impl Files {
                     NodeError::TooFewOwners { answered: acked_by.len(), need: chunks.definition.w.into() }
                 }
                 Err(NodeError::Unknown) => NodeError::Stopping,
-                Err(NodeError::NoSuchBucket { .. }) => NodeError::NoSuchBucket { name: file.bucket.name.clone() },
-                Err(error) => error,
+                Err(error) => file.name_in(error),
             };
             retries.after(error).await?;
         }

@@ -5,12 +5,14 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{FileRef, Files, Retries};
+use ringfort_base::time;
 use ringfort_proto::files::{CHUNK_BYTES, Chunk, Version, chunk_count};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -21,6 +23,8 @@ use ringfort_runtime::worker;
 const BATCH_CHUNKS: usize = 8;
 /// Downloads that may hold a batch: 8 MiB in all. The others read single chunks.
 const BATCHES_MAX: usize = 16;
+/// A client that takes longer for its bytes leaves the batch to a faster one.
+const BATCH_WITHIN: Duration = Duration::from_millis(50);
 /// Threads that read chunks from the disk.
 const DISK_READS_MAX: usize = 4;
 /// Chunks on their way from other nodes. They share a connection with the reads of values.
@@ -51,6 +55,7 @@ pub struct Download {
     left: Range<u64>,
     ready: VecDeque<Bytes>,
     batch: Option<OwnedSemaphorePermit>,
+    last_read: Option<Instant>,
 }
 
 fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
@@ -61,7 +66,15 @@ impl Files {
     /// Reads nothing yet. `bytes` must lie within the version.
     pub fn download(self: &Arc<Self>, file: FileRef, version: Version, bytes: Range<u64>) -> Download {
         assert!(bytes.end <= version.size, "a download ends within its file");
-        Download { files: Arc::clone(self), file, version, left: bytes, ready: VecDeque::new(), batch: None }
+        Download {
+            files: Arc::clone(self),
+            file,
+            version,
+            left: bytes,
+            ready: VecDeque::new(),
+            batch: None,
+            last_read: None,
+        }
     }
 }
 
@@ -77,7 +90,8 @@ impl Download {
         if !self.ready.is_empty() || self.left.is_empty() {
             return Ok(());
         }
-        self.batch = self.batch.take().or_else(|| Arc::clone(&self.files.reads.batches).try_acquire_owned().ok());
+        let batch = self.batch.take().or_else(|| Arc::clone(&self.files.reads.batches).try_acquire_owned().ok());
+        self.batch = batch.filter(|_| self.last_read.is_some_and(|at| at.elapsed() < BATCH_WITHIN));
         let numbers = chunk_count(self.left.start + 1) - 1..chunk_count(self.left.end);
         let keys = numbers.take(if self.batch.is_some() { BATCH_CHUNKS } else { 1 }).map(|number| {
             let key = Chunk { upload: self.version.upload, number }.key(&self.file.key)?;
@@ -85,6 +99,7 @@ impl Download {
         });
         let local = self.read_local(keys.collect::<Result<_, NodeError>>()?).await?;
         let all = future::try_join_all(local.into_iter().map(|(key, local)| self.or_remote(key, local))).await?;
+        self.last_read = Some(time::mono());
         all.into_iter().try_for_each(|chunk| self.push(chunk))
     }
 
@@ -94,7 +109,7 @@ impl Download {
         worker::block("reading a file", move || {
             let _turn = turn;
             // The store reports a damaged chunk, and another owner has it.
-            let read = |key: IndexKey| (key.clone(), store.read(&key).ok().and_then(body_of));
+            let read = |key: IndexKey| (key.clone(), store.read_immutable(&key).ok().and_then(body_of));
             Ok(keys.into_iter().map(read).collect())
         })
         .await
@@ -111,7 +126,7 @@ impl Download {
             drop(turn);
             match read {
                 Ok(found) => break body_of(found),
-                Err(error) => retries.after(error).await?,
+                Err(error) => retries.after(self.file.name_in(error)).await?,
             }
         };
         match found {

@@ -16,6 +16,8 @@ use ringfort_runtime::telemetry::Gauge;
 
 /// Failed sweeps in a row that raise the alarm. A restart of another machine causes fewer.
 const FAILED_SWEEPS_MAX: u64 = 5;
+/// Each costs a read in every sweep.
+const DAMAGED_MAX: usize = 64;
 
 /// Counts since this process began, and the present problems.
 #[derive(Default)]
@@ -27,8 +29,8 @@ pub(super) struct Health {
     /// The next sweep must search for chunks that no row names.
     pub(super) has_orphans: AtomicBool,
     failed_sweeps: AtomicU64,
-    /// The last version that lacked a chunk.
-    damaged: Mutex<Option<(FileRef, Version)>>,
+    /// Versions that lack a chunk. The alarm names the first.
+    damaged: Mutex<Vec<(FileRef, Version)>>,
 }
 
 /// Names the file by its digest, because keys must not reach logs and bundles.
@@ -40,7 +42,10 @@ fn damage_in_words(file: &FileRef, version: &Version) -> String {
 impl Health {
     /// Raises the alarm, and returns a sentence for the reader.
     pub(super) fn note_damage(&self, file: &FileRef, version: &Version) -> String {
-        *self.damaged.lock() = Some((file.clone(), version.clone()));
+        let mut damaged = self.damaged.lock();
+        if damaged.len() < DAMAGED_MAX && damaged.iter().all(|(_, known)| known != version) {
+            damaged.push((file.clone(), version.clone()));
+        }
         damage_in_words(file, version)
     }
 
@@ -52,17 +57,19 @@ impl Health {
 
     pub(super) fn forget_problems(&self) {
         self.note_sweep(Ok(()));
-        *self.damaged.lock() = None;
+        self.damaged.lock().clear();
     }
 }
 
 impl Files {
-    /// Ends the alarm once the damaged version is replaced or deleted.
+    /// Ends the alarm once each damaged version is replaced or deleted.
     pub(super) async fn recheck_damage(&self) {
-        let Some((file, version)) = self.health.damaged.lock().clone() else { return };
-        let is_removed = self.control.view().bucket(file.bucket.rows).is_none();
-        if is_removed || self.current(&file).await.is_ok_and(|current| current.as_ref() != Some(&version)) {
-            self.health.damaged.lock().take_if(|(_, damaged)| *damaged == version);
+        let damaged = self.health.damaged.lock().clone();
+        for (file, version) in damaged {
+            let is_removed = self.control.view().bucket(file.bucket.rows).is_none();
+            if is_removed || self.current(&file).await.is_ok_and(|current| current.as_ref() != Some(&version)) {
+                self.health.damaged.lock().retain(|(_, damaged)| *damaged != version);
+            }
         }
     }
 }
@@ -83,7 +90,7 @@ impl Subsystem for Files {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let (cause, to_do) = if let Some((file, version)) = &*self.health.damaged.lock() {
+        let (cause, to_do) = if let Some((file, version)) = self.health.damaged.lock().first() {
             (
                 format!("A download found that {}.", damage_in_words(file, version)),
                 "Upload that file again, or delete it. Until then backups fail.",

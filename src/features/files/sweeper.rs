@@ -1,6 +1,6 @@
 //! Frees the space of replaced versions and broken uploads. Each minute a partition's first live owner expires what its
-//! rows keep. The search for chunks that no row names reads all files, so it runs only after a start, after a failed
-//! deletion, and once a day.
+//! rows keep. The search for chunks that no row names reads all files, so it runs only after a start, after many failed
+//! deletions, and once a day.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -28,6 +28,8 @@ const SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// A scan rests this many times as long as it has worked.
 const REST_FACTOR: u32 = 20;
+/// Failed deletions that a node remembers. Beyond that it searches.
+const UNDELETED_MAX: usize = 1024;
 
 /// The position of a scan in one partition of a bucket.
 struct Scan {
@@ -61,6 +63,7 @@ impl Files {
                 continue;
             }
             swept_ms = now_ms;
+            self.retry_deletions().await;
             if self.health.has_orphans.swap(false, Ordering::Relaxed) {
                 searched_ms = 0;
             }
@@ -181,14 +184,35 @@ impl Files {
         worker::spawn("file-delete", async move { files.delete_or_leave(&file, dropped).await });
     }
 
-    /// Deletes uploads that can never be current again. After a failure the next sweep searches for them.
+    /// Deletes uploads that can never be current again. After a failure the next sweep does it.
     pub(super) async fn delete_or_leave(&self, file: &FileRef, dropped: Vec<Extent>) {
         for extent in dropped {
-            if let Err(error) = self.delete_chunks(file, extent.all().collect()).await {
-                tracing::debug!(%error, "chunks are left for the sweeper");
+            if self.try_delete(file, extent).await {
+                continue;
+            }
+            let mut undeleted = self.undeleted.lock();
+            if undeleted.len() < UNDELETED_MAX {
+                undeleted.push((file.clone(), extent));
+            } else {
                 self.health.has_orphans.store(true, Ordering::Relaxed);
             }
         }
+    }
+
+    /// A search would find only this node's chunks. Stops at the first failure, because each takes seconds.
+    async fn retry_deletions(&self) {
+        loop {
+            let Some((file, extent)) = self.undeleted.lock().pop() else { return };
+            if !self.try_delete(&file, extent).await {
+                return self.undeleted.lock().insert(0, (file, extent));
+            }
+        }
+    }
+
+    async fn try_delete(&self, file: &FileRef, extent: Extent) -> bool {
+        let deleted = self.delete_chunks(file, extent.all().collect()).await;
+        let deleted = deleted.inspect_err(|error| tracing::debug!(%error, "chunks are left for the sweeper"));
+        matches!(deleted, Ok(()) | Err(NodeError::NoSuchBucket { .. }))
     }
 
     async fn delete_chunks(&self, file: &FileRef, chunks: Vec<Chunk>) -> Result<(), NodeError> {

@@ -65,8 +65,10 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     for node in 0..3 {
         super::sweeps::until_chunks(&cluster.client(node), &ringfort_base::units::size(mib * MIB as u64)).await;
     }
-    // The index writes its tables after 5 s without writes.
-    sleep(Duration::from_secs(8)).await;
+    for node in 0..3 {
+        let is_in_tables = async || metric(&cluster.client(node), "ringfort_index_bytes").await >= mib * MIB as u64;
+        eventually("the index has the file", async || is_in_tables().await.then_some(())).await;
+    }
     // New processes have empty caches, and no memory left from the upload to use again.
     for node in 0..3 {
         cluster.signal(node, Signal::KILL);
@@ -81,7 +83,7 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
         $BINARY file get firmware a.img - | held > by-command &
         aria2c -q --no-conf --header "$AUTH" -s3 -k1M --uri-selector inorder --max-download-limit {}M -o by-aria2 "$A" "$B" "$C"
         wait $curl; wait
-        [ "$(sha256sum image by-curl by-aria2 by-command | cut -c-64 | uniq | wc -l)" = 1 ]"#,
+        for copy in by-curl by-aria2 by-command; do cmp image $copy; done"#,
         mib / 8
     );
     let mut downloads = shell(&cluster, &dir, &script).spawn().unwrap();
@@ -110,6 +112,14 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     let growth: Vec<_> = memory.iter_mut().map(|node| (node.before_mib, node.growth_mib())).collect();
     println!("{mib} MiB; MiB before and growth of the three nodes and the restarted one: {growth:?}");
     assert!(growth.iter().all(|(_, mib)| *mib <= 64), "{growth:?}");
+}
+
+#[tokio::test]
+async fn curl_gets_the_refusal_of_a_large_upload_over_http2() {
+    let cluster = Cluster::start(1).await;
+    let script = r#"head -c 8M /dev/zero > image
+        for _ in 1 2 3 4 5; do curl -sS --http2-prior-knowledge -H "$AUTH" -T image "$A" | grep -q no_such_bucket; done"#;
+    assert!(shell(&cluster, cluster.dir.path(), script).status().unwrap().success());
 }
 
 /// Reads the head of a download through a small window, as on a bad line.

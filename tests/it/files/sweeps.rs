@@ -104,3 +104,41 @@ async fn an_upload_that_broke_during_a_split_is_removed_when_the_split_ends() {
     .await;
     until_chunks(&client, "0 B").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_chunks_raise_an_alarm_until_each_damaged_file_is_gone() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.bucket("firmware", json!({ "kind": "file", "n": 1 })).await;
+    let client = cluster.client(0);
+    let paths: Vec<_> = (0..16).map(|number| format!("{FILE}{number}")).collect();
+    for path in &paths {
+        put(&client, path, &noise(MIB)).await;
+    }
+    cluster.signal(2, Signal::KILL);
+    for part in ["journal", "index"] {
+        std::fs::remove_dir_all(cluster.data(2).join(part)).unwrap();
+    }
+    cluster.start_again(2);
+    cluster.ready(2).await;
+    let mut damaged = Vec::new();
+    for path in &paths {
+        let answer = client.send(hyper::Method::GET, path, &[], ringfort_net::client::full("")).await;
+        let is_damaged = match answer {
+            Ok(answer) => answer.head.status == 500 || super::rest_of(answer).await.is_none(),
+            Err(_broke_off) => true,
+        };
+        damaged.extend(is_damaged.then_some(path));
+    }
+    let alarms = async || get(&client, "/v1/alarms").await.text().to_owned();
+    assert!(damaged.len() > 1);
+    for (round, path) in damaged.into_iter().enumerate() {
+        let digest = call(&client, "HEAD", path, &[], "").await.header("etag").unwrap()[1..13].to_owned();
+        if round < 2 {
+            cluster.cut(&format!("clock={}", 100 * round));
+            eventually("the alarm names the file", async || alarms().await.contains(&digest).then_some(())).await;
+        }
+        assert_eq!(call(&client, "DELETE", path, &[], "").await.status, 204);
+    }
+    cluster.cut("clock=300");
+    eventually("the alarm ends", async || (!alarms().await.contains("file_bucket_failing")).then_some(())).await;
+}
