@@ -21,6 +21,10 @@ impl DiskMonitor {
                 return;
             }
         };
+        if taken.is_some() {
+            // A mount since the last look hides the files too, and is the better explanation.
+            self.look_at_roots();
+        }
         let mut health = self.disk.health.write();
         if taken != health.taken {
             tracing::error!(?taken, "whether the files of this node are there changed");
