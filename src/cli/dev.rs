@@ -6,9 +6,7 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use clap::Args;
@@ -16,42 +14,32 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::Method;
-use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::process::{Child, Command};
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 
 use crate::client::{Client, Target, escape};
-use crate::dev::log::Log;
+use crate::dev::node::{DevNode, exit_of, serving, settled, stop};
 use crate::output::{Done, Failure, read};
 use crate::transfer::ImportArguments;
 use crate::transfer::source::ImportFile;
 use crate::{Global, output, transfer};
 use ringfort_api::admin::{LinkDocument, LinkMade, TokenDocument, TokenMade, UserDocument};
 use ringfort_api::bucket::Buckets;
-use ringfort_api::cluster::{InviteDocument, Members};
+use ringfort_api::cluster::InviteDocument;
 use ringfort_api::lists::ListPage;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{program, time};
 use ringfort_cluster::join::Invitation;
 use ringfort_config as config;
 use ringfort_diagnostics::status::Status;
-use ringfort_diagnostics::supervisor;
-use ringfort_net::client::full;
 use ringfort_proto::access::scope::Scope;
-use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_store::data_dir;
 
 mod log;
+mod node;
 mod text;
-
-/// A node must be ready within this time; a large journal may have to be replayed.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two questions whether it is.
-const READY_POLL: Duration = Duration::from_millis(10);
 
 /// The kernel's limit for the path of a Unix socket, its final zero left out.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -110,114 +98,6 @@ struct Before {
 
 /// As many as one machine should be asked for.
 const NODES_MOST: u8 = 9;
-
-/// One of the nodes.
-struct DevNode {
-    number: u8,
-    data: PathBuf,
-    url: String,
-    http: u16,
-    peers: u16,
-    child: Option<Child>,
-    log: Option<Log>,
-}
-
-impl DevNode {
-    fn of(arguments: &DevArguments, number: u8) -> Self {
-        let port = |offset: u8| arguments.port.saturating_add(u16::from(offset));
-        // Behind all that there could be: with more nodes none of them moves.
-        let http = port(number - 1);
-        let peers = port(NODES_MOST + number - 1);
-        let data = arguments.data.join(format!("n{number}"));
-        let url = format!("http://127.0.0.1:{http}");
-        Self { number, data, url, http, peers, child: None, log: None }
-    }
-
-    fn name(&self) -> String {
-        format!("n{}", self.number)
-    }
-
-    /// `ringfort run --data` alone brings it back where it was.
-    fn remember(&self) -> io::Result<()> {
-        let Self { url, peers, .. } = self;
-        let text =
-            format!("# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peers}\"\n");
-        data_dir::write_whole(&self.data.join(config::FILE), text.as_bytes())
-    }
-
-    fn local(&self) -> Client {
-        Client::new(Target::Socket(config::control_socket_of(&self.data)), None)
-    }
-
-    fn pid(&self) -> Option<u32> {
-        self.child.as_ref().and_then(Child::id)
-    }
-
-    fn is_new(&self) -> bool {
-        !self.data.join("identity").join("node.json").exists()
-    }
-
-    /// The machine leads its own process group and dies with us.
-    fn start(&mut self, join: Option<&Path>, verbose: bool) -> io::Result<()> {
-        let name = self.name();
-        let peer_listen = format!("127.0.0.1:{}", self.peers);
-        let words = ["run", "--name", &name, "--listen", &self.url, "--peer-listen", &peer_listen, "--data"];
-        let mut words: Vec<OsString> = words.map(OsString::from).to_vec();
-        words.push((&self.data).into());
-        if let Some(token) = join {
-            let mut at = OsString::from("@");
-            at.push(token);
-            words.extend(["--join".into(), at]);
-        }
-        let mut child = Command::new(program::own()?)
-            .args(words)
-            .env(supervisor::DIE_WITH, std::process::id().to_string())
-            .process_group(0)
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()?;
-        let log = child.stderr.take().map(|printed| Log::keep(&self.log_path(), printed, verbose.then_some(name)));
-        (self.child, self.log) = (Some(child), log.transpose()?);
-        Ok(())
-    }
-
-    /// `DIR/n1.log`
-    fn log_path(&self) -> PathBuf {
-        self.data.with_extension("log")
-    }
-
-    /// Returns when the process has ended; never where there is none.
-    async fn ended(&mut self) -> Option<ExitStatus> {
-        match &mut self.child {
-            Some(child) => child.wait().await.ok(),
-            None => std::future::pending().await,
-        }
-    }
-
-    /// Why it does not come up, where it has ended or takes too long.
-    async fn no_start(&mut self, exit: Exit, how: &str) -> Failure {
-        let why = match &mut self.log {
-            Some(log) => {
-                log.end().await;
-                log.why()
-            }
-            None => None,
-        };
-        let name = self.name();
-        let log = self.log_path();
-        let why = why.map_or_else(|| format!("it {how}"), |why| format!("{why} (it {how})"));
-        Failure::new(exit, format!("{name} did not come up: {why}; its log is {}", log.display()))
-    }
-
-    /// That it ended after it had served.
-    fn is_over(&self, called: &str, status: Option<ExitStatus>) -> String {
-        let how = how(status);
-        let data = self.data.display();
-        let log = self.log_path();
-        let again = format!("`ringfort run --data {data}` starts it again");
-        format!("{called} {how}; what it confirmed is on disk; {again}; its log is {}", log.display())
-    }
-}
 
 /// Runs `ringfort dev` until it is stopped.
 ///
@@ -358,54 +238,6 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
     Ok(())
 }
 
-/// Waits until a node serves, and says so.
-async fn serving(node: &mut DevNode) -> Done {
-    let local = node.local();
-    let pid = node.pid();
-    let trouble = tokio::select! {
-        ready = wait_until_ready(&local, pid) => ready.err().map(|Failure { exit, message }| {
-            let waited = || format!("is not ready after {} s: {message}", READY_TIMEOUT.as_secs());
-            (exit, if exit == Exit::Denied { message.clone() } else { waited() })
-        }),
-        status = node.ended() => Some((exit_of(status), how(status))),
-    };
-    if let Some((exit, how)) = trouble {
-        return Err(node.no_start(exit, &how).await);
-    }
-    output::note(format_args!("  {} serves at {}", node.name(), node.url));
-    Ok(())
-}
-
-/// Waits until every node sees every other, and all of them own data and have it.
-async fn settled(nodes: &[DevNode]) -> Done {
-    let deadline = time::mono() + READY_TIMEOUT;
-    for node in nodes {
-        loop {
-            match is_settled(node, nodes.len()).await {
-                Ok(true) => break,
-                Ok(false) | Err(_) if time::mono() < deadline => tokio::time::sleep(READY_POLL).await,
-                Ok(false) => {
-                    let name = node.name();
-                    let log = node.log_path();
-                    let message = format!("{name} does not see all others in time; its log is {}", log.display());
-                    return Err(Failure::new(Exit::Unavailable, message));
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
-    }
-    Ok(())
-}
-
-async fn is_settled(node: &DevNode, count: usize) -> Result<bool, Failure> {
-    let local = node.local();
-    let up = local.get::<Members>("/v1/members").await?.members.iter().filter(|it| it.state == "up").count();
-    let Status { ring, .. } = local.get("/v1/status").await?;
-    // A second node owns nothing until there is a third.
-    let wanted = if count == 2 { 1 } else { count };
-    Ok(up >= count && ring.nodes.len() >= wanted && ring.moving == 0 && ring.behind == 0)
-}
-
 /// The tokens of the last run. Its `dev.json` goes out of the way: who waits for the file must not find an old one. It
 /// is kept under another name until the new one is there, so that a start that fails loses no token.
 fn put_aside(dir: &Path) -> io::Result<Option<Before>> {
@@ -423,28 +255,6 @@ async fn any(signals: &mut [unix::Signal; 2]) {
         _ = a.recv() => {}
         _ = b.recv() => {}
     }
-}
-
-fn exit_of(status: Option<ExitStatus>) -> Exit {
-    status.and_then(|status| status.code()).and_then(Exit::from_code).unwrap_or(Exit::Internal)
-}
-
-/// How a process ended, behind its name.
-fn how(status: Option<ExitStatus>) -> String {
-    match status {
-        Some(status) if status.signal().is_some() => format!("was killed ({status})"),
-        Some(status) => format!("ended ({status})"),
-        None => "ended".to_owned(),
-    }
-}
-
-/// Stops a node that still runs; false where it did not end in order.
-async fn stop(node: &mut Child) -> bool {
-    let pid = node.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-    let Some(pid) = pid else { return true };
-    // It may have ended in this instant; then there is nothing to stop.
-    let _ended = rustix::process::kill_process(pid, Signal::TERM);
-    node.wait().await.is_ok_and(|status| status.success())
 }
 
 /// Makes tokens where there are none, imports, and describes it all.
@@ -501,34 +311,6 @@ async fn describe(node: &DevNode) -> Result<Value, Failure> {
         "data": std::path::absolute(&node.data).map_err(|error| Failure::io(node.data.display(), &error))?,
         "url": node.url,
     }))
-}
-
-async fn wait_until_ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
-    let deadline = time::mono() + READY_TIMEOUT;
-    loop {
-        match ready(local, pid).await {
-            Err(not_yet) if not_yet.exit != Exit::Denied && time::mono() < deadline => {
-                tokio::time::sleep(READY_POLL).await
-            }
-            other => return other,
-        }
-    }
-}
-
-/// Whether the node that answers is ready, and the one that we started: another one on the same data answers too.
-async fn ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
-    local.send(Method::GET, "/readyz", &[], full("")).await?.bytes().await?;
-    let status: Status = local.get("/v1/status").await?;
-    let worker = i32::try_from(status.worker_pid).ok();
-    if status.alarms.iter().any(|alarm| alarm.code == Code::Removed.name()) {
-        let what_to_do = "start fewer nodes (`--nodes`), or remove its directory, and a new one joins in its place";
-        return Err(Failure::new(Exit::Denied, format!("it was removed from the cluster; {what_to_do}")));
-    }
-    let group = worker.and_then(Pid::from_raw).and_then(|worker| rustix::process::getpgid(Some(worker)).ok());
-    if group.map(|group| group.as_raw_nonzero().get().unsigned_abs()) == pid {
-        return Ok(());
-    }
-    Err(Failure::new(Exit::Unavailable, "another node serves this data; nothing was changed; stop that one first"))
 }
 
 async fn is_valid(url: &str, token: &str) -> Result<bool, Failure> {
