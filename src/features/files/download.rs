@@ -1,5 +1,5 @@
-//! Reads the chunks of one version in order: from this node's disk if it has them, else from their owners. A download
-//! reads only when its client has taken the previous bytes.
+//! Reads the chunks of one version in order: from this node's disk if it has them, else from their owners. A slow client
+//! gets one chunk at a time. For a fast one, the next batch is read while the last is sent.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
 
 use super::{FileRef, Files, Retries};
 use ringfort_base::time;
@@ -20,11 +21,11 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// Chunks that a download reads in one go, because each change of thread costs as much as a chunk.
-const BATCH_CHUNKS: usize = 8;
-/// Downloads that may hold a batch: 8 MiB in all. The others read single chunks.
-const BATCHES_MAX: usize = 16;
+const BATCH_CHUNKS: usize = 16;
+/// Downloads that may hold two batches: 16 MiB in all. The others read single chunks.
+const BATCHES_MAX: usize = 8;
 /// A client that takes longer for its bytes leaves the batch to a faster one.
-const BATCH_WITHIN: Duration = Duration::from_millis(50);
+const BATCH_WITHIN: Duration = Duration::from_millis(100);
 /// Threads that read chunks from the disk.
 const DISK_READS_MAX: usize = 4;
 /// Chunks on their way from other nodes. They share a connection with the reads of values.
@@ -56,7 +57,12 @@ pub struct Download {
     ready: VecDeque<Bytes>,
     batch: Option<OwnedSemaphorePermit>,
     last_read: Option<Instant>,
+    /// The chunks that follow `ready`.
+    ahead: Option<JoinHandle<Result<LocalChunks, NodeError>>>,
 }
+
+/// `None` for a chunk that this node lacks.
+type LocalChunks = Vec<(IndexKey, Option<Bytes>)>;
 
 fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
     Some(object?.siblings.first()?.live(0)?.1.0.clone())
@@ -74,6 +80,7 @@ impl Files {
             ready: VecDeque::new(),
             batch: None,
             last_read: None,
+            ahead: None,
         }
     }
 }
@@ -90,29 +97,51 @@ impl Download {
         if !self.ready.is_empty() || self.left.is_empty() {
             return Ok(());
         }
-        let batch = self.batch.take().or_else(|| Arc::clone(&self.files.reads.batches).try_acquire_owned().ok());
-        self.batch = batch.filter(|_| self.last_read.is_some_and(|at| at.elapsed() < BATCH_WITHIN));
+        let is_fast = self.last_read.is_some_and(|at| at.elapsed() < BATCH_WITHIN);
+        let local = match self.ahead.take() {
+            Some(ahead) => ahead.await.unwrap_or(Err(NodeError::Stopping))?,
+            None => {
+                self.batch = None;
+                self.read_local(1)?.await?
+            }
+        };
+        let all = future::try_join_all(local.into_iter().map(|(key, local)| self.or_remote(key, local))).await?;
+        // The batch doubles, because even a slow client's socket takes the first chunks at once.
+        let count = (2 * all.len()).min(BATCH_CHUNKS);
+        all.into_iter().try_for_each(|chunk| self.push(chunk))?;
+        self.last_read = Some(time::mono());
+        if is_fast && !self.left.is_empty() {
+            self.batch = self.batch.take().or_else(|| Arc::clone(&self.files.reads.batches).try_acquire_owned().ok());
+            if self.batch.is_some() {
+                self.ahead = Some(worker::spawn("file-read", self.read_local(count)?));
+                // Otherwise that task would wait for this thread until all ready chunks are sent.
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_local(
+        &self,
+        count: usize,
+    ) -> Result<impl Future<Output = Result<LocalChunks, NodeError>> + use<>, NodeError> {
         let numbers = chunk_count(self.left.start + 1) - 1..chunk_count(self.left.end);
-        let keys = numbers.take(if self.batch.is_some() { BATCH_CHUNKS } else { 1 }).map(|number| {
+        let keys = numbers.take(count).map(|number| {
             let key = Chunk { upload: self.version.upload, number }.key(&self.file.key)?;
             Ok(IndexKey::new(self.file.bucket.chunks.id, &key))
         });
-        let local = self.read_local(keys.collect::<Result<_, NodeError>>()?).await?;
-        let all = future::try_join_all(local.into_iter().map(|(key, local)| self.or_remote(key, local))).await?;
-        self.last_read = Some(time::mono());
-        all.into_iter().try_for_each(|chunk| self.push(chunk))
-    }
-
-    async fn read_local(&self, keys: Vec<IndexKey>) -> Result<Vec<(IndexKey, Option<Bytes>)>, NodeError> {
-        let turn = Arc::clone(&self.files.reads.disk).acquire_owned().await;
-        let store = Arc::clone(&self.files.store);
-        worker::block("reading a file", move || {
-            let _turn = turn;
-            // The store reports a damaged chunk, and another owner has it.
-            let read = |key: IndexKey| (key.clone(), store.read_immutable(&key).ok().and_then(body_of));
-            Ok(keys.into_iter().map(read).collect())
+        let keys = keys.collect::<Result<Vec<_>, NodeError>>()?;
+        let files = Arc::clone(&self.files);
+        Ok(async move {
+            let turn = Arc::clone(&files.reads.disk).acquire_owned().await;
+            worker::block("reading a file", move || {
+                let _turn = turn;
+                // The store reports a damaged chunk, and another owner has it.
+                let read = |key: IndexKey| (key.clone(), files.store.read_immutable(&key).ok().and_then(body_of));
+                Ok(keys.into_iter().map(read).collect())
+            })
+            .await
         })
-        .await
     }
 
     async fn or_remote(&self, key: IndexKey, local: Option<Bytes>) -> Result<Bytes, NodeError> {
