@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use quick_cache::sync::Cache;
 use serde_json::json;
 
+use crate::files::Files;
 use crate::fleets::manage::FleetView;
 use crate::presence::Presence;
 use ringfort_base::{checksum, time};
@@ -37,6 +38,7 @@ pub struct Fleets {
     control: Arc<Control>,
     keys: Keys,
     presence: Arc<Presence>,
+    files: Arc<Files>,
     permits: Arc<Permits>,
     /// By the hash of the token. A busy device stays cached, so its share and rate limit persist.
     checked: OnceLock<Cache<[u8; 32], Arc<Checked>>>,
@@ -73,11 +75,12 @@ pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
 }
 
 impl Fleets {
-    pub fn new(runtime: &Runtime, keys: Keys, presence: Arc<Presence>) -> Self {
+    pub fn new(runtime: &Runtime, keys: Keys, presence: Arc<Presence>, files: Arc<Files>) -> Self {
         Self {
             control: runtime.control.clone(),
             keys,
             presence,
+            files,
             permits: runtime.permits.clone(),
             checked: OnceLock::new(),
             signatures: AtomicU64::new(0),

@@ -60,7 +60,6 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
     let writer = share.as_ref().filter(|_| route.stores);
     let key_bytes = request.uri().path().len();
     if route.takes_file {
-        writer.map_or(Ok(()), |share| share.admit_write(key_bytes))?;
         return Ok(Held { _slot: None, shelf: None, _open: open });
     }
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());

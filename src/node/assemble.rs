@@ -134,10 +134,19 @@ pub(crate) fn assemble(
     let watches = Arc::new(Watches::new(runtime, keys.clone()));
     let sinks = Arc::new(SinkService::new(runtime, keys.clone()));
     let files = Arc::new(Files::new(runtime, keys.clone()));
-    let backups =
-        Arc::new(Backups::new(runtime, keys.clone(), tasks.clone(), documents.clone(), sinks.clone(), files.clone()));
+    let packages = Arc::new(PackageStore::new(runtime, files.clone()));
+    let app = Arc::new(Host::new(runtime, packages.clone()));
+    let backups = Arc::new(Backups::new(
+        runtime,
+        keys.clone(),
+        tasks.clone(),
+        documents.clone(),
+        sinks.clone(),
+        files.clone(),
+        packages,
+    ));
     let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
-    let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone()));
+    let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone(), files.clone()));
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
     let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
     let registers = Arc::new(Registers::new(runtime, keys.clone(), tasks.clone()));

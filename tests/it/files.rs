@@ -296,7 +296,17 @@ async fn a_device_stays_within_its_patterns_its_share_and_its_volume() {
     let excessive = OpenUpload::begin(&device, own, &[("content-length", "30000000")], noise(1)).await;
     assert_eq!(excessive.answer.await.unwrap().unwrap().status, 422);
     put(&device, own, &large).await;
-    assert_eq!(call(&device, "PUT", own, &[], noise(4 * MIB)).await.problem(), (429, "volume_used_up".to_owned()));
+    let early = OpenUpload::begin(&device, own, &[("content-length", "13000000")], noise(1))
+        .await
+        .answer
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(early.status == 429 && early.header("retry-after").unwrap().parse::<u32>().unwrap() > 1500, "{early:?}");
+    put(&device, own, &noise(MIB)).await;
+    assert_eq!(get(&owner, "/v1/fleets/meters/devices/m1").await.json()["parts"][0]["keys"][0]["size"], MIB);
+    let without_length = OpenUpload::begin(&device, own, &[], noise(4 * MIB)).await;
+    assert_eq!(without_length.finish().await.problem(), (429, "volume_used_up".to_owned()));
 
     let mut open = Vec::new();
     for _ in 0..32 {

@@ -75,7 +75,10 @@ impl Files {
         if options.size > Some(FILE_BYTES_MAX) {
             return Err(NodeError::FileTooLarge);
         }
-        caller.share.as_ref().zip(options.size).map_or(Ok(()), |(share, size)| share.check_fits_volume(size))?;
+        if let Some(share) = &caller.share {
+            share.check_fits_volume(options.size.unwrap_or(0))?;
+            share.admit_write(file.key.as_bytes().len())?;
+        }
         self.disk.check_space()?;
         let place = Some(self.permits.enter_upload(caller)?);
         let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
@@ -199,7 +202,11 @@ impl Upload {
         if self.size + bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(NodeError::FileTooLarge);
         }
-        self.caller.share.as_ref().map_or(Ok(()), |share| share.admit_write(bytes.len()))?;
+        let counted = self.caller.share.as_ref().map_or(Ok(()), |share| share.use_volume(bytes.len() as u64));
+        // The whole file was found to fit, so the weight of its key must not fail its last bytes.
+        if self.options.size != Some(self.size + bytes.len() as u64) {
+            counted?;
+        }
         if self.renewed.elapsed() >= RENEW_EVERY {
             self.renewed = time::mono();
             // After any other failure there is time for several more tries.

@@ -76,6 +76,9 @@ pub struct PartView {
     pub read: bool,
     pub write: bool,
     pub keys: Vec<KeyView>,
+    /// The keys are those of files.
+    #[serde(default)]
+    pub has_files: bool,
     pub more: bool,
     pub present: Vec<Present>,
     /// Why its keys could not be listed.
@@ -248,22 +251,33 @@ impl Fleets {
     }
 
     async fn fill(&self, part: &mut PartView) -> Result<(), NodeError> {
-        let PartView { bucket, prefix, is_one_key, .. } = &*part;
+        let PartView { ref bucket, ref prefix, is_one_key, .. } = *part;
         let range = Range { prefix: prefix.as_bytes().to_vec(), after: Vec::new(), way: Way::Forward };
-        let mut listed = self.keys.list(bucket, range, KEYS_SHOWN + 1).await?.keys;
-        listed.retain(|it| !is_one_key || it.key == prefix.as_bytes());
+        let view = |key: &[u8], size, at_ms| KeyView {
+            key: String::from_utf8_lossy(key).into_owned(),
+            size,
+            written: time::rfc3339(at_ms),
+        };
+        let files = self.files.bucket(bucket).await.ok();
+        part.has_files = files.is_some();
+        part.keys = match files {
+            Some(files) => {
+                let listed = self.files.list(&files, range, KEYS_SHOWN + 1).await?.files;
+                listed.iter().map(|(file, version)| view(file.key().as_bytes(), version.size, version.at_ms)).collect()
+            }
+            None => {
+                let listed = self.keys.list(bucket, range, KEYS_SHOWN + 1).await?.keys;
+                listed.iter().map(|it| view(&it.key, it.size, it.at_ms)).collect()
+            }
+        };
+        part.keys.retain(|it| !is_one_key || it.key == *prefix);
+        part.more = part.keys.len() > KEYS_SHOWN;
+        part.keys.truncate(KEYS_SHOWN);
         part.present = match (self.presence.bucket_names().contains(bucket), is_one_key) {
             (false, _) => Vec::new(),
             (true, true) => self.presence.get(bucket, prefix).await?.into_iter().collect(),
             (true, false) => self.presence.list(bucket, prefix, "", KEYS_SHOWN).await?.ids,
         };
-        part.more = listed.len() > KEYS_SHOWN;
-        let view = |it: &ringfort_kv::list::Listed| KeyView {
-            key: String::from_utf8_lossy(&it.key).into_owned(),
-            size: it.size,
-            written: time::rfc3339(it.at_ms),
-        };
-        part.keys = listed.iter().take(KEYS_SHOWN).map(view).collect();
         Ok(())
     }
 }

@@ -289,6 +289,13 @@ impl Volume {
         Ok(())
     }
 
+    /// Whether so many bytes would be admitted piece by piece, or else the seconds until they are.
+    pub fn check_fits(mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
+        let _only_drains = self.admit(0, bytes_per_hour, now_ms);
+        self.level += u128::from(bytes.saturating_sub(1)) * HOUR_MS;
+        self.admit(0, bytes_per_hour, now_ms)
+    }
+
     /// The bytes that still count.
     #[must_use]
     pub fn bytes(&self) -> u64 {

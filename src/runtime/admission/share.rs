@@ -317,11 +317,17 @@ impl Share {
         self.use_volume(0)
     }
 
-    /// Refuses a file that would use up the whole volume and then fail.
+    /// Refuses a file that would use up the volume and then fail, and says when all of it fits. Counts nothing.
     pub fn check_fits_volume(&self, bytes: u64) -> Result<(), NodeError> {
         let per_hour = self.rates.lock().bytes_per_hour;
-        if per_hour == 0 || bytes <= per_hour {
+        let used = self.rates.lock().volume;
+        if per_hour == 0 {
             return Ok(());
+        }
+        if bytes <= per_hour {
+            return used
+                .check_fits(bytes, per_hour, time::steady_ms().0)
+                .map_err(|wait_s| self.refuse_volume(per_hour, wait_s));
         }
         let volume = size::limit_in_words(per_hour);
         Err(NodeError::OutOfRange {
@@ -335,7 +341,8 @@ impl Share {
         self.use_volume((bytes + WRITE_WEIGHT) as u64)
     }
 
-    fn use_volume(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
+    /// Counts further bytes of a write that was admitted.
+    pub fn use_volume(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
         let mut rates = self.rates.lock();
         let per_hour = rates.bytes_per_hour;
         if per_hour == 0 {
@@ -350,10 +357,12 @@ impl Share {
                 writers.insert(self.owner, Arc::clone(self));
             }
         }
-        admitted.map_err(|wait_s| {
-            self.count_refusal();
-            NodeError::VolumeUsedUp { is_device: self.is_of_device(), volume: size::limit_in_words(per_hour), wait_s }
-        })
+        admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))
+    }
+
+    fn refuse_volume(&self, per_hour: u64, wait_s: u64) -> NodeError {
+        self.count_refusal();
+        NodeError::VolumeUsedUp { is_device: self.is_of_device(), volume: size::limit_in_words(per_hour), wait_s }
     }
 }
 
