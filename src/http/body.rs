@@ -200,7 +200,7 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
 /// Drops the body of a refused request. Over HTTP/2 it is read on for a moment, because curl 7.88 loses a response
 /// that a reset of its stream follows.
 pub fn discard(version: axum::http::Version, mut body: Body) {
-    if version == axum::http::Version::HTTP_2 {
+    if version == axum::http::Version::HTTP_2 && !body.is_end_stream() {
         worker::spawn(
             "discard",
             timeout(

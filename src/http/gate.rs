@@ -136,7 +136,7 @@ impl Gate {
                 }
                 admission::download::guard(&gate.node, credential, response)
             }
-            Err(problem) => (row.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
+            Err(problem) => refuse(&gate.node, row, problem, request),
         };
         harden(&mut response, cache_of(route));
         if gate.node.cluster.sends_away() {
@@ -155,6 +155,12 @@ impl Gate {
         }
         response
     }
+}
+
+fn refuse(node: &Node, row: Row, problem: Problem, request: Request) -> Response {
+    let response = (row.refuse)(node, problem, &RefusedRequest::of(&request));
+    crate::body::discard(request.version(), request.into_body());
+    response
 }
 
 /// Whether a request needs one of the node's request slots.
