@@ -173,6 +173,15 @@
     }
   });
 
+  // A browser shows next to nothing while it sends a large file.
+  document.addEventListener("submit", ({ target: form }) => {
+    if (form.enctype !== "multipart/form-data" || form.querySelector("[data-sending]")) return;
+    const note = Object.assign(document.createElement("p"), { role: "status", textContent: "Sending the file. Keep this page open." });
+    note.dataset.sending = "";
+    form.append(note);
+    addEventListener("pagehide", () => note.remove(), { once: true });
+  });
+
   // Live figures. htmx asks for a source; ours sleeps while nobody looks or while it is paused, and comes back by itself.
   const SILENCE_MS = 11000; // two heartbeats and a little
   const RETRY_MS = 2000;

@@ -322,6 +322,9 @@ fn refusal(status: StatusCode, body: &[u8]) -> Failure {
     let message = match serde_json::from_slice::<ProblemDocument>(body) {
         Ok(it) if it.request_id.is_empty() => format!("{} ({})", it.detail, it.code),
         Ok(it) => format!("{} ({}, request {})", it.detail, it.code, it.request_id),
+        Err(_of_a_proxy) if status == 413 => {
+            format!("a proxy answered {status}; raise its limit, in nginx `client_max_body_size`")
+        }
         Err(_of_a_proxy) => format!("the node answered {status}"),
     };
     Failure::new(exit, message)

@@ -157,6 +157,9 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
     if key.is_empty() || key.ends_with('/') {
         key += &fields.file_name;
     }
+    if key == "." || key == ".." {
+        return Err(unsuitable("a browser cannot download a file with this key; choose another"));
+    }
     let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
     // A pasted line of `sha256sum` has the file's name behind the digest.
     let sha256 = fields.text("sha256").split_whitespace().next().map(|hex| {
@@ -166,7 +169,7 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
         UploadOptions { content_type: form.content_type(), sha256: sha256.transpose()?, ..UploadOptions::default() };
     let file = node.files.bucket(bucket).await?.file(key.clone());
     node.files.begin_upload(&visit.caller, file, options).await?.receive(form.file()).await?;
-    node.control.note_edit(&visit.caller, bucket, &key).await;
+    node.control.note_by_hand(&visit.caller, "uploads a file", bucket, &key).await;
     Ok(())
 }
 
@@ -181,6 +184,6 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
         let problem = explained(error, "the file has changed since this page was loaded; nothing was deleted");
         return refuse(&node, &visit, bucket, &problem, Fields::default()).await;
     }
-    node.control.note_edit(&visit.caller, &bucket, &key).await;
+    node.control.note_by_hand(&visit.caller, "deletes a file", &bucket, &key).await;
     Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&bucket))))
 }

@@ -63,7 +63,13 @@ fn bucket_in_words(text: &str) -> Option<String> {
         Some(ms) => format!("values are deleted after {}", units::short_duration(ms)),
         None => "values stay".to_owned(),
     };
-    let writers = if *kind == "lww" { "the later of two writes stays" } else { "two writes at once are both kept" };
+    let writers = match *kind {
+        "lww" => "the later of two writes stays",
+        "siblings" => "two writes at once are both kept",
+        "map" => "two writes at once are merged",
+        "file" => "it holds files",
+        _ => "all writes have one order",
+    };
     let copies = if n == "1" { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
     let class = class.strip_prefix("class ").filter(|class| *class != "normal");
     let class = class.map(|class| format!("; {class}")).unwrap_or_default();
@@ -190,6 +196,10 @@ mod tests {
             (
                 "sets bucket `b`: kind siblings, n 1, r 1, w 1, ttl none, class critical",
                 "defines bucket `b`: 1 copy; two writes at once are both kept; values stay; critical",
+            ),
+            (
+                "sets bucket `b`: kind file, n 1, r 1, w 1, ttl none, class normal",
+                "defines bucket `b`: 1 copy; it holds files; values stay",
             ),
             ("node 3 (a b) says: anode 4, node x, node", "machine 3 (a b) says: anode 4, node x, node"),
         ] {
