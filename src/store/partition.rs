@@ -208,6 +208,7 @@ struct Shared<I> {
     burnt: AtomicBool,
     /// The store's files are gone, so the next start would not find new writes.
     adrift: AtomicBool,
+    is_short_of_space: AtomicBool,
 }
 
 impl<I> Shared<I> {
@@ -272,6 +273,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Reports to the index whether free space is below the reserve.
     pub fn set_short_of_space(&self, is_short: bool) {
+        self.shared.is_short_of_space.store(is_short, Ordering::Relaxed);
         self.shared.index.set_short_of_space(is_short);
         self.shared.fields.set_short_of_space(is_short);
     }

@@ -155,6 +155,7 @@ impl Download {
             drop(turn);
             match read {
                 Ok(found) => break body_of(found),
+                Err(NodeError::Corrupt { .. }) => break None,
                 Err(error) => retries.after(self.file.name_in(error)).await?,
             }
         };

@@ -187,6 +187,7 @@ impl<D: Disk> Journal<D> {
             ask,
             asked: 0,
             unmarkable: false,
+            is_refusing: false,
             writers: 0,
             committed: 0,
         };
@@ -326,6 +327,7 @@ struct Writer<D: Disk, W: Follower> {
     asked: u64,
     /// The last mark found no space. Each attempt fills the disk, so the next one waits for another group.
     unmarkable: bool,
+    is_refusing: bool,
     /// The estimated number of concurrent writers.
     writers: usize,
     committed: Sequence,
@@ -505,13 +507,16 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         let behind = match written {
             Ok(behind) => behind,
             Err(JournalError::NoSpace { source }) => {
-                tracing::warn!(%source, "no room in the journal: writes are refused");
+                if !std::mem::replace(&mut self.is_refusing, true) {
+                    tracing::warn!(%source, "no room in the journal: writes are refused");
+                }
                 self.shared.stats.began_ms.store(0, Ordering::Relaxed);
                 self.refuse(group);
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
+        self.is_refusing = false;
         self.log.sync()?;
         self.unmarkable = false;
         self.count_writers(group.len());

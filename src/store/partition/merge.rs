@@ -1,8 +1,11 @@
 //! Merges the copy that another node holds of a key into this node's.
 
+use std::sync::atomic::Ordering;
+
 use crate::disk::Disk;
 use crate::index::Index;
 use crate::partition::{Origin, Pending, Store, StoreError, record};
+use ringfort_proto::files::CHUNK_BYTES;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
@@ -53,6 +56,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         let top = result.top();
         if held.as_ref() == Some(result) {
             return Ok(Merging { pending: self.confirm(&partition, key)?, top });
+        }
+        // Small copies may use the disk's reserve. One file would use all of it, and then not even a delete could be stored.
+        if self.shared.is_short_of_space.load(Ordering::Relaxed)
+            && kind == Kind::Lww
+            && result.bytes_about() >= CHUNK_BYTES
+        {
+            return Err(StoreError::NoSpace);
         }
         let record = match sealed.filter(|_| result == object) {
             Some(sealed) => record::of_sealed(key, sealed.as_bytes()),

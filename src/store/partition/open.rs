@@ -131,6 +131,7 @@ fn open_with<D: Disk, I: Index>(
         unreadable,
         burnt: AtomicBool::new(burnt),
         adrift: AtomicBool::new(false),
+        is_short_of_space: AtomicBool::new(false),
     });
     let progress = Arc::new(Progress::default());
     let applied = log.position();

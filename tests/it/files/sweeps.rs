@@ -142,3 +142,23 @@ async fn lost_chunks_raise_an_alarm_until_each_damaged_file_is_gone() {
     cluster.cut("clock=300");
     eventually("the alarm ends", async || (!alarms().await.contains("file_bucket_failing")).then_some(())).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_below_its_reserve_takes_deletes_but_no_chunks() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.bucket("firmware", json!({ "kind": "file" })).await;
+    let settings = cluster.data(2).join("ringfort.toml");
+    std::fs::write(&settings, std::fs::read_to_string(&settings).unwrap() + "disk_reserve = \"1000000GiB\"\n").unwrap();
+    cluster.signal(2, Signal::KILL);
+    cluster.start_again(2);
+    let first = cluster.client(0);
+    let full = cluster.client(2);
+    eventually("it is full", async || get(&first, "/v1/alarms").await.text().contains("disk_full").then_some(())).await;
+    let bytes = noise(4 * MIB);
+    put(&first, FILE, &bytes).await;
+    assert!(get(&full, FILE).await.body == bytes);
+    assert!(super::metric(&full, "ringfort_journal_bytes_total").await < MIB as u64 / 4);
+    cluster.signal(1, Signal::KILL);
+    assert_eq!(call(&first, "DELETE", FILE, &[], "").await.status, 204);
+    super::until_metric(&first, "ringfort_file_chunks_deleted_total", 64).await;
+}
