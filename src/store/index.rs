@@ -57,7 +57,7 @@ pub trait Index: Send + Sync + 'static {
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         Ok(self.get(key)?.map(Into::into))
     }
-    /// Reads a large object without filling the main cache. It may miss the newest changes.
+    /// Reads a large object without filling the main cache. After `None`, only an ordinary read can tell.
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         self.get_shared(key)
     }

@@ -137,7 +137,7 @@ impl Download {
             worker::block("reading a file", move || {
                 let _turn = turn;
                 // The store reports a damaged chunk, and another owner has it.
-                let read = |key: IndexKey| (key.clone(), files.store.read_immutable(&key).ok().and_then(body_of));
+                let read = |key: IndexKey| (key.clone(), files.store.read_bulk(&key).ok().and_then(body_of));
                 Ok(keys.into_iter().map(read).collect())
             })
             .await

@@ -24,8 +24,12 @@ impl BulkReader {
         Self { cache, reopened: Mutex::default() }
     }
 
-    /// The newest object in the tables. It ignores the memtables.
+    /// `None` also if a memtable may have a newer change.
     pub(super) fn get(&self, tree: &AnyTree, key: &[u8]) -> Result<Option<Slice>> {
+        // In the order in which changes move, so that none is missed.
+        if tree.active_memtable().get(key, SeqNo::MAX).is_some() || tree.sealed_memtable_count() > 0 {
+            return Ok(None);
+        }
         // The version keeps its files from being deleted.
         let version = tree.current_version();
         let hash = Builder::get_hash(key);

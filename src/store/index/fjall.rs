@@ -355,6 +355,7 @@ mod tests {
         assert!(index.objects.tree.tree_config().descriptor_table.is_some());
         for object in [Some(vec![1; 70_000]), Some(vec![2; 70_000]), None] {
             index.apply(&[Change { key: b"k", object: object.as_deref() }]).unwrap();
+            assert!(index.get_bulk(b"k").unwrap().is_none());
             index.settle(time::mono() + Duration::from_secs(60)).unwrap();
             assert!(index.get_bulk(b"k").unwrap().as_deref() == object.as_deref());
             assert!(object.is_none() || index.objects.tree.tree_config().cache.size() < 70_000);

@@ -22,8 +22,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self.decode(key, self.sealed_up_to(key, self.journal.durable())?)?.map(Arc::new))
     }
 
-    /// Like [`Self::read`], for a large value that never changes. It may still find a value that was just deleted.
-    pub fn read_immutable(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+    /// Like [`Self::read`], for a large value that should stay out of the main cache.
+    pub fn read_bulk(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        if self.shared.lock(key.partition()).overlay.contains_key(key) {
+            return self.read(key);
+        }
         match self.shared.index.get_bulk(key.as_bytes()) {
             Ok(Some(sealed)) if codec::verify(key.as_bytes(), &sealed).is_ok() => {
                 Ok(self.decode(key, Some(sealed))?.map(Arc::new))
