@@ -42,9 +42,9 @@ use ringfort_runtime::worker;
 
 /// How long a stop waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
-/// The kernel's send buffer for one connection, which the kernel doubles. It is enough for 1 MiB/s at 50 ms. A thousand
-/// stalled readers then hold 128 MiB instead of the default 4 GiB.
-const SEND_BUFFER_BYTES: u32 = 64 * 1024;
+/// Bytes that the kernel holds for one connection before it can send them, plus up to one packet of as many. A thousand
+/// stalled readers then hold 128 MiB instead of the default 4 GiB. A small send buffer would also slow fast readers.
+const UNSENT_BYTES: u32 = 64 * 1024;
 /// The accept backlog, sized for the connections that arrive while a burst is handled.
 const LISTEN_QUEUE: u32 = 4096;
 
@@ -122,7 +122,7 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     // Accepted sockets inherit it.
-    socket.set_send_buffer_size(SEND_BUFFER_BYTES)?;
+    socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES)?;
     socket.bind(address)?;
     socket.listen(LISTEN_QUEUE)
 }
