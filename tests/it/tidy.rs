@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const LINES_MAX: usize = 620;
 
 /// The layers that each may use. Cargo forbids only circles.
-const LAYERS: [(&str, &str); 18] = [
+const LAYERS: [(&str, &str); 20] = [
     ("base", ""),
     ("proto", "base"),
     ("store", "base proto"),
@@ -17,22 +17,24 @@ const LAYERS: [(&str, &str); 18] = [
     ("runtime", "base config control net proto store"),
     ("kv", "base proto runtime store"),
     ("features", "base config control kv net proto runtime store"),
+    ("engine", ""),
+    ("apps", "base control engine features kv net proto runtime store"),
     ("cluster", "base control kv net proto runtime store"),
     ("admin", "base cluster features net proto runtime store"),
     ("diagnostics", "admin base cluster config control features kv net proto runtime store"),
-    ("node", "admin base cluster config control diagnostics features kv net proto runtime store"),
-    ("http", "admin base diagnostics features node proto runtime"),
-    ("api", "admin base cluster diagnostics features http kv node proto runtime"),
+    ("node", "admin apps base cluster config control diagnostics features kv net proto runtime store"),
+    ("http", "admin apps base diagnostics features node proto runtime"),
+    ("api", "admin apps base cluster diagnostics features http kv node proto runtime"),
     ("manual", ""),
-    ("console", "admin base cluster config diagnostics features http kv manual node proto runtime"),
-    ("cli", "admin api base cluster config diagnostics features http kv net proto runtime store"),
+    ("console", "admin apps base cluster config diagnostics features http kv manual node proto runtime"),
+    ("cli", "admin api apps base cluster config diagnostics features http kv net proto runtime store"),
 ];
 
 fn sources() -> Vec<(String, String)> {
     fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() {
+            if path.is_dir() && !path.ends_with("node_modules") {
                 walk(&path, found);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 found.push(path);

@@ -1,0 +1,235 @@
+//! Tracks the open calls with their timers and nested requests. JavaScript runs in turns: one message or timer, and all
+//! promise jobs that follow. A turn's processor time counts for the call that caused it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::link::Output;
+use crate::sandbox;
+use crate::wire::{self, CALL_CPU, CALL_TIME, Cause, Content, TEXT_BYTES_MAX, Thrown, ToNode};
+
+/// A turn that ignores the interrupt ends the process.
+const KILL_AFTER_CPU: Duration = Duration::from_millis(1500);
+/// Setting that timer is a system call, so not every turn does it.
+const REARM_AFTER_CPU: Duration = Duration::from_millis(50);
+/// A turn that takes longer no longer holds back the responses before it.
+const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
+/// Log lines and unhandled errors of one call. A loop must not flood the node.
+const NOTES_MAX: u32 = 200;
+
+/// An exception, and the status of the store's refusal if it is one that may pass.
+#[derive(Default)]
+pub(crate) struct Exception {
+    pub(crate) thrown: Thrown,
+    pub(crate) passing_status: Option<u16>,
+}
+
+#[derive(Default)]
+pub(crate) struct Call {
+    number: u64,
+    deadline: Duration,
+    cpu: Cell<Duration>,
+    notes: Cell<u32>,
+    /// The last error that it gave to `console.error`.
+    logged: RefCell<Option<Exception>>,
+    /// It broke a limit, so nothing of it may run again.
+    is_stopped: Cell<bool>,
+}
+
+#[derive(Default)]
+pub(crate) struct Calls {
+    pub(crate) output: Output,
+    pub(crate) overflowed: Rc<Cell<bool>>,
+    /// Later calls have later deadlines.
+    open: BTreeMap<u64, Rc<Call>>,
+    /// The last call that ran out of time. The time of all earlier ones is over too.
+    last_late: u64,
+    requests: BTreeMap<u64, Rc<Call>>,
+    /// By the microsecond at which they are due, which is also their id.
+    timers: BTreeMap<u64, Rc<Call>>,
+    current: Rc<Call>,
+    turn_began: Duration,
+    armed: Option<Duration>,
+    /// A limit that this turn has broken, with the exception that shows where.
+    broken: Option<(Cause, Thrown)>,
+}
+
+fn read(clock: ClockId) -> Duration {
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+impl Call {
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.is_stopped.get()
+    }
+}
+
+impl Calls {
+    pub(crate) fn open(&mut self, number: u64) -> Rc<Call> {
+        let call = Rc::new(Call { number, deadline: read(ClockId::Monotonic) + CALL_TIME, ..Call::default() });
+        self.open.insert(number, Rc::clone(&call));
+        call
+    }
+
+    pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
+        self.current = call;
+        if self.armed.is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU) {
+            self.armed = Some(self.turn_began);
+            sandbox::die_after_cpu(KILL_AFTER_CPU);
+        }
+    }
+
+    /// QuickJS asks this every few thousand instructions.
+    pub(crate) fn must_interrupt(&mut self) -> bool {
+        let used = read(ClockId::ThreadCPUTime) - self.turn_began;
+        if used >= FLUSH_AFTER_CPU {
+            let _next_read_fails_too = self.output.flush();
+        }
+        if self.current.cpu.get() + used >= CALL_CPU && !self.current.is_stopped() {
+            self.broken.get_or_insert((Cause::OutOfCpu, Thrown::default()));
+        }
+        self.broken_limit().is_some()
+    }
+
+    fn broken_limit(&mut self) -> Option<&mut Thrown> {
+        if self.overflowed.take() {
+            self.broken.get_or_insert((Cause::OutOfMemory, Thrown::default()));
+        }
+        self.broken.as_mut().map(|(_, thrown)| thrown)
+    }
+
+    pub(crate) fn end_turn(&mut self) {
+        let began = std::mem::replace(&mut self.turn_began, read(ClockId::ThreadCPUTime));
+        self.current.cpu.update(|cpu| cpu + (self.turn_began - began));
+        self.broken_limit();
+        if let Some((cause, thrown)) = self.broken.take() {
+            self.current.is_stopped.set(true);
+            self.open.remove(&self.current.number);
+            self.output.send(&ToNode::Failed { call: self.current.number, cause, thrown });
+        }
+    }
+
+    /// Returns false if this turn has broken no limit. Otherwise the exception is only a symptom.
+    fn blame_limit(&mut self, exception: &Exception) -> bool {
+        let Some(known) = self.broken_limit() else { return false };
+        if known.stack.is_empty() {
+            known.stack.clone_from(&exception.thrown.stack);
+        }
+        true
+    }
+
+    pub(crate) fn respond(&mut self, number: u64, status: u16, content: Content<'_>) {
+        let Some(call) = self.open.remove(&number) else { return };
+        if status == 500 {
+            let logged = call.logged.take().unwrap_or_default();
+            if let Some(status) = logged.passing_status {
+                return self.output.send(&ToNode::Refused { call: number, status });
+            }
+            if !self.blame_limit(&logged) {
+                self.output.send(&ToNode::Failed { call: number, cause: Cause::Status500, thrown: logged.thrown });
+            }
+        }
+        self.output.send(&ToNode::Responded { call: number, status, content });
+    }
+
+    pub(crate) fn fail(&mut self, call: u64, exception: Exception) {
+        if (call == self.current.number && self.blame_limit(&exception)) || self.open.remove(&call).is_none() {
+            return;
+        }
+        self.output.send(&match exception.passing_status {
+            Some(status) => ToNode::Refused { call, status },
+            None => ToNode::Failed { call, cause: Cause::Threw, thrown: exception.thrown },
+        });
+    }
+
+    pub(crate) fn note_unhandled(&mut self, exception: Exception) {
+        if !self.blame_limit(&exception) && exception.passing_status.is_none() {
+            self.note(&ToNode::Failed { call: self.current.number, cause: Cause::Unhandled, thrown: exception.thrown });
+        }
+    }
+
+    pub(crate) fn note_logged(&self, exception: Exception) {
+        self.current.logged.replace(Some(exception));
+    }
+
+    pub(crate) fn log(&mut self, level: &str, parts: &[String]) {
+        let mut room = TEXT_BYTES_MAX;
+        let fitting = parts.iter().map_while(|part| {
+            let kept = wire::cut(part, room.checked_sub(1)?);
+            room -= kept.len() + 1;
+            Some(kept)
+        });
+        self.note(&ToNode::Log { level, parts: fitting.collect() });
+    }
+
+    fn note(&mut self, message: &ToNode<'_>) {
+        self.current.notes.update(|notes| notes.saturating_add(1));
+        match self.current.notes.get() {
+            ..NOTES_MAX => self.output.send(message),
+            NOTES_MAX => self
+                .output
+                .send(&ToNode::Log { level: "warn", parts: vec!["this call logs too much; the rest is dropped"] }),
+            _ => {}
+        }
+    }
+
+    /// Returns false if the call's time is over, so that no forgotten loop uses the store for ever.
+    pub(crate) fn request(
+        &mut self,
+        request: u64,
+        number: u64,
+        (method, path): (&str, &str),
+        content: Content<'_>,
+    ) -> bool {
+        let call = self.open.get(&number).unwrap_or(&self.current);
+        if number <= self.last_late || call.deadline <= read(ClockId::Monotonic) {
+            return false;
+        }
+        self.requests.insert(request, Rc::clone(call));
+        self.output.send(&ToNode::Request { request, call: number, method, path, content });
+        true
+    }
+
+    pub(crate) fn take_request(&mut self, request: u64) -> Option<Rc<Call>> {
+        self.requests.remove(&request)
+    }
+
+    /// `None` if it would be due after its call's deadline. Such a timer never fires.
+    pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
+        let due = read(ClockId::Monotonic).checked_add(after).filter(|due| *due < self.current.deadline)?;
+        let id = (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
+        self.timers.insert(id, Rc::clone(&self.current));
+        Some(id)
+    }
+
+    pub(crate) fn clear_timer(&mut self, id: u64) {
+        self.timers.remove(&id);
+    }
+
+    /// Fails the calls whose time is over, and returns the timers that are due.
+    pub(crate) fn take_due(&mut self) -> Vec<(u64, Rc<Call>)> {
+        let now = read(ClockId::Monotonic);
+        while let Some(late) = self.open.first_entry().filter(|first| first.get().deadline <= now) {
+            self.last_late = late.remove().number;
+            self.output.send(&ToNode::Failed {
+                call: self.last_late,
+                cause: Cause::OutOfTime,
+                thrown: Thrown::default(),
+            });
+        }
+        let next = || {
+            Some(self.timers.first_entry().filter(|first| Duration::from_micros(*first.key()) <= now)?.remove_entry())
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    pub(crate) fn next_due_in(&self) -> Option<Duration> {
+        let timer = self.timers.keys().next().map(|id| Duration::from_micros(*id));
+        let deadline = self.open.values().next().map(|call| call.deadline);
+        timer.into_iter().chain(deadline).min().map(|due| due.saturating_sub(read(ClockId::Monotonic)))
+    }
+}

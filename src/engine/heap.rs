@@ -1,0 +1,77 @@
+//! Counts and limits the memory of JavaScript, and reads bytes from it. QuickJS's own limit throws an error that the app can
+//! catch, and leaves no memory for its stack.
+#![expect(unsafe_code, reason = "rquickjs offers its allocator and the bytes of an array only so")]
+
+use std::cell::Cell;
+use std::ptr::null_mut;
+use std::rc::Rc;
+
+use rquickjs::TypedArray;
+use rquickjs::allocator::{Allocator, RustAllocator};
+
+use crate::wire::HEAP_BYTES;
+
+/// Room beyond the limit, for the interrupt to arrive and for the other calls to finish.
+const SPARE_BYTES: usize = 32 << 20;
+
+pub(crate) struct Heap {
+    bytes: usize,
+    /// Set when an allocation crosses the limit or is refused.
+    overflowed: Rc<Cell<bool>>,
+}
+
+impl Heap {
+    pub(crate) fn new(overflowed: Rc<Cell<bool>>) -> Self {
+        Self { bytes: 0, overflowed }
+    }
+
+    /// `allocate` must return null, or a block of [`RustAllocator`] that replaces one of `old` bytes.
+    fn resize(&mut self, old: usize, new: usize, allocate: impl FnOnce() -> *mut u8) -> *mut u8 {
+        let wanted = (self.bytes - old).saturating_add(new);
+        let is_refused = wanted > HEAP_BYTES + SPARE_BYTES;
+        if is_refused || (self.bytes..wanted).contains(&HEAP_BYTES) {
+            self.overflowed.set(true);
+        }
+        let block = if is_refused { null_mut() } else { allocate() };
+        if !block.is_null() {
+            // SAFETY: the block is of that allocator.
+            self.bytes = self.bytes - old + unsafe { RustAllocator::usable_size(block) };
+        }
+        block
+    }
+}
+
+// SAFETY: each method returns null, or passes its arguments to `RustAllocator` and returns its result.
+unsafe impl Allocator for Heap {
+    fn alloc(&mut self, size: usize) -> *mut u8 {
+        self.resize(0, size, || RustAllocator.alloc(size))
+    }
+
+    fn calloc(&mut self, count: usize, size: usize) -> *mut u8 {
+        self.resize(0, count.saturating_mul(size), || RustAllocator.calloc(count, size))
+    }
+
+    unsafe fn dealloc(&mut self, block: *mut u8) {
+        unsafe {
+            self.bytes -= RustAllocator::usable_size(block);
+            RustAllocator.dealloc(block);
+        }
+    }
+
+    unsafe fn realloc(&mut self, block: *mut u8, size: usize) -> *mut u8 {
+        if block.is_null() {
+            return self.alloc(size);
+        }
+        unsafe { self.resize(RustAllocator::usable_size(block), size, || RustAllocator.realloc(block, size)) }
+    }
+
+    unsafe fn usable_size(block: *mut u8) -> usize {
+        unsafe { RustAllocator::usable_size(block) }
+    }
+}
+
+/// A detached array is empty.
+pub(crate) fn copy_of(array: &TypedArray<'_, u8>) -> Vec<u8> {
+    // SAFETY: no JavaScript runs while the slice exists.
+    unsafe { array.as_bytes() }.unwrap_or_default().to_vec()
+}

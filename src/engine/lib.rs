@@ -1,0 +1,27 @@
+//! The engine runs an app's JavaScript in a confined child process, which holds no state and may die at any moment. Its
+//! standard input is a socket to its node, and [`wire`] has the messages. The node trusts none of them.
+
+use std::io;
+
+mod calls;
+mod event_loop;
+mod heap;
+mod link;
+mod natives;
+mod sandbox;
+pub mod wire;
+
+pub use event_loop::PRELUDE;
+
+/// The only argument of an engine process.
+pub const COMMAND: &str = "engine";
+
+/// Serves until the node closes the socket. It must be the first and only thing that the process does.
+pub fn run() -> io::Result<()> {
+    if let Err(error) = sandbox::enter() {
+        let mut output = link::Output::default();
+        output.send(&wire::ToNode::Unconfined { why: &error.to_string() });
+        return output.flush();
+    }
+    event_loop::run()
+}

@@ -1,0 +1,46 @@
+//! The engine's end of the socket to its node.
+
+use std::io;
+use std::time::Duration;
+
+use rustix::buffer::spare_capacity;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
+
+use crate::wire::{self, ToNode};
+
+const READ_BYTES: usize = 64 << 10;
+
+/// Messages wait here, so that the calls of one read share one write.
+#[derive(Default)]
+pub(crate) struct Output(Vec<u8>);
+
+impl Output {
+    pub(crate) fn send(&mut self, message: &ToNode<'_>) {
+        wire::write(&mut self.0, message);
+        if self.0.len() >= READ_BYTES {
+            let _next_read_fails_too = self.flush();
+        }
+    }
+
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        let waiting = self.0.drain(..);
+        let mut rest = waiting.as_slice();
+        while !rest.is_empty() {
+            rest = rest.split_at(retry_on_intr(|| rustix::io::write(io::stdin(), rest))?).1;
+        }
+        Ok(())
+    }
+}
+
+/// Appends what arrives in time, if anything. Returns false once the node has closed the socket.
+pub(crate) fn receive(input: &mut Vec<u8>, within: Option<Duration>) -> io::Result<bool> {
+    let socket = io::stdin();
+    if let Some(within) = within.and_then(|within| Timespec::try_from(within).ok())
+        && retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::IN)], Some(&within)))? == 0
+    {
+        return Ok(true);
+    }
+    input.reserve(READ_BYTES);
+    Ok(retry_on_intr(|| rustix::io::read(&socket, spare_capacity(input)))? > 0)
+}

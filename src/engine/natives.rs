@@ -1,0 +1,123 @@
+//! The functions that the prelude gets from Rust. `prelude/globals.d.ts` describes them. None runs JavaScript while it has
+//! borrowed the calls.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use rquickjs::function::Func;
+use rquickjs::{Coerced, Ctx, Error, FromJs, Object, Result, TypedArray, Value};
+
+use crate::calls::{Calls, Exception};
+use crate::heap;
+use crate::wire::{self, BODY_BYTES_MAX, Content, HEAD_BYTES_MAX, REQUESTS_MAX, TEXT_BYTES_MAX, Thrown, ToNode};
+
+mod web;
+
+/// A string in which U+FFFD has replaced each half of a surrogate pair.
+struct Text(String);
+
+impl<'js> FromJs<'js> for Text {
+    fn from_js(ctx: &Ctx<'js>, value: Value<'js>) -> Result<Self> {
+        let encoded = Coerced::<rquickjs::String>::from_js(ctx, value)?.0.to_cstring()?;
+        let mut text = String::with_capacity(encoded.len());
+        for chunk in encoded.as_bytes().utf8_chunks() {
+            text.push_str(chunk.valid());
+            // QuickJS writes a half as three invalid bytes, of which this is the first.
+            text.extend(chunk.invalid().starts_with(&[0xed]).then_some(char::REPLACEMENT_CHARACTER));
+        }
+        Ok(Self(text))
+    }
+}
+
+/// A `Uint8Array`, or a string in UTF-8.
+struct Bytes(Vec<u8>);
+
+impl<'js> FromJs<'js> for Bytes {
+    fn from_js(ctx: &Ctx<'js>, value: Value<'js>) -> Result<Self> {
+        if value.is_string() {
+            return Ok(Self(Text::from_js(ctx, value)?.0.into_bytes()));
+        }
+        Ok(Self(heap::copy_of(&TypedArray::from_js(ctx, value)?)))
+    }
+}
+
+impl<'js> rquickjs::IntoJs<'js> for Bytes {
+    fn into_js(self, ctx: &Ctx<'js>) -> Result<Value<'js>> {
+        // A copy, so that it counts for the heap's limit.
+        Ok(TypedArray::<u8>::new_copy(ctx.clone(), self.0)?.into_value())
+    }
+}
+
+impl<'js> FromJs<'js> for Exception {
+    fn from_js(_: &Ctx<'js>, value: Value<'js>) -> Result<Self> {
+        Ok(describe(&value))
+    }
+}
+
+pub(crate) fn exception_of(ctx: &Ctx<'_>, error: Error) -> Exception {
+    if error.is_exception() {
+        return describe(&ctx.catch());
+    }
+    Exception { thrown: Thrown { message: error.to_string(), ..Thrown::default() }, passing_status: None }
+}
+
+/// An app can throw any value, and its getters can throw again.
+pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
+    let ctx = value.ctx();
+    let member =
+        |name: &str| value.as_object()?.get::<_, Option<Value<'js>>>(name).inspect_err(|_| drop(ctx.catch())).ok()?;
+    let text = |value: Option<Value<'js>>| {
+        let text = value.and_then(|value| Text::from_js(ctx, value).inspect_err(|_| drop(ctx.catch())).ok());
+        text.map(|text| wire::cut(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
+    };
+    let message = text(member("message").or_else(|| Some(value.clone())));
+    let thrown = Thrown { class: text(member("name")), message, stack: text(member("stack")) };
+    let status = (thrown.class == "RingfortError").then(|| member("status")?.as_int()?.try_into().ok()).flatten();
+    Exception { thrown, passing_status: status.filter(|status| [429, 503, 504, 507].contains(status)) }
+}
+
+fn content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c Bytes) -> Result<Content<'c>> {
+    if line_bytes + headers.0.len() > HEAD_BYTES_MAX || body.0.len() > BODY_BYTES_MAX {
+        return Err(rquickjs::Exception::throw_range(ctx, wire::TOO_LARGE));
+    }
+    Ok(Content { headers: &headers.0, body: &body.0 })
+}
+
+pub(crate) fn all<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Object<'js>> {
+    let native = web::all(ctx)?;
+    native.set("requestsMax", REQUESTS_MAX)?;
+    let calls = Rc::clone(shared);
+    let respond = move |ctx: Ctx<'js>, call: u64, status: u16, headers: Text, body: Bytes| {
+        content(&ctx, 0, &headers, &body).map(|content| calls.borrow_mut().respond(call, status, content))
+    };
+    native.set("respond", Func::from(respond))?;
+    let calls = Rc::clone(shared);
+    let request =
+        move |ctx: Ctx<'js>, request: u64, call: u64, method: Text, path: Text, headers: Text, body: Bytes| {
+            let content = content(&ctx, method.0.len() + path.0.len(), &headers, &body);
+            content.map(|content| calls.borrow_mut().request(request, call, (&method.0, &path.0), content))
+        };
+    native.set("request", Func::from(request))?;
+    let calls = Rc::clone(shared);
+    native.set("fail", Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)))?;
+    let calls = Rc::clone(shared);
+    native.set("noteUnhandled", Func::from(move |error: Exception| calls.borrow_mut().note_unhandled(error)))?;
+    let calls = Rc::clone(shared);
+    native.set("noteLogged", Func::from(move |error: Exception| calls.borrow().note_logged(error)))?;
+    let calls = Rc::clone(shared);
+    let log = move |level: Text, parts: Vec<Text>| {
+        calls.borrow_mut().log(&level.0, &parts.into_iter().map(|part| part.0).collect::<Vec<_>>());
+    };
+    native.set("log", Func::from(log))?;
+    let calls = Rc::clone(shared);
+    let alarm = move |name: Text, is_on: bool| calls.borrow_mut().output.send(&ToNode::Alarm { name: &name.0, is_on });
+    native.set("alarm", Func::from(alarm))?;
+    let calls = Rc::clone(shared);
+    let set_timer =
+        move |ms: f64| calls.borrow_mut().set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default());
+    native.set("setTimer", Func::from(set_timer))?;
+    let calls = Rc::clone(shared);
+    native.set("clearTimer", Func::from(move |id: u64| calls.borrow_mut().clear_timer(id)))?;
+    Ok(native)
+}

@@ -1,0 +1,42 @@
+// What the engine gives the prelude: `../natives.rs`, and the globals of QuickJS beyond the language.
+
+/** A string stands for its UTF-8. */
+type Bytes = string | Uint8Array;
+
+/** In every string argument, U+FFFD replaces half of a surrogate pair. Headers are names and values, each followed by a line feed. */
+interface Native {
+  readonly requestsMax: number;
+  respond(call: number, status: number, headers: string, body: Bytes): void;
+  /** False if the call's time is over. */
+  request(request: number, call: number, method: string, path: string, headers: string, body: Bytes): boolean;
+  fail(call: number, error: unknown): void;
+  noteUnhandled(error: unknown): void;
+  /** The report of a status 500 names the last of these errors. */
+  noteLogged(error: unknown): void;
+  /** A bundle keeps a part only if it is a string literal of the app. */
+  log(level: "debug" | "info" | "warn" | "error", parts: string[]): void;
+  alarm(name: string, on: boolean): void;
+  /** Undefined if the timer will never fire. */
+  setTimer(ms: number): number | undefined;
+  clearTimer(timer: number): void;
+
+  encode(text: string): Uint8Array<ArrayBuffer>;
+  /** Keeps a byte order mark. Undefined for invalid bytes if `fatal`. */
+  decode(label: string, bytes: Bytes, fatal: boolean): string | undefined;
+  encodingName(label: string): string | undefined;
+  /** The lines are href, protocol, username, password, host, hostname, port, pathname, search, hash and origin. */
+  parseUrl(input: string, base: string | undefined): string | undefined;
+  /** Undefined if the URL stays as it is. */
+  changeUrl(href: string, part: string, value: string): string | undefined;
+  random(length: number): Uint8Array<ArrayBuffer> | undefined;
+  /** `hash` is SHA-1, SHA-256, SHA-384 or SHA-512. */
+  digest(hash: string, data: Bytes): Uint8Array<ArrayBuffer> | undefined;
+  sign(hash: string, secret: Bytes, data: Bytes): Uint8Array<ArrayBuffer> | undefined;
+  verify(hash: string, secret: Bytes, data: Bytes, tag: Bytes): boolean;
+}
+
+declare const __ringfortNative: Native;
+
+declare class DOMException extends Error {
+  constructor(message?: string, name?: string);
+}

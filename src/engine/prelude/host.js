@@ -1,0 +1,85 @@
+// Installs the globals, and calls the app for the engine's event loop.
+
+import { structuredClone } from "./clone.js";
+import { console } from "./console.js";
+import { Context, RingfortError } from "./context.js";
+import { CryptoKey, crypto } from "./crypto.js";
+import { Headers } from "./headers.js";
+import { native } from "./native.js";
+import { Request, incomingRequest } from "./request.js";
+import { Response, responseParts } from "./response.js";
+import { TextDecoder, TextEncoder } from "./text.js";
+import { clearTimeout, setTimeout } from "./timers.js";
+import { URL, URLSearchParams } from "./url.js";
+
+export { reply } from "./context.js";
+export { fire } from "./timers.js";
+
+/** @typedef {{ fetch(request: Request, ctx: Context): unknown }} Handler */
+
+/** @type {Handler} */
+let handler;
+/** @type {import("./context.js").About} */
+let about;
+/** @type {WeakMap<object, number>} */
+const rejections = new WeakMap();
+
+/**
+ * Reports a rejection that has no handler by the end of its turn.
+ * @param {object} promise
+ * @param {unknown} reason
+ * @param {boolean} isHandled
+ */
+function trackRejection(promise, reason, isHandled) {
+  if (isHandled) clearTimeout(rejections.get(promise) ?? 0);
+  else rejections.set(promise, setTimeout(() => { native.noteUnhandled(reason); }));
+}
+
+Object.defineProperty(globalThis, "__ringfortRejection", { value: trackRejection });
+const classes = { CryptoKey, Headers, Request, Response, TextDecoder, TextEncoder, URL, URLSearchParams };
+// Libraries and `structuredClone` tell these from plain objects by the tag.
+for (const { name, prototype } of Object.values(classes)) {
+  Object.defineProperty(prototype, Symbol.toStringTag, { value: name, configurable: true });
+}
+Object.assign(globalThis, classes, { RingfortError, clearTimeout, console, crypto, self: globalThis, setTimeout, structuredClone });
+
+/**
+ * @param {number} call
+ * @param {Promise<unknown>} evaluated
+ * @param {{ default?: Handler }} exports
+ * @param {string} json
+ * @returns {Promise<void>}
+ */
+export async function start(call, evaluated, exports, json) {
+  try {
+    await evaluated;
+    if (typeof exports.default?.fetch !== "function") throw new TypeError("the default export needs a method fetch(request, ctx)");
+    handler = exports.default;
+    about = /** @type {typeof about} */ (JSON.parse(json));
+    native.respond(call, 200, "", "");
+  } catch (error) {
+    native.fail(call, error);
+  }
+}
+
+/**
+ * @param {number} call
+ * @param {string} method
+ * @param {string} url
+ * @param {string} headers
+ * @param {Bytes} body
+ * @param {string | undefined} fleet
+ * @param {string} id
+ * @returns {Promise<void>}
+ */
+export async function fetch(call, method, url, headers, body, fleet, id) {
+  try {
+    const ctx = new Context(call, about, fleet === undefined ? null : { fleet, id });
+    const response = await handler.fetch(incomingRequest(method, url, headers, body), ctx);
+    if (!(response instanceof Response) || response.status < 200) throw new TypeError("fetch must return a Response");
+    const parts = responseParts(response);
+    native.respond(call, parts[0], parts[1], parts[2]);
+  } catch (error) {
+    native.fail(call, error);
+  }
+}

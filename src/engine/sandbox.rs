@@ -1,0 +1,96 @@
+//! Confines this process to its socket, memory, clocks and randomness (ADR 38).
+#![expect(unsafe_code, reason = "system calls that no safe wrapper offers under our systemd unit")]
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use seccompiler::{
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule,
+};
+
+/// A worker inherits a few descriptors that stay open across `exec`, all with low numbers.
+const INHERITED_MAX: i32 = 256;
+
+const ALWAYS: &[libc::c_long] = &[
+    libc::SYS_brk,
+    libc::SYS_clock_gettime,
+    libc::SYS_exit_group,
+    libc::SYS_futex,
+    libc::SYS_getrandom,
+    libc::SYS_gettimeofday,
+    libc::SYS_madvise,
+    libc::SYS_mremap,
+    libc::SYS_munmap,
+    libc::SYS_ppoll,
+    libc::SYS_restart_syscall,
+    libc::SYS_rt_sigprocmask,
+    libc::SYS_rt_sigreturn,
+    libc::SYS_setitimer,
+];
+
+/// Fails unless files and sockets are refused afterwards.
+pub(crate) fn enter() -> io::Result<()> {
+    // When memory runs out, the kernel should end this process and not the node.
+    let _without_proc = std::fs::write("/proc/self/oom_score_adj", "1000");
+    let program = filter().map_err(io::Error::other)?;
+    let len = program.len().try_into().map_err(io::Error::other)?;
+    let filter = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
+    // SAFETY: the process has one thread and owns no descriptor yet. No signal gets a handler. The kernel only reads the
+    // filter, whose instructions have its layout.
+    let is_installed = unsafe {
+        for descriptor in 3..INHERITED_MAX {
+            libc::close(descriptor);
+        }
+        // These reach the whole service, and the node still needs its engine for the last requests.
+        for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
+            libc::signal(signal, libc::SIG_IGN);
+        }
+        // Rust's handler for faults makes a call that the filter refuses, and would then loop.
+        for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGPROF] {
+            libc::signal(signal, libc::SIG_DFL);
+        }
+        // The unit forbids the system call `seccomp`, which the library would use.
+        libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) == 0
+            && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER as usize, &raw const filter) == 0
+    };
+    if !is_installed {
+        return Err(io::Error::last_os_error());
+    }
+    if std::fs::File::open("/").is_ok() || UnixDatagram::unbound().is_ok() {
+        return Err(io::Error::other("the filter has no effect"));
+    }
+    Ok(())
+}
+
+fn filter() -> Result<BpfProgram, BackendError> {
+    let bits = |argument, mask: i32, value: i32| {
+        let masked = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
+        SeccompCondition::new(argument, SeccompCmpArgLen::Dword, masked, value.cast_unsigned().into())
+    };
+    let on_socket = SeccompRule::new(vec![bits(0, -1, libc::STDIN_FILENO)?])?;
+    let plain_memory =
+        SeccompRule::new(vec![bits(2, libc::PROT_EXEC, 0)?, bits(3, libc::MAP_ANONYMOUS, libc::MAP_ANONYMOUS)?])?;
+    let mut rules: BTreeMap<_, _> = ALWAYS.iter().map(|call| (*call, Vec::new())).collect();
+    rules.insert(libc::SYS_read, vec![on_socket.clone()]);
+    rules.insert(libc::SYS_write, vec![on_socket]);
+    rules.insert(libc::SYS_mmap, vec![plain_memory]);
+    let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
+    SeccompFilter::new(rules, refuse, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?.try_into()
+}
+
+/// Lets the kernel kill this process with SIGPROF after so much more processor time, unless this is called again. Nothing
+/// else stops a built-in function that ignores the interrupt.
+pub(crate) fn die_after_cpu(time: Duration) {
+    let timer = libc::itimerval {
+        it_interval: libc::timeval { tv_sec: 0, tv_usec: 0 },
+        it_value: libc::timeval { tv_sec: time.as_secs().cast_signed(), tv_usec: time.subsec_micros().into() },
+    };
+    // SAFETY: the kernel reads `timer`, and writes nothing through a null pointer. After a failure the node's own
+    // deadline still ends the process.
+    unsafe {
+        libc::syscall(libc::SYS_setitimer, libc::ITIMER_PROF, &raw const timer, std::ptr::null_mut::<libc::itimerval>())
+    };
+}

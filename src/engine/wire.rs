@@ -1,0 +1,166 @@
+//! The messages between a node and its engine, and the limits that both enforce. They are the same binary, so the format
+//! has no version.
+//!
+//! ```text
+//! frame = length u32, little-endian · the message in postcard
+//! ```
+
+use std::io;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// Processor time of one call. Wall time would blame the app for a busy machine.
+pub const CALL_CPU: Duration = Duration::from_secs(1);
+pub const CALL_TIME: Duration = Duration::from_secs(10);
+pub const HEAP_BYTES: usize = 128 << 20;
+/// A response of the app, and a nested request or its reply. The largest value fits, also in base64.
+pub const BODY_BYTES_MAX: usize = 2 << 20;
+/// The path and headers of such a message.
+pub const HEAD_BYTES_MAX: usize = 32 << 10;
+pub const TOO_LARGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
+pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
+/// Nested requests that await their reply. More wait in the app's own heap.
+pub const REQUESTS_MAX: usize = 64;
+/// A message, a stack or a line of the log.
+pub const TEXT_BYTES_MAX: usize = 2048;
+/// The name of the app's code in stacks.
+pub const MODULE: &str = "app.js";
+/// The call that stands for loading the code.
+pub const LOAD: u64 = 0;
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Content<'m> {
+    /// Names and values in turn, each followed by a line feed. A character stands for one byte.
+    pub headers: &'m str,
+    #[serde(serialize_with = "as_one_piece")]
+    pub body: &'m [u8],
+}
+
+fn as_one_piece<S: serde::Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_bytes(bytes)
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToEngine<'m> {
+    /// The first message. `about` is JSON with the app's name, version and alarms.
+    Load {
+        code: &'m str,
+        about: &'m str,
+    },
+    /// Calls have rising numbers. `device` is a fleet and an id.
+    Fetch {
+        call: u64,
+        method: &'m str,
+        url: &'m str,
+        device: Option<(&'m str, &'m str)>,
+        content: Content<'m>,
+    },
+    Reply {
+        request: u64,
+        status: u16,
+        content: Content<'m>,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToNode<'m> {
+    /// The process has run no code, and ends.
+    Unconfined {
+        why: &'m str,
+    },
+    Responded {
+        call: u64,
+        status: u16,
+        content: Content<'m>,
+    },
+    /// Ends a call, unless the cause is [`Cause::Status500`]. A timer can still fail after its call has ended.
+    Failed {
+        call: u64,
+        cause: Cause,
+        thrown: Thrown,
+    },
+    /// The app did not handle a passing refusal of the store, which is no fault of the app.
+    Refused {
+        call: u64,
+        status: u16,
+    },
+    Request {
+        request: u64,
+        call: u64,
+        method: &'m str,
+        path: &'m str,
+        content: Content<'m>,
+    },
+    Log {
+        level: &'m str,
+        parts: Vec<&'m str>,
+    },
+    Alarm {
+        name: &'m str,
+        is_on: bool,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    Threw,
+    /// The response follows. Frameworks turn an exception into it.
+    Status500,
+    /// A timer or a promise that nobody awaits has failed. The call goes on.
+    Unhandled,
+    OutOfCpu,
+    OutOfMemory,
+    OutOfTime,
+}
+
+/// Any of these texts may quote a device.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Thrown {
+    pub class: String,
+    pub message: String,
+    pub stack: String,
+}
+
+pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
+    let start = to.len();
+    to.extend_from_slice(&[0; 4]);
+    assert!(postcard::to_io(message, &mut *to).is_ok(), "every message can be written to memory");
+    let length = u32::try_from(to.len() - start - 4).unwrap_or(u32::MAX);
+    to.iter_mut().skip(start).zip(length.to_le_bytes()).for_each(|(byte, value)| *byte = value);
+}
+
+/// Takes the first message off `from`. `None` if it has not arrived in full.
+pub fn read<'m, M: Deserialize<'m>>(from: &mut &'m [u8], bytes_max: usize) -> io::Result<Option<M>> {
+    let Some((length, rest)) = from.split_first_chunk() else { return Ok(None) };
+    let length = u32::from_le_bytes(*length) as usize;
+    if length > bytes_max {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let Some((message, rest)) = rest.split_at_checked(length) else { return Ok(None) };
+    *from = rest;
+    postcard::from_bytes(message).map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// The longest start of a text that has at most so many bytes.
+#[must_use]
+pub fn cut(text: &str, bytes_max: usize) -> &str {
+    text.split_at(text.floor_char_boundary(bytes_max)).0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ToNode, read, write};
+
+    #[test]
+    fn a_frame_is_read_only_when_it_is_whole_and_within_the_limit() {
+        let mut frame = Vec::new();
+        write(&mut frame, &ToNode::Alarm { name: "leak", is_on: true });
+        for end in 0..frame.len() {
+            assert!(read::<ToNode>(&mut &frame[..end], 100).unwrap().is_none());
+        }
+        assert!(matches!(read(&mut &frame[..], 100), Ok(Some(ToNode::Alarm { name: "leak", is_on: true }))));
+        assert!(read::<ToNode>(&mut &frame[..4], 3).is_err());
+        assert!(read::<ToNode>(&mut &[1, 0, 0, 0, 99][..], 100).is_err());
+    }
+}
