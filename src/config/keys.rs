@@ -19,7 +19,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 40] = [
+pub(super) const KEYS: [KeyDefinition; 41] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -177,7 +177,7 @@ pub(super) const KEYS: [KeyDefinition; 40] = [
     KeyDefinition {
         name: "update_keys",
         default: "",
-        help: "files with public keys of vendors whose releases this node takes, besides those built in; comma-separated",
+        help: "files with public keys of vendors whose releases and apps this node takes, besides those built in; comma-separated",
         live: true,
         check: check_path_or_empty,
     },
@@ -285,6 +285,13 @@ pub(super) const KEYS: [KeyDefinition; 40] = [
         help: "what tasks, sources and sinks may call besides this machine: HOST:PORT; comma-separated",
         live: true,
         check: check_may_call,
+    },
+    KeyDefinition {
+        name: "app_unsigned",
+        default: "false",
+        help: "whether this machine runs apps that no trusted key has signed",
+        live: true,
+        check: check_truth,
     },
     KeyDefinition {
         name: "import_dir",

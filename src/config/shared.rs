@@ -20,7 +20,7 @@ pub struct Group {
 }
 
 /// These guard a machine from the cluster's admins, so only its owner sets them.
-pub const GUARDS: Group = Group { name: "guards", keys: &["may_call", "import_dir", "update_keys"] };
+pub const GUARDS: Group = Group { name: "guards", keys: &["may_call", "import_dir", "update_keys", "app_unsigned"] };
 
 pub const GROUPS: [Group; 7] = [
     Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep"] },
@@ -88,7 +88,9 @@ pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
     }
     let shown = |value: &str| match value {
         "" => "nothing".to_owned(),
-        _ if key.starts_with("backup_") && key != "backup_dir" || key == "mail_weekly" => value.to_owned(),
+        _ if key.starts_with("backup_") && key != "backup_dir" || ["mail_weekly", "app_unsigned"].contains(&key) => {
+            value.to_owned()
+        }
         _ => difference::private(&short(value)),
     };
     format!("`{key}` from {} to {}", shown(old), shown(new))

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::audit::{By, Chain, Log, Outcome, Via};
 use crate::access::rights::Rights;
 use crate::access::scope::Scope;
+use crate::app::AppCommand;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::BucketNumbers;
 use crate::cluster::ring::transition;
@@ -34,6 +35,7 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::shared::Shared;
 
 mod access;
+mod app;
 mod audit_text;
 mod buckets;
 pub mod bytes;
@@ -313,6 +315,7 @@ pub enum Command {
     StopPresence {
         bucket: String,
     },
+    App(AppCommand),
 }
 
 /// Sent between nodes: variants are appended, never reordered.
@@ -489,6 +492,7 @@ impl State {
             Command::RaiseFloors { at_ms } => Ok(self.raise_floors(at_ms)),
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::StartCacheDrops => Ok(self.start_cache_drops()),
+            Command::App(command) => self.apply_to_app(command),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

@@ -9,6 +9,7 @@
 //! simulator (`tests/sim`) drives the same code with a simulated network, disk and clock.
 
 pub mod access;
+pub mod app;
 pub mod cache;
 pub mod cluster;
 pub mod control;

@@ -18,6 +18,9 @@ use ringfort_proto::control::{SessionKey, State};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
+/// Begins the name of an app as a caller. No token's name has a colon.
+pub const APP_PREFIX: &str = "app:";
+
 /// Cheap to create and to clone, because every request has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
@@ -143,6 +146,11 @@ impl Caller {
     /// The error for a request outside this caller's areas.
     #[must_use]
     pub fn out_of_reach(&self, why: &str) -> NodeError {
+        if self.name.starts_with(APP_PREFIX) {
+            return NodeError::Forbidden(format!(
+                "an app reaches only the buckets and documents in its app.toml; {why}"
+            ));
+        }
         let limits = self.device.as_ref().map_or_else(
             || format!("this token reaches only {}", rights::in_words(&self.only)),
             |device| device.in_words(),

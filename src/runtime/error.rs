@@ -36,6 +36,8 @@ pub enum NodeError {
     Restoring { name: String },
     #[error("the restore stopped ({}); run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
     RestoreStopped(Box<NodeError>),
+    #[error("the deployment stopped halfway ({}); apply the same package again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
+    DeploymentStopped(Box<NodeError>),
     /// `named` lists the first of those keys, each with its reason.
     #[error("the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}", named.join(". "))]
     RestoreIncomplete { count: u64, named: Vec<String> },

@@ -65,6 +65,7 @@ pub struct Settings {
     pub vendor: Option<Vendor>,
     /// Vendors' public keys, or files that contain one.
     pub update_keys: Vec<String>,
+    pub app_unsigned: bool,
     /// The socket of this machine's `snmpd`.
     pub snmp: Option<PathBuf>,
     /// For display, without secrets.
@@ -236,6 +237,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         },
         vendor: config.update_url().map(|url| vendor("update_url", url)),
         update_keys: config.list("update_keys"),
+        app_unsigned: config.named("app_unsigned").is_some_and(|value| value == "true"),
         snmp: config.named("snmp_master").map(Into::into),
         config: entries.collect(),
         certificate: machine.certificate.clone(),

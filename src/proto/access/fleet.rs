@@ -174,7 +174,8 @@ impl Definition {
     /// The format level that a cluster needs to store it.
     #[must_use]
     pub fn level(&self) -> Level {
-        self.patterns().map(|pattern| pattern.head.level()).fold(Level::ONE, Level::max)
+        // The devices of a fleet without patterns can only call the app.
+        self.patterns().map(|pattern| pattern.head.level().max(Level::ONE)).max().unwrap_or(Level::TWO)
     }
 
     #[must_use]
@@ -189,9 +190,6 @@ impl Definition {
     pub fn check(&self) -> Result<(), String> {
         if self.keys.len() > KEYS_MAX {
             return Err(format!("keys: a fleet has at most {KEYS_MAX}"));
-        }
-        if self.patterns().next().is_none() {
-            return Err("a fleet needs a pattern to read or to write, such as `readings/{id}/`".to_owned());
         }
         if let Some(pattern) = self.write.iter().find(|it| matches!(it.head.subject(), Subject::Document(_))) {
             return Err(format!("write: a device can only read `{pattern}`"));

@@ -51,6 +51,7 @@ impl State {
             | Command::RaiseFloors { .. }
             | Command::StartCacheDrops
             | Command::StopPresence { .. }
+            | Command::App(_)
             | Command::Document(_)
             | Command::Source(_)
             | Command::Sink(_)

@@ -65,6 +65,7 @@ impl Command {
             }
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
+            Self::App(command) => command.in_words(),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
             Self::Site(command) => command.in_words(),
@@ -99,6 +100,7 @@ impl Command {
             | Self::NoteAccess
             | Self::Site(_)
             | Self::Fleet(_)
+            | Self::App(_)
             | Self::Recovered { .. } => true,
             Self::Ordered { command, .. } => command.concerns_access(),
             Self::Cluster(change) => change.concerns_access(),

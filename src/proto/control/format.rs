@@ -73,7 +73,7 @@ impl Command {
             Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,
             Self::Fleet(command) => command.level(),
             Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
-            Self::RaiseFloors { .. } | Self::StartCacheDrops | Self::StopPresence { .. } => Level::TWO,
+            Self::RaiseFloors { .. } | Self::StartCacheDrops | Self::StopPresence { .. } | Self::App(_) => Level::TWO,
             Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
             Self::AddToken(Token { rights, .. }) => rights.level(),
             Self::PutUser { user: User { scopes, .. }, .. }

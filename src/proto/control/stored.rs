@@ -16,6 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::fleets::Fleets;
 use super::schemas::Schemas;
 use super::settings::Settings;
+use crate::app::App;
 use crate::control::State;
 use crate::control::format::Format;
 use crate::control::update::Update;
@@ -48,6 +49,7 @@ const FIRST_BUCKET_OF_LEVEL_TWO: u32 = 13;
 /// It holds [`Site::without_ttl`], for which the stored form of the site has no room.
 const WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
+const APP: u32 = 16;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -69,6 +71,7 @@ pub struct Sections {
     pub first_bucket_of_level_two: Option<BucketId>,
     /// See [`State::fleet_volume`].
     pub fleet_volumes: Shared<BTreeMap<String, u64>>,
+    pub app: Shared<App>,
 }
 
 impl Sections {
@@ -88,6 +91,7 @@ impl Sections {
             restored_ms,
             first_bucket_of_level_two,
             fleet_volumes,
+            app,
         } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
@@ -105,6 +109,7 @@ impl Sections {
             first_bucket_of_level_two.map(|first| (FIRST_BUCKET_OF_LEVEL_TWO, postcard::to_stdvec(&first))),
             (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_stdvec(&site.without_ttl))),
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_stdvec(fleet_volumes))),
+            (app.revision > 0).then(|| (APP, postcard::to_stdvec(app))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -128,6 +133,7 @@ impl Sections {
                 FIRST_BUCKET_OF_LEVEL_TWO => sections.first_bucket_of_level_two = Some(whole(bytes)?),
                 WITHOUT_TTL => sections.site.without_ttl = whole(bytes)?,
                 FLEET_VOLUMES => sections.fleet_volumes = whole(bytes)?,
+                APP => sections.app = whole(bytes)?,
                 _ => return None,
             }
         }

@@ -25,6 +25,8 @@ pub enum Subject {
     Cluster,
     Node(NodeId),
     Partition(PartitionId),
+    /// One of the app's own alarms, by a hash of its name.
+    App(u32),
 }
 
 impl Subject {
@@ -32,7 +34,7 @@ impl Subject {
     pub fn node(self) -> Option<NodeId> {
         match self {
             Self::Node(node) => Some(node),
-            Self::Cluster | Self::Partition(_) => None,
+            Self::Cluster | Self::Partition(_) | Self::App(_) => None,
         }
     }
 }
@@ -43,6 +45,7 @@ impl fmt::Display for Subject {
             Self::Cluster => f.write_str("cluster"),
             Self::Node(node) => write!(f, "node {node}"),
             Self::Partition(partition) => write!(f, "partition {partition}"),
+            Self::App(alarm) => write!(f, "app {alarm:08x}"),
         }
     }
 }
@@ -233,8 +236,8 @@ impl Alarm {
     fn parent(&self, all: &[Self]) -> Option<Key> {
         let fits = |other: &&Self| match (self.subject, other.subject) {
             (Subject::Node(mine), Subject::Node(its)) => mine == its,
-            (Subject::Cluster | Subject::Partition(_), _) => true,
-            (Subject::Node(_), Subject::Cluster | Subject::Partition(_)) => true,
+            (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
+            (Subject::Node(_), Subject::Cluster | Subject::Partition(_) | Subject::App(_)) => true,
         };
         let causes = self.code.follows_from();
         causes.iter().find_map(|cause| all.iter().filter(fits).find(|other| other.code == *cause)).map(Self::key)

@@ -47,10 +47,13 @@ pub enum Kind {
     Exit,
     /// The worker and its supervisor ended at once.
     Power,
+    /// The vendor's app failed. The node goes on.
+    App,
 }
 
 impl Kind {
-    pub const ALL: [Self; 6] = [Self::Panic, Self::Signal, Self::Oom, Self::Watchdog, Self::Exit, Self::Power];
+    pub const ALL: [Self; 7] =
+        [Self::Panic, Self::Signal, Self::Oom, Self::Watchdog, Self::Exit, Self::Power, Self::App];
 
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -61,6 +64,7 @@ impl Kind {
             Self::Watchdog => "watchdog",
             Self::Exit => "exit",
             Self::Power => "power",
+            Self::App => "app",
         }
     }
 
@@ -457,10 +461,13 @@ pub fn line(text: String, max: usize) -> String {
     text
 }
 
-/// Identifies a cause by the kind, the reason without its numbers, and Ringfort's innermost frames.
+/// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of Ringfort or the app.
 #[must_use]
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
-    let own = backtrace.iter().filter(|frame| frame.contains("ringfort::")).filter(|frame| !is_ours_to_report(frame));
+    let own = backtrace
+        .iter()
+        .filter(|frame| kind == Kind::App || frame.contains("ringfort::"))
+        .filter(|frame| !is_ours_to_report(frame));
     let own: Vec<&str> = own.take(OWN_FRAMES).map(|frame| bare(frame)).collect();
     let digest =
         checksum::sha256(&[kind.name().as_bytes(), b"\n", normal(reason).as_bytes(), b"\n", own.join("\n").as_bytes()]);

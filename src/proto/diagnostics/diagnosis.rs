@@ -87,6 +87,8 @@ pub enum Question {
     /// Tests the settings of this group.
     Test(String),
     Restart,
+    /// Needs format level 2.
+    App(crate::app::AppQuestion),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

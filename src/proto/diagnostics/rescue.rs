@@ -169,7 +169,7 @@ impl Cause {
             Kind::Panic => Self::Panic,
             Kind::Signal => Self::Signal,
             Kind::Watchdog => Self::Stuck,
-            Kind::Power => Self::Unknown,
+            Kind::Power | Kind::App => Self::Unknown,
             Kind::Exit if status("74:") => Self::Store,
             Kind::Exit if status("75:") => Self::NotYet,
             Kind::Exit => Self::Exit,

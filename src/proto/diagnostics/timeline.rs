@@ -442,6 +442,8 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::SavesFenced
         | Code::IndexFailing
         | Code::FileBucketFailing
+        | Code::AppFailing
+        | Code::AppAlarm
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
@@ -527,6 +529,8 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::SavesFenced
         | Code::IndexFailing
         | Code::FileBucketFailing
+        | Code::AppFailing
+        | Code::AppAlarm
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed

@@ -59,6 +59,8 @@ pub enum Pool {
     Answers,
     Downloads,
     Uploads,
+    /// Calls of the app that wait or run, also after their client has left.
+    AppCalls,
 }
 
 impl Pool {
@@ -74,6 +76,7 @@ impl Pool {
             Self::Waits => format!("{limit} watches and long polls open"),
             Self::Downloads => format!("{limit} downloads open"),
             Self::Uploads => format!("{limit} uploads open"),
+            Self::AppCalls => format!("{limit} calls of the app open"),
             Self::Watches => format!("{limit} buckets watched"),
             Self::SmallBodies | Self::Bodies => format!("{} MiB of bodies on their way", limit / MIB),
             Self::Answers => format!("{} MiB of answers on their way", limit / MIB),
@@ -91,6 +94,7 @@ struct Limits {
     answers: usize,
     downloads: usize,
     uploads: usize,
+    app_calls: usize,
 }
 
 impl Limits {
@@ -111,6 +115,7 @@ impl Limits {
             // Twice the connections that a download manager opens, because a broken one lingers.
             downloads: 32,
             uploads: 8,
+            app_calls: 16,
         }
     }
 
@@ -127,6 +132,8 @@ impl Limits {
             answers: most(ANSWER_BYTES_IN_FLIGHT_MAX),
             downloads: most(super::downloads_max(connections)),
             uploads: most(super::UPLOADS_MAX),
+            // The app admits no device token.
+            app_calls: 0,
         }
     }
 
@@ -140,6 +147,7 @@ impl Limits {
             Pool::Answers => self.answers,
             Pool::Downloads => self.downloads,
             Pool::Uploads => self.uploads,
+            Pool::AppCalls => self.app_calls,
         }
     }
 }
@@ -225,6 +233,7 @@ struct Held {
     answers: AtomicUsize,
     downloads: AtomicUsize,
     uploads: AtomicUsize,
+    app_calls: AtomicUsize,
 }
 
 /// The owner's rate state, with the limits that applied to its latest request.
@@ -259,6 +268,7 @@ impl Share {
             Pool::Answers => &self.held.answers,
             Pool::Downloads => &self.held.downloads,
             Pool::Uploads => &self.held.uploads,
+            Pool::AppCalls => &self.held.app_calls,
         }
     }
 

@@ -24,6 +24,16 @@ pub struct BucketOptions {
     pub strong_fields: Option<BTreeSet<String>>,
 }
 
+impl BucketOptions {
+    #[must_use]
+    pub fn command(self, name: &str, definition: Definition) -> Command {
+        match self.strong_fields.filter(|strong| !strong.is_empty() || definition.kind == Kind::Map) {
+            Some(strong) => Command::Schema(SchemaCommand::PutMap { name: name.to_owned(), definition, strong }),
+            None => Command::PutBucket { name: name.to_owned(), definition },
+        }
+    }
+}
+
 impl Control {
     /// Creates or changes a bucket. Returns whether it is new.
     pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
@@ -41,10 +51,7 @@ impl Control {
         if known.is_some_and(|known| known.kind == Kind::Register && known.n != definition.n) {
             self.require_level(caller, Level::TWO).await?;
         }
-        let command = match options.strong_fields.filter(|strong| !strong.is_empty() || definition.kind == Kind::Map) {
-            Some(strong) => Command::Schema(SchemaCommand::PutMap { name: name.to_owned(), definition, strong }),
-            None => Command::PutBucket { name: name.to_owned(), definition },
-        };
+        let command = options.command(name, definition);
         let applied = self.order(caller, command).await?;
         if applied == Applied::Made {
             tracing::info!(bucket = name, "bucket made");
@@ -59,7 +66,8 @@ impl Control {
 }
 
 /// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set them too.
-fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
+#[must_use]
+pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n.filter(|n| *n != old.n) {
         let majority = n / 2 + 1;
         old = Definition { n, r: majority, w: majority, ..old };

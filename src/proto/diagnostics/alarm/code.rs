@@ -88,6 +88,10 @@ pub enum Code {
     IndexFailing,
     /// A stored file lacks a chunk, or the space of old uploads cannot be freed.
     FileBucketFailing,
+    /// The app does not start, or many of its calls fail.
+    AppFailing,
+    /// The app has raised an alarm that its manifest declares.
+    AppAlarm,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -97,7 +101,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 50] = [
+pub const CODES: [Code; 52] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -145,6 +149,8 @@ pub const CODES: [Code; 50] = [
     Code::SavesFenced,
     Code::IndexFailing,
     Code::FileBucketFailing,
+    Code::AppFailing,
+    Code::AppAlarm,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -345,6 +351,8 @@ impl Code {
                 warning(45, "index_failing", "cannot build its indexes on fields").patience_ms(15_000, 0)
             }
             Self::FileBucketFailing => warning(49, "file_bucket_failing", "has a problem with a file bucket"),
+            Self::AppFailing => warning(50, "app_failing", "has an app that fails"),
+            Self::AppAlarm => warning(51, "app_alarm", "has an alarm from its app"),
             Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
             Self::SiteFailing => warning(42, "site_failing", "cannot exchange changes with its second site"),

@@ -48,6 +48,9 @@ const ORDERS: &[(&str, &[Kind])] = &[
     ("resumes task", &[]),
     ("resumes sink", &[]),
     ("asks node", &[]),
+    ("deploys app", &[]),
+    ("rolls the app back", &[]),
+    ("removes the app", &[]),
 ];
 
 fn order(words: &str) -> Option<&'static [Kind]> {

@@ -1,0 +1,127 @@
+//! The cluster's one app, as the control state knows it: which package is in force, and which came before. The manifest is
+//! not here, because each node takes the app's rights from the package whose signature it has checked itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+pub mod tally;
+#[cfg(test)]
+mod tests;
+
+/// The internal file bucket of packages. A key is a SHA-256 in hex.
+pub const BUCKET: &str = "~app";
+/// The version in force, and those that a rollback can reach.
+pub const VERSIONS_MAX: usize = 5;
+pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
+pub const ALARMS_MAX: usize = 32;
+/// How long a new version is rolled back by itself.
+pub const TRIAL_MS: u64 = 10 * 60_000;
+/// A time further ahead than this came from a wrong clock.
+const CLOCK_SKEW_MS: u64 = 5_000;
+
+pub type PackageId = [u8; 32];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct App {
+    /// Rises whenever the version in force changes. A command names the number that its sender saw.
+    pub revision: u64,
+    /// The last one is in force.
+    pub versions: Vec<Deployed>,
+    pub is_on_trial: bool,
+    /// The version that was rolled back since the last deployment, and why.
+    pub rolled_back: Option<(String, String)>,
+    /// Tasks and sources that are paused because the version in force lacks them.
+    pub paused: BTreeSet<String>,
+    pub alarms: BTreeMap<String, Switch>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deployed {
+    pub name: String,
+    pub version: String,
+    pub package: PackageId,
+    pub at_ms: u64,
+    /// The names of its tasks and sources.
+    pub jobs: BTreeSet<String>,
+    pub alarms: BTreeSet<String>,
+}
+
+/// What the app last said about one of its alarms. The latest word wins, on whichever node it was said.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Switch {
+    pub is_on: bool,
+    pub at_ms: u64,
+}
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AppCommand {
+    /// Adds [`BUCKET`].
+    Prepare,
+    Activate {
+        revision: u64,
+        version: Box<Deployed>,
+        is_on_trial: bool,
+    },
+    RollBack {
+        revision: u64,
+        why: String,
+        at_ms: u64,
+    },
+    /// Stops the app. All that it has set up stays.
+    Remove {
+        revision: u64,
+    },
+    SetAlarms(BTreeMap<String, Switch>),
+}
+
+/// What nodes ask each other about the app. Variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AppQuestion {
+    /// Fetch this package, check it, and try to load it.
+    Stage(PackageId),
+    /// The answer waits a moment for this revision.
+    Status { revision: u64 },
+    /// The lines after these numbers, by node.
+    Log(BTreeMap<u64, u64>),
+}
+
+impl App {
+    #[must_use]
+    pub fn current(&self) -> Option<&Deployed> {
+        self.versions.last()
+    }
+
+    #[must_use]
+    pub fn previous(&self) -> Option<&Deployed> {
+        self.versions.iter().nth_back(1)
+    }
+
+    #[must_use]
+    pub fn is_on_trial_at(&self, now_ms: u64) -> bool {
+        self.is_on_trial && self.current().is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
+    }
+
+    /// Whether a node's own last word about an alarm must replace the cluster's.
+    #[must_use]
+    pub fn is_overruled(&self, alarm: &str, own: Switch, now_ms: u64) -> bool {
+        let known = self.alarms.get(alarm).copied().unwrap_or_default();
+        let time = |switch: Switch| Some(switch.at_ms).filter(|at_ms| *at_ms <= now_ms + CLOCK_SKEW_MS);
+        own.is_on != known.is_on && (time(own), own.is_on) > (time(known), known.is_on)
+    }
+}
+
+impl AppCommand {
+    /// The audit text.
+    #[must_use]
+    pub fn in_words(&self) -> String {
+        match self {
+            Self::Prepare => "makes room for the packages of an app".to_owned(),
+            Self::Activate { version, .. } => format!("deploys app `{}` {}", version.name, version.version),
+            Self::RollBack { why, .. } => format!("rolls the app back {why}"),
+            Self::Remove { .. } => "removes the app; its data stays".to_owned(),
+            Self::SetAlarms(_) => "sets alarms of the app".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Decides from one node's counts whether a version of the app fails.
+
+const DEATHS_MAX: u64 = 5;
+const FAILURES_MAX: u64 = 10;
+/// One failure in so many calls is tolerated.
+const CALLS_PER_FAILURE: u64 = 50;
+
+/// The senders of some calls. A number stands for a device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Senders {
+    #[default]
+    Nobody,
+    Device(u64),
+    Others,
+}
+
+impl Senders {
+    fn add(&mut self, device: Option<u64>) {
+        let new = device.map_or(Self::Others, Self::Device);
+        *self = if [Self::Nobody, new].contains(self) { new } else { Self::Others };
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Tally {
+    pub calls: u64,
+    pub failures: u64,
+    /// Processes that died or broke a limit.
+    pub deaths: u64,
+    senders: Senders,
+    blamed: Senders,
+}
+
+impl Tally {
+    pub fn count_call(&mut self, device: Option<u64>, has_failed: bool) {
+        self.calls += 1;
+        self.senders.add(device);
+        if has_failed {
+            self.failures += 1;
+            self.blamed.add(device);
+        }
+    }
+
+    /// `device` is set if its call is known to be the cause.
+    pub fn count_death(&mut self, device: Option<u64>) {
+        self.deaths += 1;
+        self.blamed.add(device);
+    }
+
+    /// Why this version is worse than the one `before`, if it is.
+    #[must_use]
+    pub fn verdict(&self, before: &Self) -> Option<String> {
+        let Self { calls, failures, deaths, .. } = *self;
+        // Otherwise one device could undo an update, such as the one that shuts it out.
+        if matches!(self.blamed, Senders::Device(_)) && self.senders != self.blamed {
+            return None;
+        }
+        if deaths >= DEATHS_MAX {
+            return Some(format!("{deaths} of its processes died or broke a limit"));
+        }
+        let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
+        let is_worse = product(failures, before.calls.max(1)) > 2 * product(before.failures, calls);
+        let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
+        (is_failing && is_worse).then(|| format!("{failures} of its {calls} calls failed"))
+    }
+}

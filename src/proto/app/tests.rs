@@ -1,0 +1,122 @@
+//! The rules of deployments, rollbacks and alarms, and their stored bytes.
+
+use super::tally::Tally;
+use super::{App, AppCommand, Deployed, Switch, TRIAL_MS, VERSIONS_MAX};
+use crate::control::format::Level;
+use crate::control::{Applied, Command, Refused, State};
+use crate::tasks::definition::Document;
+use crate::tasks::state::{Change, TaskCommand};
+use ringfort_base::codec;
+
+fn activate(revision: u64, number: u8, names: &[&str]) -> AppCommand {
+    let names = || names.iter().map(ToString::to_string).collect();
+    let version = Deployed {
+        name: "a".into(),
+        version: number.to_string(),
+        package: [number; 32],
+        at_ms: 9,
+        jobs: names(),
+        alarms: names(),
+    };
+    AppCommand::Activate { revision, version: Box::new(version), is_on_trial: true }
+}
+
+fn roll_back(revision: u64) -> AppCommand {
+    AppCommand::RollBack { revision, why: "w".into(), at_ms: 9 }
+}
+
+fn raise(name: &str) -> AppCommand {
+    AppCommand::SetAlarms([(name.to_owned(), Switch { is_on: true, at_ms: 9 })].into())
+}
+
+fn order(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
+    state.apply(Command::App(command))
+}
+
+fn state() -> State {
+    let mut state = State::default();
+    assert!(order(&mut state, AppCommand::Prepare).is_err(), "it needs level 2");
+    state.apply(Command::RaiseLevel(Level::TWO.format().unwrap())).unwrap();
+    state
+}
+
+#[test]
+fn rival_orders_move_the_app_by_one_version() {
+    let mut state = state();
+    order(&mut state, activate(0, 0, &[])).unwrap();
+    assert!(!state.sections.app.is_on_trial && order(&mut state, roll_back(1)).is_err());
+    (1..8).for_each(|number| _ = order(&mut state, activate(number.into(), number, &[])).unwrap());
+    assert_eq!(order(&mut state, activate(7, 7, &[])), Ok(Applied::Unchanged));
+    assert!(order(&mut state, activate(7, 9, &[])).is_err());
+    assert!(state.sections.app.is_on_trial_at(9) && !state.sections.app.is_on_trial_at(9 + TRIAL_MS));
+    assert_eq!([8, 8, 8].map(|seen| order(&mut state, roll_back(seen)).is_ok()), [true, false, false]);
+    let app = &state.sections.app;
+    assert_eq!((&*app.current().unwrap().version, app.versions.len(), app.is_on_trial), ("6", VERSIONS_MAX - 1, false));
+}
+
+#[test]
+fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
+    let mut state = state();
+    for name in ["t", "u"] {
+        let definition = Box::new(Document::always().parse().unwrap());
+        state
+            .apply(Command::Task(TaskCommand::Put { name: name.into(), definition, fence_floor: 0, at_ms: 0 }))
+            .unwrap();
+    }
+    state.apply(Command::Task(Change::Pause.of("u"))).unwrap();
+    for command in [activate(0, 1, &["t", "u", "gone"]), raise("t"), activate(1, 2, &[]), raise("u")] {
+        order(&mut state, command).unwrap();
+    }
+    assert!(state.tasks.all["t"].paused && state.sections.app.alarms.is_empty());
+    order(&mut state, roll_back(2)).unwrap();
+    assert!(!state.tasks.all["t"].paused && state.tasks.all["u"].paused);
+}
+
+#[test]
+fn the_latest_word_about_an_alarm_wins_unless_its_clock_was_ahead() {
+    let overrules = |known_ms, own_ms| {
+        let app = App { alarms: [("a".into(), Switch { is_on: true, at_ms: known_ms })].into(), ..App::default() };
+        app.is_overruled("a", Switch { is_on: false, at_ms: own_ms }, 100)
+    };
+    assert_eq!(
+        [overrules(1, 2), overrules(2, 1), overrules(1 << 40, 1), overrules(1, 1 << 40)],
+        [true, false, true, false]
+    );
+}
+
+#[test]
+fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
+    let tally = |failures, calls, device: fn(u64) -> u64| {
+        let mut tally = Tally::default();
+        (0..calls).for_each(|call| tally.count_call(Some(device(call)), call < failures));
+        tally
+    };
+    let fails = |failures, calls, before| {
+        tally(failures, calls, |call| call).verdict(&tally(before, 100, |call| call)).is_some()
+    };
+    assert!(fails(10, 499, 0) && fails(21, 100, 10));
+    assert!(!fails(9, 9, 0) && !fails(10, 500, 0) && !fails(20, 100, 10));
+    assert!(tally(10, 10, |_| 1).verdict(&Tally::default()).is_some());
+    assert!(tally(10, 11, |call| call / 10).verdict(&Tally::default()).is_none());
+}
+
+#[test]
+fn the_stored_bytes_stay_as_they_are() {
+    let mut state = state();
+    let commands = [
+        AppCommand::Prepare,
+        activate(0, 1, &["t"]),
+        activate(1, 2, &[]),
+        roll_back(2),
+        raise("t"),
+        AppCommand::Remove { revision: 0 },
+    ];
+    let mut lines = Vec::new();
+    for command in commands {
+        lines.push(codec::hex(&postcard::to_stdvec(&command).unwrap()));
+        let _the_last_is_stale = order(&mut state, command);
+    }
+    lines.push(codec::hex(&postcard::to_stdvec(&state.sections.app).unwrap()));
+    assert_eq!(lines, include_str!("golden_v1.hex").lines().collect::<Vec<_>>());
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&state).unwrap()).unwrap(), state);
+}
