@@ -163,10 +163,23 @@ impl CrashReports {
             return;
         };
         classify::add_panic(&mut report, said);
+        report.repeats = before;
+        self.keep_own(report).await;
+    }
+
+    /// Reports a failure of the app. `log` is the app's own, without any text of devices.
+    pub async fn report_app(&self, reason: String, backtrace: Vec<String>, log: Vec<String>) {
+        let Some(report) = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default()) else {
+            return;
+        };
+        self.keep_own(Report { backtrace, log, ..report }).await;
+    }
+
+    /// Completes, stores and delivers the report of a failure that this process has survived.
+    async fn keep_own(&self, mut report: Report) {
         let me = std::process::id();
         report.name.clone_from(&self.cluster.who.name);
         report.fatal = false;
-        report.repeats = before;
         report.uptime_ms = time::millis(self.cluster.started.elapsed());
         report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
         report.open_files = procfs::open_files(me);

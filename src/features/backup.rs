@@ -37,6 +37,7 @@ use ringfort_runtime::settings::{Configuration, shared};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
+pub mod app;
 mod claim;
 mod file_buckets;
 mod files;
@@ -60,6 +61,7 @@ pub struct Backups {
     documents: Arc<DocumentService>,
     sinks: Arc<SinkService>,
     files: Arc<Files>,
+    packages: Arc<dyn app::AppPackages>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     stopping: Stopping,
@@ -96,6 +98,7 @@ impl Backups {
         documents: Arc<DocumentService>,
         sinks: Arc<SinkService>,
         files: Arc<Files>,
+        packages: Arc<dyn app::AppPackages>,
     ) -> Self {
         Self {
             control: runtime.control.clone(),
@@ -105,6 +108,7 @@ impl Backups {
             documents,
             sinks,
             files,
+            packages,
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
@@ -114,6 +118,23 @@ impl Backups {
             good_ms: AtomicU64::new(time::steady_ms().0),
             attempts: Attempts::default(),
         }
+    }
+
+    /// Writes what comes before the documents.
+    async fn begin_file(&self, state: &State) -> Result<Writer, NodeError> {
+        let head = Head {
+            format: format::of_level(state.level()),
+            release: release::own().to_owned(),
+            cluster: self.cluster.who.cluster.to_string(),
+            node: self.cluster.who.name.clone(),
+            at: time::rfc3339(time::wall_ms()),
+        };
+        let mut writer = Writer::default();
+        writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access_of(state)))).map_err(failed)?;
+        manage::saved(state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
+        let Some(current) = state.sections.app.current() else { return Ok(writer) };
+        let package = self.packages.read(current.package).await?;
+        worker::block(DOING, move || app::save(writer, &package).map_err(failed)).await
     }
 
     /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
@@ -132,19 +153,7 @@ impl Backups {
                 .flat_map(|restore| restore.closed)
                 .try_for_each(|name| view.check_open(&name))?;
         }
-        let head = Head {
-            format: format::of_level(state.level()),
-            release: release::own().to_owned(),
-            cluster: self.cluster.who.cluster.to_string(),
-            node: self.cluster.who.name.clone(),
-            at: time::rfc3339(time::wall_ms()),
-        };
-        let mut writer = Writer::default();
-        writer
-            .part(&Part::Backup(head))
-            .and_then(|()| writer.part(&Part::Access(access_of(&state))))
-            .map_err(failed)?;
-        manage::saved(&state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
+        let writer = self.begin_file(&state).await?;
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
         let keys = self.keys.clone();
         let documents = Arc::clone(&self.documents);

@@ -12,7 +12,7 @@ use crate::tasks::TaskAction;
 use ringfort_base::codec;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::{Applied, Command};
-use ringfort_proto::sources::definition::{Document, invalid};
+use ringfort_proto::sources::definition::{Definition, Document, invalid};
 use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_proto::tasks::state::Change;
 use ringfort_runtime::Runtime;
@@ -61,17 +61,23 @@ impl Sources {
         let definition = document.parse()?;
         let task = document.task(name)?;
         caller.check(Need::Data)?;
+        self.check(name, &definition)?;
+        let put = Put { definition, task, secret: document.secret, paused: false, at_ms: self.cluster.time_ms() };
+        let command = SourceCommand::Put { name: name.to_owned(), put: Box::new(put) };
+        Ok(self.control.order(caller, Command::Source(command)).await? == Applied::Made)
+    }
+
+    /// Whether this machine can run the source.
+    pub fn check(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
         if let Some(unknown) = definition.encoding.as_ref().filter(|name| Encoding::named(name).is_none()) {
             return Err(invalid("encoding", format!("`{unknown}` is no encoding such as utf-8 or windows-1252")).into());
         }
         // Only some machines may reach the file, and the other fields can be changed on any.
         if !self.control.state().source(name).is_ok_and(|(known, _)| known.definition.from == definition.from) {
             let settings = Arc::clone(&self.settings.borrow());
-            fetch::check_allowed(&definition, &settings).map_err(|reason| invalid("from", reason))?;
+            fetch::check_allowed(definition, &settings).map_err(|reason| invalid("from", reason))?;
         }
-        let put = Put { definition, task, secret: document.secret, paused: false, at_ms: self.cluster.time_ms() };
-        let command = SourceCommand::Put { name: name.to_owned(), put: Box::new(put) };
-        Ok(self.control.order(caller, Command::Source(command)).await? == Applied::Made)
+        Ok(())
     }
 
     pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {

@@ -8,6 +8,9 @@ use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::{Access, departure};
 use ringfort_admin::update::Updates;
+use ringfort_apps::deploy::Deployments;
+use ringfort_apps::host::Host;
+use ringfort_apps::store::PackageStore;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::redact::Redacted;
 use ringfort_cluster::durability::{Durability, Opened};
@@ -180,6 +183,7 @@ pub(crate) fn assemble(
         presence.clone(),
         registers.clone(),
         files.clone(),
+        app.clone(),
         fleets.clone(),
         indexes.clone(),
         keys.strong().clone(),
@@ -286,6 +290,8 @@ pub(crate) fn assemble(
         doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
         trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone())),
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
+        deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),
+        app,
         keys,
         replica,
         imports,

@@ -4,6 +4,7 @@ use crate::Node;
 use ringfort_admin::access::Access;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::update::Updates;
+use ringfort_apps::host::Host;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
@@ -50,6 +51,12 @@ pub fn keep_all(node: &Node) {
     kept("documents", &node.documents, DocumentService::run);
     kept("indexes", &node.indexes, Indexes::run);
     kept("files", &node.files, Files::run);
+    kept("app", &node.app, Host::run);
+    kept("app failures", &(node.app.clone(), node.crash_reports.clone()), |(app, reports)| async move {
+        while let Some(failure) = app.next_failure().await {
+            reports.report_app(failure.reason, failure.backtrace, failure.log).await;
+        }
+    });
     kept("presence", &node.presence, Presence::run);
     kept("sinks", &node.sinks, SinkService::run);
     kept("site", &node.site, SiteService::run);

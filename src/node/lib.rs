@@ -10,6 +10,8 @@ use ringfort_admin::access::certificate::uploaded::Uploads;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::update::Updates;
+use ringfort_apps::deploy::Deployments;
+use ringfort_apps::host::Host;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::join::Joins;
@@ -121,6 +123,8 @@ pub struct Parts {
     pub registers: Arc<Registers>,
     pub files: Arc<Files>,
     pub cache: Arc<Cache>,
+    pub app: Arc<Host>,
+    pub deployments: Deployments,
 
     pub durability: Arc<Durability>,
     pub handoff: Arc<Handoff>,

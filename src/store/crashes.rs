@@ -12,7 +12,7 @@ use crate::data_dir;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX};
 use ringfort_base::time;
-use ringfort_proto::diagnostics::crash::{CrashId, Report, Short};
+use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report, Short};
 
 /// Reports per node that each machine keeps: enough for a bad week.
 pub const CRASHES_PER_NODE_MAX: usize = 50;
@@ -57,8 +57,22 @@ impl Crashes {
         }
         data_dir::make(&self.dir)?;
         let bytes = report.encode();
+        if report.kind == Kind::App {
+            self.limit_reports_of_app(report.node)?;
+        }
         self.make_room(report.node, bytes.len() as u64)?;
         data_dir::write_whole(&path, &bytes)
+    }
+
+    /// The app gets half of a node's places, so that it cannot push the node's own reports out.
+    fn limit_reports_of_app(&self, node: NodeId) -> io::Result<()> {
+        let is_of_app =
+            |id: &CrashId| id.node() == node && matches!(self.read(id), Ok(Some(Report { kind: Kind::App, .. })));
+        for old in self.names(REPORT)?.into_iter().rev().filter(is_of_app).skip(CRASHES_PER_NODE_MAX / 2 - 1) {
+            fs::remove_file(self.path(&old, REPORT))?;
+            self.delivered(&old);
+        }
+        Ok(())
     }
 
     fn make_room(&self, node: NodeId, bytes: u64) -> io::Result<()> {
@@ -169,6 +183,15 @@ mod tests {
     fn report(at_ms: u64, node: u64) -> Report {
         let id = CrashId::new(at_ms, NodeId(node), 7);
         Report::new(id, "then".to_owned(), at_ms, Kind::Exit, "exit status 1".to_owned()).finish()
+    }
+
+    #[test]
+    fn reports_of_the_app_do_not_push_out_those_of_the_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let crashes = Crashes::of(dir.path());
+        crashes.keep(&report(1, 1)).unwrap();
+        (2..60).for_each(|at_ms| crashes.keep(&Report { kind: Kind::App, ..report(at_ms, 1) }).unwrap());
+        assert!([1, 59].iter().all(|at_ms| crashes.read(&report(*at_ms, 1).id).unwrap().is_some()));
     }
 
     #[test]

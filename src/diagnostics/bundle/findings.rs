@@ -250,6 +250,17 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
     let what = if text(crash, "/fatal") == "false" { "met a bug and went on" } else { "went down" };
     let often = if times > 1 { format!(", {times} times") } else { String::new() };
     let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
+    if kind == "app" {
+        let stack = frames.take(FRAMES_MAX).collect::<Vec<_>>().join(" < ");
+        return Finding {
+            cause: format!("On {name}, {reason}"),
+            since: text(crash, "/at"),
+            evidence: Vec::from_iter((!stack.is_empty()).then(|| format!("Stack: {stack}"))),
+            unknown: "Texts that may come from devices. `ringfort app logs` shows them at the site.".to_owned(),
+            to_do: "The app's vendor corrects it. app.json counts how often it happened.".to_owned(),
+            follow: Vec::new(),
+        };
+    }
     // Skip the frames of the panic machinery.
     let frames =
         frames.skip_while(|frame| !frame.contains("core::panicking::")).skip_while(|frame| frame.contains(": core::"));

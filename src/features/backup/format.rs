@@ -5,6 +5,7 @@
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
 //! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; more lines for more blocked ids
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
+//! {"app":"…"}                                                       format 3; the next 64 KiB of the app's package, in base64
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as an export has them, in any
 //! order
 //! {"key":"a","value":1}
@@ -42,7 +43,7 @@ use ringfort_proto::sources;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
-/// The newest format. Format 2 adds what needs format level 1, and format 3 adds files
+/// The newest format. Format 2 adds what needs format level 1, and format 3 adds files and the app,
 /// and allows gaps in the numbers of a document's versions.
 pub const FORMAT: u32 = of_level(Level::NEWEST);
 
@@ -141,6 +142,8 @@ pub enum Part {
     Fleet(SavedFleet),
     /// One version of a document. These come before the first bucket.
     Version(SavedVersion),
+    /// The next bytes of the app's package, in base64. These come before the documents.
+    App(String),
     /// Before the values of a bucket.
     Bucket(BucketHead),
     /// After the rows of a register, before its refused states.

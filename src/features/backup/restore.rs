@@ -46,6 +46,7 @@ pub struct RestoreOptions {
     pub bucket: Option<String>,
     /// The bucket's new name. `None` keeps the saved one.
     pub called: Option<String>,
+    pub without_app: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -96,6 +97,8 @@ struct Contents {
     rows: u64,
     has_undelivered: bool,
     fleets: Vec<SavedFleet>,
+    /// The app's package; empty if none is to be restored.
+    app: Vec<u8>,
 }
 
 impl RestoreOptions {
@@ -182,6 +185,8 @@ impl Contents {
                         contents.buckets.push(bucket);
                     }
                     Part::Fleet(fleet) => contents.fleets.push(fleet),
+                    Part::App(_) if options.without_app || options.bucket.is_some() => {}
+                    Part::App(line) => super::app::append(&mut contents.app, &line)?,
                     Part::Undelivered(_) => contents.has_undelivered = true,
                     Part::File(_) | Part::Bytes(_) => contents.rows += u64::from(is_wanted),
                     Part::Version(_) | Part::Refused { .. } | Part::Abandoned {} | Part::End(_) => {}
@@ -212,6 +217,10 @@ impl Backups {
         if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()) {
             let saved = restore::quoted(contents.buckets.iter().map(|head| &head.name));
             return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
+        }
+        // Before the saved settings apply, so that a backup cannot vouch for its own app.
+        if !contents.app.is_empty() {
+            self.packages.check(contents.app.clone().into()).await?;
         }
         if options.bucket.is_none() {
             let fits = manage::check_restore(&self.control.state(), &contents.fleets);
@@ -296,6 +305,9 @@ impl Restore {
         if is_whole {
             backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
             report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
+        }
+        if !contents.app.is_empty() && !backups.packages.restore(&caller, contents.app.into()).await? {
+            report.kept.push("the app".to_owned());
         }
         claim.open(&buckets).await?;
         Ok((report, stored))

@@ -113,7 +113,7 @@ impl Document {
         }
     }
 
-    fn parse(&self) -> Result<Definition, NodeError> {
+    pub fn parse(&self) -> Result<Definition, NodeError> {
         let invalid = |field: &str, why: String| Reason::Invalid.because(format!("{field}: {why}"));
         let patterns = |field: &str, texts: &[String]| {
             texts.iter().map(|text| Pattern::parse(text).map_err(|why| invalid(field, why))).collect::<Result<_, _>>()
@@ -183,6 +183,15 @@ impl Fleets {
                 .into());
         }
         let definition = document.parse()?;
+        // Only an app's manifest creates a fleet without patterns.
+        let has_no_pattern = |it: &Definition| it.patterns().next().is_none();
+        if has_no_pattern(&definition)
+            && !self.control.state().fleet(name).is_ok_and(|known| has_no_pattern(&known.definition))
+        {
+            return Err(Reason::Invalid
+                .because("a fleet needs a pattern to read or to write, such as `readings/{id}/`")
+                .into());
+        }
         definition.check().map_err(|why| Reason::Invalid.because(why))?;
         document.volume.map_or(Ok(()), fleet::check_volume).map_err(|why| Reason::Invalid.because(why))?;
         // Before the first command, so that a refusal changes nothing.

@@ -1,0 +1,270 @@
+//! Applies a package in four steps, each safe to repeat: plan, stage it on every node, create what it declares, and put it
+//! in force with one command.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::host::Host;
+use crate::manifest::Manifest;
+use crate::package::{Package, Trust};
+use crate::setup::{Setup, Step};
+use crate::status::AppStatus;
+use crate::{cause_of, unsuitable};
+use ringfort_base::codec;
+use ringfort_features::backup::app::AppPackages;
+use ringfort_features::sinks::SinkService;
+use ringfort_features::sources::Sources;
+use ringfort_net::call::Endpoint;
+use ringfort_proto::app::{AppCommand, AppQuestion};
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::log::sink::{self, SinkCommand};
+use ringfort_proto::sources::state::SourceCommand;
+use ringfort_proto::tasks::state::TaskCommand;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::worker;
+
+/// For a node to fetch a package and load it.
+const STAGE_TIME: Duration = Duration::from_secs(20);
+
+/// What applying a package would do, or has done.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AppPlan")]
+pub struct Plan {
+    pub name: String,
+    pub version: String,
+    pub sha256: String,
+    /// The app's revision that this plan is based on.
+    pub revision: u64,
+    /// Empty if the cluster is as the package declares.
+    pub changes: Vec<String>,
+    /// What the code may do that the version before may not.
+    pub new_rights: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct ApplyOptions {
+    /// Refuse if another deployment has happened since the plan with this revision.
+    pub revision: Option<u64>,
+    pub rolls_back: bool,
+}
+
+pub struct Deployments {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    host: Arc<Host>,
+    sources: Arc<Sources>,
+    sinks: Arc<SinkService>,
+    /// One package is unpacked and tried at a time.
+    turn: tokio::sync::Mutex<()>,
+    /// The last package that was planned here, by its digest, so that a browser need not send it twice.
+    planned: Mutex<Option<(String, Bytes)>>,
+}
+
+impl Deployments {
+    pub fn new(runtime: &Runtime, host: Arc<Host>, sources: Arc<Sources>, sinks: Arc<SinkService>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            host,
+            sources,
+            sinks,
+            turn: Default::default(),
+            planned: Mutex::default(),
+        }
+    }
+
+    /// Changes nothing.
+    pub async fn plan(&self, bytes: Bytes) -> Result<Plan, NodeError> {
+        let _turn = self.turn.lock().await;
+        let (package, plan, _) = Box::pin(self.prepare(bytes)).await?;
+        *self.planned.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
+        Ok(plan)
+    }
+
+    pub fn planned(&self, sha256: &str) -> Result<Bytes, NodeError> {
+        let planned = self.planned.lock().clone().filter(|(planned, _)| planned == sha256);
+        Ok(planned
+            .ok_or_else(|| Reason::Conflict.because("this machine no longer has that package; upload it again"))?
+            .1)
+    }
+
+    /// Returns when every node that answers runs the package.
+    pub async fn apply(&self, caller: &Caller, bytes: Bytes, options: ApplyOptions) -> Result<Plan, NodeError> {
+        let _turn = self.turn.lock().await;
+        Box::pin(self.control.require_level(caller, Level::TWO)).await?;
+        let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
+        if options.revision.is_some_and(|seen| seen != plan.revision) && !plan.changes.is_empty() {
+            return Err(Reason::Conflict
+                .because("the app's version has changed since the plan; apply the package again")
+                .into());
+        }
+        Box::pin(self.stage(caller, &package)).await?;
+        let version = package.deployed(self.cluster.time_ms());
+        let activate =
+            Command::App(AppCommand::Activate { revision: plan.revision, version, is_on_trial: options.rolls_back });
+        for (done, command) in steps.into_iter().map(|step| step.command).chain([activate]).enumerate() {
+            let note = Box::pin(self.order(caller, &package.manifest, command)).await;
+            plan.notes.extend(
+                note.map_err(|error| if done == 0 { error } else { NodeError::DeploymentStopped(Box::new(error)) })?,
+            );
+        }
+        self.planned.lock().take_if(|(planned, _)| *planned == plan.sha256);
+        worker::spawn("app-prune", Arc::clone(&self.host.packages).prune());
+        let (machines, unanswered) = self.host.machines(&self.control.state()).await;
+        let behind = machines.iter().filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
+        let behind = behind.map(|it| (&it.machine, it.problem.as_deref().unwrap_or("see `ringfort app status`")));
+        let missing = behind.chain(unanswered.iter().map(|it| (&it.machine, it.why.as_str())));
+        plan.notes.extend(
+            missing.map(|(machine, why)| format!("{machine} does not run this version yet: {why}")).collect::<Vec<_>>(),
+        );
+        Ok(plan)
+    }
+
+    /// Goes back one version. With `revision`, a repeated request does not go back another.
+    pub async fn roll_back(&self, caller: &Caller, revision: Option<u64>) -> Result<AppStatus, NodeError> {
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        let previous = state.previous_app()?;
+        // Its key may have lost the owner's trust since.
+        self.host.packages.open_stored(previous.package).await?;
+        let why = format!("from {} to {} by hand", state.current_app()?.version, previous.version);
+        let revision = revision.unwrap_or(state.sections.app.revision);
+        self.control
+            .order(caller, Command::App(AppCommand::RollBack { revision, why, at_ms: self.cluster.time_ms() }))
+            .await?;
+        Ok(self.host.status().await)
+    }
+
+    pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        state.current_app()?;
+        self.control.order(caller, Command::App(AppCommand::Remove { revision: state.sections.app.revision })).await?;
+        self.host.machines(&self.control.state()).await;
+        Ok(())
+    }
+
+    async fn prepare(&self, bytes: Bytes) -> Result<(Arc<Package>, Plan, Vec<Step>), NodeError> {
+        let package = self.host.packages.open(bytes).await?;
+        let manifest = &package.manifest;
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        state.check_app_name(&manifest.name)?;
+        if state.is_being_restored() {
+            return Err(Reason::Conflict.because("a backup is being restored; finish that first").into());
+        }
+        let previous = self.package_in_force(&state).await;
+        let known = previous.as_ref().ok().and_then(Option::as_deref);
+        let Setup { steps, mut notes, .. } =
+            Setup::plan(&package, known, &state, self.cluster.time_ms()).map_err(unsuitable)?;
+        steps.iter().try_for_each(|step| self.check_guards(manifest, &step.command)).map_err(unsuitable)?;
+        self.host.try_loading(&package).await.map_err(unsuitable)?;
+        notes.extend(
+            previous.as_ref().err().map(|error| format!("the version in force is not compared: {}", cause_of(error))),
+        );
+        notes.extend(
+            (!package.is_signed).then(|| "no trusted key has signed this package; `app_unsigned` allows it".to_owned()),
+        );
+        let plan = Plan {
+            name: manifest.name.clone(),
+            version: manifest.version.clone(),
+            sha256: codec::hex(&package.id),
+            revision: state.sections.app.revision,
+            changes: steps.iter().map(|step| step.words.clone()).chain(activation_in_words(&package, &state)).collect(),
+            new_rights: rights_of(&package).difference(&known.map(rights_of).unwrap_or_default()).cloned().collect(),
+            notes,
+        };
+        Ok((package, plan, steps))
+    }
+
+    /// It is only compared, so it needs no signature that is still trusted.
+    async fn package_in_force(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
+        let Some(current) = state.sections.app.current() else { return Ok(None) };
+        if let Some(running) = self.host.package().filter(|running| running.id == current.package) {
+            return Ok(Some(running));
+        }
+        let bytes = self.host.packages.read(current.package).await?;
+        let open = move || Package::open(bytes, &Trust { keys: Vec::new(), allows_unsigned: true }).map_err(unsuitable);
+        Ok(Some(Arc::new(worker::block("reading a package", open).await?)))
+    }
+
+    /// A signed manifest may call and read no more than the machine's owner allows.
+    fn check_guards(&self, manifest: &Manifest, command: &Command) -> Result<(), String> {
+        let check_url = |path: [&str; 3], url: &Option<String>| {
+            let allowed = url.as_ref().map(|url| Endpoint::new(url, &self.configuration.now().may_call)).transpose();
+            allowed.map(drop).map_err(|why| manifest.wrong(&path, why))
+        };
+        if let Command::Source(SourceCommand::Put { name, put }) = command {
+            self.sources.check(name, &put.definition).map_err(|why| manifest.wrong(&["sources", name], why))
+        } else if let Command::Task(TaskCommand::Put { name, definition, .. }) = command {
+            check_url(["tasks", name, "call"], &definition.call)
+        } else if let Command::Sink(SinkCommand::Put { name, definition, .. }) = command {
+            check_url(["sinks", name, "to"], &definition.url)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A node that does not answer fetches the package when it returns.
+    async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
+        self.host.packages.put(caller, package).await?;
+        let question = Question::App(AppQuestion::Stage(package.id));
+        let (answers, _) = self.cluster.ask_all::<Result<(), String>>(question, STAGE_TIME, async { Ok(()) }).await;
+        answers.into_iter().collect::<Result<_, _>>().map_err(unsuitable)
+    }
+
+    /// Returns what the admin must know about it.
+    async fn order(&self, caller: &Caller, manifest: &Manifest, command: Command) -> Result<Option<String>, NodeError> {
+        self.control.recheck(caller)?;
+        if let Command::Sink(SinkCommand::Put { name, buckets, .. }) = &command
+            && let Some(declared) = manifest.sinks.get(name)
+        {
+            let defined =
+                self.sinks.put(caller, name, sink::Document { buckets: buckets.clone(), ..declared.clone() }).await?;
+            return Ok(defined
+                .secret
+                .map(|secret| format!("sink `{name}` signs with the secret {secret}, which is shown only now")));
+        }
+        self.control.order(caller, command).await.map(|_| None)
+    }
+}
+
+fn activation_in_words(package: &Package, state: &State) -> Vec<String> {
+    let version = &package.manifest.version;
+    let current = match state.sections.app.current() {
+        None => return vec![format!("starts version {version}")],
+        Some(current) if current.package == package.id => return Vec::new(),
+        Some(current) => current,
+    };
+    let jobs = package.manifest.jobs();
+    let dropped =
+        current.jobs.difference(&jobs).map(|name| format!("pauses `{name}`, which app.toml no longer declares"));
+    let resumed = state.sections.app.paused.intersection(&jobs).map(|name| format!("resumes `{name}`"));
+    let new = if current.version == *version { "another package of the same version" } else { version };
+    dropped.chain(resumed).chain([format!("replaces version {} by {new}", current.version)]).collect()
+}
+
+fn rights_of(package: &Package) -> BTreeSet<String> {
+    let Manifest { buckets, documents, fleets, .. } = &package.manifest;
+    let buckets = buckets.keys().map(|name| format!("read and write bucket `{name}`"));
+    let documents = documents.keys().map(|name| format!("read and write document `{name}`"));
+    let fleets = fleets.keys().map(|name| format!("answer the devices of fleet `{name}`"));
+    buckets.chain(documents).chain(fleets).filter(|_| package.source.is_some()).collect()
+}

@@ -1,0 +1,77 @@
+//! Describes a failure of the app twice: in full for the app's log, and without any device's text for a crash report.
+
+use crate::log::Entry;
+use crate::package::Package;
+use crate::source::Frame;
+use ringfort_engine::wire::{CALL_CPU, CALL_TIME, Cause, HEAP_BYTES, Thrown};
+
+/// Failures are the same if so many of their innermost frames are.
+const FRAMES_COMPARED: usize = 3;
+
+#[derive(Debug, Clone)]
+pub(crate) enum Failure {
+    Call(Cause, Thrown),
+    /// The node's own words for how a process ended.
+    Process(String),
+}
+
+/// What may leave the site.
+pub struct PublicFailure {
+    pub reason: String,
+    pub backtrace: Vec<String>,
+    pub log: Vec<String>,
+}
+
+impl Failure {
+    /// Equal for failures of one kind at one place. Messages differ with the data.
+    pub(crate) fn identity(&self) -> String {
+        let Self::Call(cause, thrown) = self else { return self.in_words(|_| String::new()) };
+        let frames = thrown.stack.lines().filter(|line| Frame::parse(line).is_some());
+        if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
+            // The interrupt finds a loop anywhere within it.
+            return format!("{cause:?} {:?}", frames.filter_map(Frame::parse).map(|frame| frame.line).next());
+        }
+        let places = frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next());
+        format!("{cause:?} {}", places.collect::<String>())
+    }
+
+    fn in_words(&self, error: impl Fn(&Thrown) -> String) -> String {
+        match self {
+            Self::Process(how) => how.clone(),
+            Self::Call(Cause::Threw, thrown) => format!("it threw {}", error(thrown)),
+            Self::Call(Cause::Status500, thrown) if *thrown == Thrown::default() => "it answered 500".to_owned(),
+            Self::Call(Cause::Status500, thrown) => format!("it answered 500 after {}", error(thrown)),
+            Self::Call(Cause::Unhandled, thrown) => {
+                format!("a timer or a promise without `await` threw {}", error(thrown))
+            }
+            Self::Call(Cause::OutOfCpu, _) => {
+                format!("a call used more than {} s of processor time", CALL_CPU.as_secs())
+            }
+            Self::Call(Cause::OutOfMemory, _) => format!("it used more than {} MiB of memory", HEAP_BYTES >> 20),
+            Self::Call(Cause::OutOfTime, _) => format!("a call did not end within {} s", CALL_TIME.as_secs()),
+        }
+    }
+
+    fn stack(&self) -> &str {
+        if let Self::Call(_, thrown) = self { &thrown.stack } else { "" }
+    }
+
+    pub(crate) fn in_full(&self, package: &Package) -> String {
+        let error = |it: &Thrown| {
+            if it.class.is_empty() { it.message.clone() } else { format!("{}: {}", it.class, it.message) }
+        };
+        let text = format!("{}\n{}", self.in_words(error), self.stack());
+        package.source.as_ref().map(|source| source.translate(text.trim_end())).unwrap_or(text)
+    }
+
+    /// Searches the whole code for each text, so it blocks.
+    pub(crate) fn in_public(&self, package: &Package, log: &[Entry]) -> PublicFailure {
+        let source = package.source.as_ref();
+        let backtrace = source.map(|source| source.public_frames(self.stack())).unwrap_or_default();
+        let own = backtrace.iter().find(|frame| !frame.contains("node_modules/")).or(backtrace.first());
+        let place = own.map(|frame| format!(", at {frame}")).unwrap_or_default();
+        let what = self.in_words(|thrown| source.map(|source| source.public_error(thrown)).unwrap_or_default());
+        let reason = format!("app {} {}: {what}{place}", package.manifest.name, package.manifest.version);
+        PublicFailure { reason, backtrace, log: log.iter().map(|entry| entry.in_public(source)).collect() }
+    }
+}

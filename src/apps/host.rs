@@ -1,0 +1,376 @@
+//! Runs the version in force on this node, and passes requests to it. The previous version serves until the new one has
+//! loaded. The host also orders the rollback of a new version that fails here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::request::Parts;
+use http::{Request, Response};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::timeout;
+
+use crate::failure::{Failure, PublicFailure};
+use crate::log::{Entry, Log};
+use crate::package::Package;
+use crate::process::Process;
+use crate::store::PackageStore;
+use crate::version::{Call, QUEUE_CALLS_MAX, QUEUE_TIME, REPORTS_MAX, Version};
+use crate::{cause_of, messages};
+use ringfort_base::{tick, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_engine::wire::CALL_TIME;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::tally::Tally;
+use ringfort_proto::app::{App, AppCommand, PackageId, Switch};
+use ringfort_proto::control::Command;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::admission::share::{Pool, Share};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker;
+
+pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIME as REPLY_TIME};
+
+/// Each call takes a place for every so many bytes. All open calls thus hold 32 MiB at most.
+const PLACE_BYTES: usize = 8 << 10;
+/// A change of the app's alarms is a command of the control group, and each node sends one in this time at most.
+const TICK: Duration = Duration::from_secs(1);
+const LOAD_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// The alarm judges the calls of this period and of the one before.
+const PERIOD: Duration = Duration::from_secs(5 * 60);
+
+/// Answers the app's nested requests.
+pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
+
+/// Marks a request as the app's own. Only code in this process can add it.
+#[derive(Clone)]
+pub struct Nested {
+    pub caller: Caller,
+    /// The share of the device that has called the app.
+    pub share: Option<Arc<Share>>,
+}
+
+#[derive(Debug)]
+pub enum CallError {
+    /// The cluster has no app, or one without code.
+    NoApp,
+    NotRunning,
+    Busy,
+    Refused(Box<NodeError>),
+    /// The handler threw or broke a limit.
+    Failed,
+    /// The handler did not catch this refusal of the store.
+    Store {
+        status: u16,
+    },
+    /// Its process ended before the handler had sent any change.
+    Interrupted,
+    Unknown,
+}
+
+/// A new failure, with the last lines of the log before it.
+type Unreported = (Arc<Version>, Failure, Vec<Entry>);
+
+/// What outlasts a version.
+pub(crate) struct Shared {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) api: RwLock<Option<Api>>,
+    pub(crate) log: Log,
+    /// The app's last word on this node about each of its alarms.
+    pub(crate) alarms: Mutex<BTreeMap<String, Switch>>,
+    pub(crate) failures: mpsc::Sender<Unreported>,
+}
+
+/// What this node runs.
+#[derive(Clone, Default)]
+pub(crate) struct Current {
+    /// The revision of the control state that this reflects.
+    pub(crate) revision: u64,
+    pub(crate) version: Option<Arc<Version>>,
+    calls: Option<mpsc::Sender<Call>>,
+    /// The counts of the version that ran before.
+    before: Tally,
+    /// The counts of the last whole period.
+    pub(crate) last_period: Tally,
+    /// Why the version in force does not run, and when it was tried.
+    pub(crate) problem: Option<(String, Instant)>,
+}
+
+pub struct Host {
+    pub(crate) control: Arc<Control>,
+    pub(crate) packages: Arc<PackageStore>,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) current: watch::Sender<Current>,
+    closing: Stopping,
+    places: Arc<Semaphore>,
+    unreported: tokio::sync::Mutex<mpsc::Receiver<Unreported>>,
+}
+
+impl From<NodeError> for CallError {
+    fn from(error: NodeError) -> Self {
+        Self::Refused(Box::new(error))
+    }
+}
+
+impl Shared {
+    fn new(cluster: Arc<Cluster>, failures: mpsc::Sender<Unreported>) -> Arc<Self> {
+        Arc::new(Self { cluster, api: RwLock::default(), log: Log::default(), alarms: Mutex::default(), failures })
+    }
+}
+
+impl Current {
+    /// Returns the queue and the largest body, if the app takes calls of this caller.
+    fn admit(&self, caller: &Caller) -> Result<(&mpsc::Sender<Call>, usize), CallError> {
+        let manifest = &self.version.as_ref().ok_or(CallError::NotRunning)?.package.manifest;
+        let calls = self.calls.as_ref().ok_or(CallError::NoApp)?;
+        // With a session, any page that an admin opens could call the app.
+        let is_program = || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
+        if !caller.device.as_ref().map_or_else(is_program, |device| manifest.fleets.contains_key(&device.fleet)) {
+            let why =
+                "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
+            return Err(NodeError::Forbidden(why.to_owned()).into());
+        }
+        Ok((calls, manifest.body_bytes_max))
+    }
+}
+
+impl Host {
+    pub fn new(runtime: &Runtime, packages: Arc<PackageStore>) -> Self {
+        let (failures, unreported) = mpsc::channel(REPORTS_MAX);
+        Self {
+            control: runtime.control.clone(),
+            packages,
+            shared: Shared::new(runtime.cluster.clone(), failures),
+            current: watch::Sender::default(),
+            closing: runtime.closing.clone(),
+            places: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
+            unreported: unreported.into(),
+        }
+    }
+
+    /// The API is built from the node, so the constructor cannot take it.
+    pub fn connect(&self, api: Api) {
+        *self.shared.api.write() = Some(api);
+    }
+
+    /// Checks a caller before its body is read, and returns the largest body.
+    pub fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
+        self.current.borrow().admit(caller).map(|(_, body_bytes_max)| body_bytes_max)
+    }
+
+    /// Waits a moment for an app that is still loading, as after a start of the node.
+    pub async fn wait_until_running(&self) -> Result<(), CallError> {
+        if self.control.state().sections.app.current().is_none() {
+            self.control.catch_up_if_possible().await;
+        }
+        let state = self.control.state();
+        if state.is_being_restored() {
+            return Err(CallError::NotRunning);
+        }
+        state.sections.app.current().ok_or(CallError::NoApp)?;
+        self.reach(state.sections.app.revision, QUEUE_TIME).await;
+        Ok(())
+    }
+
+    /// Waits until this node runs that revision, or has failed to.
+    pub(crate) async fn reach(&self, revision: u64, within: Duration) {
+        let _too_late =
+            timeout(within, self.current.subscribe().wait_for(|current| current.revision >= revision)).await.is_err();
+    }
+
+    /// Queues a request for the app's `fetch`. Once it has begun, it goes on even if the returned future is dropped.
+    pub fn fetch(
+        &self,
+        caller: &Caller,
+        head: &Parts,
+        url: String,
+        body: Bytes,
+    ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
+        let headers = messages::headers_for_engine(&head.headers);
+        let of_share = caller.share.as_ref().map(|share| share.take(Pool::AppCalls, 1)).transpose()?;
+        let places = u32::try_from((url.len() + headers.len() + body.len()).div_ceil(PLACE_BYTES)).unwrap_or(u32::MAX);
+        let places = Arc::clone(&self.places).try_acquire_many_owned(places).map_err(|_full| CallError::Busy)?;
+        let (reply, replied) = oneshot::channel();
+        let call = Call {
+            method: head.method.clone(),
+            url,
+            headers,
+            body,
+            device: caller.device.clone(),
+            share: caller.share.clone(),
+            began: time::mono(),
+            reply,
+            _permits: (places, of_share),
+        };
+        self.current.borrow().admit(caller)?.0.try_send(call).map_err(|_full| CallError::Busy)?;
+        Ok(async {
+            timeout(QUEUE_TIME + CALL_TIME, replied).await.ok().and_then(Result::ok).unwrap_or(Err(CallError::Unknown))
+        })
+    }
+
+    /// Loads the code in a process of its own, which then ends.
+    pub(crate) async fn try_loading(&self, package: &Arc<Package>) -> Result<(), String> {
+        if package.source.is_none() {
+            return Ok(());
+        }
+        // With a log of its own, because this is no version of the cluster yet.
+        let apart = Shared::new(self.shared.cluster.clone(), self.shared.failures.clone());
+        let started = Process::start(&Version::new(Arc::clone(package), apart)).await;
+        started.map_err(|failure| does_not_load(&failure, package))?.drain().await;
+        Ok(())
+    }
+
+    /// The next failure that needs a crash report. `None` when the node stops.
+    pub async fn next_failure(&self) -> Option<PublicFailure> {
+        let (version, failure, log) = tokio::select! {
+            () = self.closing.begun() => return None,
+            next = async { self.unreported.lock().await.recv().await } => next?,
+        };
+        let describe = move || {
+            let public = failure.in_public(&version.package, &log);
+            version.record.lock().failures.entry(failure.identity()).or_default().1.clone_from(&public.reason);
+            Ok(public)
+        };
+        worker::block("describing a failure of the app", describe).await.ok()
+    }
+
+    /// Runs until the node has no request left.
+    pub async fn run(self: Arc<Self>) {
+        tokio::select! {
+            () = self.closing.begun() => {}
+            () = Box::pin(self.keep_following()) => {}
+            () = Box::pin(self.keep_watching()) => {}
+        }
+        self.current.send_replace(Current::default());
+        *self.shared.api.write() = None;
+    }
+
+    async fn keep_following(&self) {
+        let mut moved = self.control.moved();
+        loop {
+            let state = self.control.state();
+            let Current { revision, problem, .. } = self.current.borrow().clone();
+            let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_AGAIN_AFTER);
+            if (revision != state.sections.app.revision || is_due) && !state.is_being_restored() {
+                self.switch_to(&state.sections.app).await;
+            }
+            drop(state);
+            let has_problem = self.current.borrow().problem.is_some();
+            tokio::select! {
+                _ = moved.changed() => {}
+                () = tokio::time::sleep(LOAD_AGAIN_AFTER), if has_problem => {}
+            }
+        }
+    }
+
+    async fn switch_to(&self, app: &App) {
+        let revision = app.revision;
+        let Some(wanted) = app.current() else {
+            self.shared.alarms.lock().clear();
+            return drop(self.current.send_replace(Current { revision, ..Current::default() }));
+        };
+        let started = self.start(wanted.package).await;
+        self.current.send_modify(|current| match started {
+            Ok((version, calls)) => {
+                tracing::info!(app = wanted.name, version = wanted.version, "the app runs");
+                let before = current.version.as_ref().map(|old| old.record.lock().total).unwrap_or_default();
+                *current = Current { revision, version: Some(version), calls, before, ..Current::default() };
+            }
+            Err(why) => {
+                if current.problem.as_ref().is_none_or(|(known, _)| *known != why) {
+                    tracing::warn!(app = wanted.name, version = wanted.version, why, "the app cannot be started");
+                }
+                current.revision = revision;
+                current.problem = Some((why, time::mono()));
+            }
+        });
+        self.packages.prune_cache().await;
+    }
+
+    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Option<mpsc::Sender<Call>>), String> {
+        let version = Version::new(self.packages.open_stored(id).await.map_err(cause_of)?, Arc::clone(&self.shared));
+        let calls = version.start().await.map_err(|failure| does_not_load(&failure, &version.package))?;
+        Ok((version, calls))
+    }
+
+    async fn keep_watching(&self) {
+        let mut changes = self.current.subscribe();
+        let mut period_began = time::mono();
+        while changes.wait_for(|current| current.calls.is_some()).await.is_ok() {
+            tick::next(TICK).await;
+            if period_began.elapsed() >= PERIOD {
+                period_began = time::mono();
+                self.current.send_modify(|current| {
+                    let recent = current.version.as_ref().map(|it| std::mem::take(&mut it.record.lock().recent));
+                    current.last_period = recent.unwrap_or_default();
+                });
+            }
+            if let Err(error) = self.judge().await.and(self.share_alarms().await) {
+                tracing::debug!(%error, "an order about the app waits for the next try");
+            }
+        }
+    }
+
+    /// Rolls a new version back if it fails on this node.
+    async fn judge(&self) -> Result<(), NodeError> {
+        let state = self.control.state();
+        let app = &state.sections.app;
+        let at_ms = self.shared.cluster.time_ms();
+        let Current { revision, version: Some(version), before, problem: None, .. } = self.current.borrow().clone()
+        else {
+            return Ok(());
+        };
+        let verdict = version.record.lock().total.verdict(&before);
+        let Some(verdict) = verdict.filter(|_| revision == app.revision && app.is_on_trial_at(at_ms)) else {
+            return Ok(());
+        };
+        let commonest =
+            version.record.lock().failures.values().max().map(|(_, reason)| reason.clone()).unwrap_or_default();
+        let mostly = commonest
+            .split_once(": ")
+            .map(|(_, what)| format!("; most often {}", ringfort_engine::wire::cut(what, 300)));
+        let from = &state.current_app()?.version;
+        let to = &state.previous_app()?.version;
+        let why = format!("from {from} to {to}, because {verdict}{}", mostly.unwrap_or_default());
+        let machine = Caller { name: self.shared.cluster.who.name.as_str().into(), ..Caller::local() };
+        self.control.order(&machine, Command::App(AppCommand::RollBack { revision, why, at_ms })).await.map(drop)
+    }
+
+    /// What the app has said here about its alarms, and the cluster does not know yet.
+    pub(crate) fn unshared_alarms(&self, app: &App) -> BTreeMap<String, Switch> {
+        let now_ms = self.shared.cluster.time_ms();
+        let mut own = self.shared.alarms.lock();
+        own.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
+        own.iter()
+            .filter(|(name, own)| app.is_overruled(name, **own, now_ms))
+            .map(|(name, own)| (name.clone(), *own))
+            .collect()
+    }
+
+    async fn share_alarms(&self) -> Result<(), NodeError> {
+        let unshared = self.unshared_alarms(&self.control.state().sections.app);
+        if !unshared.is_empty() {
+            self.control.group.propose(Command::App(AppCommand::SetAlarms(unshared))).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The code has seen no request yet, so its whole error may be shown anywhere.
+fn does_not_load(failure: &Failure, package: &Package) -> String {
+    let text = failure.in_full(package);
+    let advice = if text.contains("could not load module") {
+        "; a package holds one module, so bundle it: `npm install --save-dev esbuild`"
+    } else {
+        ""
+    };
+    format!("the app does not load: {}{advice}", text.lines().take(3).map(str::trim).collect::<Vec<_>>().join(", "))
+}

@@ -1,0 +1,27 @@
+//! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds its [`manifest`] and code. [`deploy`] sets the
+//! cluster up for it and puts it in force, and each node's [`host`] runs it in processes of the engine.
+
+use ringfort_runtime::error::NodeError;
+
+pub mod deploy;
+pub mod failure;
+pub mod host;
+pub mod log;
+pub mod manifest;
+mod messages;
+pub mod package;
+mod process;
+pub mod setup;
+mod source;
+pub mod status;
+pub mod store;
+mod version;
+
+fn unsuitable(why: impl std::fmt::Display) -> NodeError {
+    NodeError::Unsuitable(format!("{why}; nothing was changed"))
+}
+
+/// An error as part of a longer message, which says for itself what was changed.
+fn cause_of(error: impl std::fmt::Display) -> String {
+    error.to_string().replace("; nothing was changed", "")
+}

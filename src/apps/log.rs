@@ -1,0 +1,131 @@
+//! The app's own log. It may quote devices, so it stays in each node's memory, apart from the node's log.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::source::{Source, WITHHELD};
+use ringfort_base::{schema, time};
+use ringfort_runtime::cluster::questions::Unanswered;
+
+const LINES_MAX: usize = 1000;
+/// All of it fits into one message between nodes, even if JSON escapes each byte.
+const BYTES_MAX: usize = 256 << 10;
+/// The lines in a crash report or a bundle.
+const PUBLIC_LINES: usize = 30;
+const PARTS_MAX: usize = 16;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    number: u64,
+    at_ms: u64,
+    version: String,
+    level: &'static str,
+    parts: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AppLogLine")]
+pub struct Line {
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    pub machine: String,
+    pub version: String,
+    pub level: String,
+    pub text: String,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AppLog")]
+pub struct LogView {
+    /// The oldest first.
+    pub lines: Vec<Line>,
+    /// Pass it as `after` to get only newer lines.
+    pub next: String,
+    pub unanswered: Vec<Unanswered>,
+}
+
+/// One node's new lines, and the number of its last.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Page {
+    node: u64,
+    last: u64,
+    lines: Vec<Line>,
+}
+
+/// The number of the last line that a reader has, by node.
+pub type Cursor = BTreeMap<u64, u64>;
+
+#[must_use]
+pub fn parse_cursor(text: &str) -> Option<Cursor> {
+    let parse = |(node, number): (&str, &str)| node.parse().ok().zip(number.parse().ok());
+    text.split_terminator('_').map(|pair| parse(pair.split_once('.')?)).collect()
+}
+
+#[derive(Default)]
+pub(crate) struct Log(Mutex<Lines>);
+
+#[derive(Default)]
+struct Lines {
+    entries: VecDeque<Entry>,
+    bytes: usize,
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        self.parts.iter().map(String::len).sum()
+    }
+
+    pub(crate) fn in_public(&self, source: Option<&Source>) -> String {
+        let parts: Vec<_> =
+            self.parts.iter().map(|part| source.and_then(|it| it.literal(part)).unwrap_or(WITHHELD)).collect();
+        format!("{} {} {}", time::rfc3339(self.at_ms), self.level, parts.join(" "))
+    }
+}
+
+impl Log {
+    pub(crate) fn add(&self, version: &str, level: &str, parts: impl Iterator<Item = String>) {
+        let level = ["debug", "warn", "error"].into_iter().find(|known| *known == level).unwrap_or("info");
+        let parts = parts.take(PARTS_MAX).collect();
+        let at_ms = time::wall_ms();
+        let mut lines = self.0.lock();
+        // The clock keeps numbers rising across a restart.
+        let number = lines.entries.back().map_or(at_ms * 1000, |last| last.number + 1);
+        let entry = Entry { number, at_ms, version: version.to_owned(), level, parts };
+        lines.bytes += entry.bytes();
+        lines.entries.push_back(entry);
+        while lines.entries.len() > LINES_MAX || lines.bytes > BYTES_MAX {
+            lines.bytes -= lines.entries.pop_front().map_or(0, |oldest| oldest.bytes());
+        }
+    }
+
+    pub(crate) fn last(&self) -> Vec<Entry> {
+        let entries = &self.0.lock().entries;
+        entries.iter().skip(entries.len().saturating_sub(PUBLIC_LINES)).cloned().collect()
+    }
+
+    pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> Page {
+        let entries = &self.0.lock().entries;
+        let line = |entry: &Entry| Line {
+            at: time::rfc3339(entry.at_ms),
+            machine: machine.to_owned(),
+            version: entry.version.clone(),
+            level: entry.level.to_owned(),
+            text: entry.parts.join(" "),
+        };
+        let new = entries.iter().filter(|entry| Some(&entry.number) > after.get(&node));
+        Page { node, last: entries.back().map_or(0, |last| last.number), lines: new.map(line).collect() }
+    }
+}
+
+impl LogView {
+    pub(crate) fn merge(mut cursor: Cursor, pages: Vec<Page>, unanswered: Vec<Unanswered>) -> Self {
+        cursor.extend(pages.iter().map(|page| (page.node, page.last)));
+        let mut lines: Vec<_> = pages.into_iter().flat_map(|page| page.lines).collect();
+        lines.sort_by(|one, other| one.at.cmp(&other.at));
+        let next: Vec<_> = cursor.iter().map(|(node, number)| format!("{node}.{number}")).collect();
+        Self { lines, next: next.join("_"), unanswered }
+    }
+}

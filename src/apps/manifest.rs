@@ -1,0 +1,224 @@
+//! Reads `app.toml`. Its entries have the fields of the API, and every error names a line.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::io::Read;
+
+use serde::Deserialize;
+use serde_json::Value;
+use serde_path_to_error::Segment;
+use toml_edit::{Document, Item};
+
+use ringfort_base::size;
+use ringfort_features::fleets::manage;
+use ringfort_features::import::text::Text;
+use ringfort_proto::app::ALARMS_MAX;
+use ringfort_proto::kv::bucket::{Class, Kind};
+use ringfort_proto::kv::index;
+use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::log::sink;
+use ringfort_proto::{sources, tasks};
+
+pub const FILE: &str = "app.toml";
+const FILE_BYTES_MAX: usize = 256 << 10;
+const BODY_BYTES_DEFAULT: usize = 64 << 10;
+const BODY_BYTES_MAX: usize = 1 << 20;
+const VERSION_BYTES_MAX: usize = 64;
+const ALARM_TEXT_BYTES_MAX: usize = 500;
+const NAME_RULE: &str = "a name has 1 to 63 of a-z 0-9 . _ - and begins with a letter or digit";
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Manifest {
+    pub name: String,
+    pub version: String,
+    /// The source file that `pack` begins with.
+    pub main: Option<String>,
+    body_limit: Option<String>,
+    pub(crate) buckets: BTreeMap<String, Bucket>,
+    /// By bucket, then by name.
+    pub(crate) indexes: BTreeMap<String, BTreeMap<String, index::Definition>>,
+    /// Their `keys` are names of files.
+    pub fleets: BTreeMap<String, manage::Document>,
+    pub(crate) documents: BTreeMap<String, TimedDocument>,
+    pub(crate) sources: BTreeMap<String, sources::definition::Document>,
+    pub(crate) tasks: BTreeMap<String, tasks::definition::Document>,
+    pub(crate) sinks: BTreeMap<String, sink::Document>,
+    pub(crate) alarms: BTreeMap<String, Alarm>,
+    #[serde(skip)]
+    pub(crate) body_bytes_max: usize,
+    #[serde(skip)]
+    text: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Bucket {
+    pub(crate) kind: Option<Kind>,
+    pub(crate) n: Option<u8>,
+    pub(crate) r: Option<u8>,
+    pub(crate) w: Option<u8>,
+    pub(crate) ttl: Option<String>,
+    pub(crate) class: Option<Class>,
+    pub(crate) fields: BTreeMap<String, Consistency>,
+}
+
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Consistency {
+    Strong,
+    Merged,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct TimedDocument {
+    /// The file with its first version.
+    pub(crate) first: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Alarm {
+    pub(crate) text: String,
+    pub(crate) to_do: String,
+}
+
+/// A text file as any editor saves it, with plain line ends.
+pub fn text_of(name: &str, bytes: &[u8]) -> Result<String, String> {
+    let mut text = String::new();
+    let read = Text::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
+    let cause = |error: std::io::Error| error.to_string().split("; ").next().unwrap_or_default().to_owned();
+    read.map_err(|error| format!("{name}: {}; save it as UTF-8 text", cause(error)))?;
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+impl Manifest {
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+        if bytes.len() > FILE_BYTES_MAX {
+            return Err(format!("{FILE} has more than {} KiB", FILE_BYTES_MAX >> 10));
+        }
+        let text = text_of(FILE, bytes)?;
+        let document = Document::parse(text.as_str()).map_err(|error| {
+            format!("{FILE}:{}: {}", line_at(&text, error.span().map_or(0, |span| span.start)), error.message())
+        })?;
+        let read: Self = serde_path_to_error::deserialize(json_of(document.as_item())).map_err(|error| {
+            let keys = error
+                .path()
+                .iter()
+                .filter_map(|step| if let Segment::Map { key } = step { Some(key.as_str()) } else { None });
+            locate(&text, &keys.collect::<Vec<_>>(), error.inner())
+        })?;
+        let mut manifest = Self { text, ..read };
+        manifest.body_bytes_max = manifest.body_limit()?;
+        manifest.check().map(|()| manifest)
+    }
+
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// An error about the entry at this path.
+    pub fn wrong(&self, path: &[&str], why: impl Display) -> String {
+        locate(&self.text, path, why)
+    }
+
+    /// The files that it names, each with the path of its entry.
+    pub fn files(&self) -> impl Iterator<Item = (&str, [&str; 3])> {
+        let keys = self
+            .fleets
+            .iter()
+            .flat_map(|(name, fleet)| fleet.keys.iter().map(move |file| (&**file, ["fleets", name, "keys"])));
+        keys.chain(
+            self.documents.iter().filter_map(|(name, it)| Some((it.first.as_deref()?, ["documents", name, "first"]))),
+        )
+    }
+
+    pub(crate) fn jobs(&self) -> BTreeSet<String> {
+        self.tasks.keys().chain(self.sources.keys()).cloned().collect()
+    }
+
+    fn body_limit(&self) -> Result<usize, String> {
+        let Some(text) = &self.body_limit else { return Ok(BODY_BYTES_DEFAULT) };
+        let bytes = size::parse(text)
+            .ok()
+            .and_then(|bytes| usize::try_from(bytes).ok())
+            .filter(|bytes| *bytes <= BODY_BYTES_MAX);
+        bytes.ok_or_else(|| self.wrong(&["body_limit"], "give a size of at most 1MiB, such as \"256KiB\""))
+    }
+
+    /// What the commands of the cluster do not check for themselves.
+    fn check(&self) -> Result<(), String> {
+        let require = |holds: bool, path: &[&str], why: &str| if holds { Ok(()) } else { Err(self.wrong(path, why)) };
+        require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
+        let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
+            && self.version.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
+        require(is_version, &["version"], "give one such as \"1.0.0\", of at most 64 letters, digits and . + - _")?;
+        for (file, path) in self.files() {
+            let is_inside = file.split('/').all(|part| !["", ".", ".."].contains(&part));
+            require(is_inside, &path, "name a file below the app's directory, such as \"keys/factory.pem\"")?;
+        }
+        let require_declared = |bucket: &str, path: &[&str]| {
+            require(self.buckets.contains_key(bucket), path, &format!("declare the bucket too: [buckets.{bucket}]"))
+        };
+        let no_secret = "a package reaches every site, so it holds no secret; set it at the site";
+        self.indexes.keys().try_for_each(|bucket| require_declared(bucket, &["indexes", bucket]))?;
+        for (name, source) in &self.sources {
+            require(!source.bucket.is_empty(), &["sources", name], "missing field `bucket`")?;
+            require_declared(&source.bucket, &["sources", name, "bucket"])?;
+            require(source.secret.is_none(), &["sources", name, "secret"], no_secret)?;
+        }
+        for (name, sink) in &self.sinks {
+            sink.buckets.iter().try_for_each(|bucket| require_declared(bucket, &["sinks", name, "buckets"]))?;
+            require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
+        }
+        self.documents
+            .keys()
+            .try_for_each(|name| require(check_bucket_name(name).is_ok(), &["documents", name], NAME_RULE))?;
+        require(self.alarms.len() <= ALARMS_MAX, &["alarms"], &format!("an app has at most {ALARMS_MAX}"))?;
+        for (name, Alarm { text, to_do }) in &self.alarms {
+            require(check_bucket_name(name).is_ok(), &["alarms", name], NAME_RULE)?;
+            for (field, text) in [("text", text), ("to_do", to_do)] {
+                let is_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+                require(is_line, &["alarms", name, field], "write one line of at most 500 bytes")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The API's errors begin with their field, which then gives the line.
+fn locate(text: &str, path: &[&str], why: impl Display) -> String {
+    let why = crate::cause_of(why);
+    let document = Document::parse(text).ok();
+    let mut item = document.as_ref().map(Document::as_item);
+    let mut offset = 0;
+    for name in path.iter().copied().chain(why.split([':', ' ']).next().map(|field| field.trim_matches('`'))) {
+        let Some((key, inner)) = item.and_then(|item| item.as_table_like()?.get_key_value(name)) else { break };
+        offset = key.span().map_or(offset, |span| span.start);
+        item = Some(inner);
+    }
+    format!("{FILE}:{}: {}: {why}", line_at(text, offset), path.join("."))
+}
+
+fn line_at(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
+}
+
+fn json_of(item: &Item) -> Value {
+    use toml_edit::Value::{Array, Boolean, Datetime, Float, InlineTable, Integer, String};
+    if let Some(table) = item.as_table_like() {
+        return table.iter().map(|(key, item)| (key, json_of(item))).collect();
+    }
+    match item.as_value() {
+        Some(String(text)) => text.value().as_str().into(),
+        Some(Integer(number)) => (*number.value()).into(),
+        Some(Float(number)) => (*number.value()).into(),
+        Some(Boolean(flag)) => (*flag.value()).into(),
+        Some(Datetime(time)) => time.value().to_string().into(),
+        Some(Array(values)) => values.iter().map(|value| json_of(&Item::Value(value.clone()))).collect(),
+        // An array of tables, which no entry takes.
+        Some(InlineTable(_)) | None => "[[…]]".into(),
+    }
+}

@@ -1,0 +1,162 @@
+//! A package is a gzipped tar archive with a zipsign signature at its end, like a release.
+//!
+//! ```text
+//! app.toml     the manifest
+//! app.js       one ES module, never bytecode; absent if the app only sets a site up
+//! app.js.map   its source map, if any
+//! files/NAME   each file that the manifest names
+//! ```
+
+use std::collections::BTreeMap;
+use std::io::{self, Cursor, Read};
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::read::MultiGzDecoder;
+use flate2::write::GzEncoder;
+use zipsign_api::sign::copy_and_sign_tar;
+use zipsign_api::verify::verify_tar;
+use zipsign_api::{SigningKey, VerifyingKey};
+
+use crate::manifest::{self, Manifest};
+use crate::source::Source;
+use ringfort_base::checksum;
+use ringfort_base::compressed::{self, GZIP_MAGIC, LAYERS_MAX};
+use ringfort_proto::app::{Deployed, PACKAGE_BYTES_MAX, PackageId};
+
+pub const CODE: &str = ringfort_engine::wire::MODULE;
+pub const SOURCE_MAP: &str = "app.js.map";
+const UNPACKED_BYTES_MAX: u64 = 32 << 20;
+/// Signed with the content, so that no other file of the vendor passes for an app.
+const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
+const IS_NONE: &str = "this file is no package of `ringfort app pack`";
+pub const TOO_LARGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
+
+/// The files of a package, by their paths in it.
+pub type Entries = BTreeMap<String, Vec<u8>>;
+
+/// Which packages a machine runs.
+pub struct Trust {
+    pub keys: Vec<[u8; 32]>,
+    pub allows_unsigned: bool,
+}
+
+pub struct Package {
+    pub id: PackageId,
+    pub bytes: Bytes,
+    pub manifest: Manifest,
+    pub(crate) is_signed: bool,
+    pub(crate) source: Option<Source>,
+    files: Entries,
+}
+
+#[must_use]
+pub fn path_of(file: &str) -> String {
+    format!("files/{file}")
+}
+
+/// The same entries and key always give the same bytes.
+pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+    for (path, bytes) in entries {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(bytes.len() as u64);
+        header.set_mode(0o644);
+        archive.append_data(&mut header, path, bytes.as_slice())?;
+    }
+    let packed = archive.into_inner()?.finish()?;
+    let Some(key) = key else { return Ok(packed) };
+    let mut signed = Cursor::new(Vec::new());
+    copy_and_sign_tar(&mut Cursor::new(packed), &mut signed, &[key], Some(SIGNATURE_CONTEXT))
+        .map_err(io::Error::other)?;
+    Ok(signed.into_inner())
+}
+
+impl Package {
+    /// Checks the signature before it parses anything. Blocks.
+    pub fn open(bytes: Bytes, trust: &Trust) -> Result<Self, String> {
+        let (bytes, archive) = gunzip(bytes)?;
+        let is_signed = check_signature(&bytes, trust)?;
+        let mut files = entries_of(&archive).map_err(|_no_tar| IS_NONE)?;
+        let manifest = Manifest::parse(&files.remove(manifest::FILE).ok_or(IS_NONE)?)?;
+        if let Some((file, path)) = manifest.files().find(|(file, _)| !files.contains_key(&path_of(file))) {
+            return Err(manifest.wrong(&path, format!("the package lacks {file}")));
+        }
+        let name = manifest.main.as_deref().unwrap_or(CODE);
+        let source = files.remove(CODE).map(|code| Source::new(name, code, files.remove(SOURCE_MAP))).transpose()?;
+        Ok(Self { id: checksum::sha256(&[&bytes]), bytes, manifest, is_signed, source, files })
+    }
+
+    /// A file that the manifest names.
+    pub(crate) fn file(&self, name: &str) -> &[u8] {
+        self.files.get(&path_of(name)).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn deployed(&self, at_ms: u64) -> Box<Deployed> {
+        let Manifest { name, version, alarms, .. } = &self.manifest;
+        let alarms = alarms.keys().cloned().collect();
+        Box::new(Deployed {
+            name: name.clone(),
+            version: version.clone(),
+            package: self.id,
+            at_ms,
+            jobs: self.manifest.jobs(),
+            alarms,
+        })
+    }
+}
+
+/// Returns the innermost gzip file and its content. Outer layers were added on the way.
+fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
+    if compressed::is_tar(&bytes) {
+        return Err("this package was unpacked on its way, which removes its signature; use the vendor's .tar.gz file"
+            .to_owned());
+    }
+    if !bytes.starts_with(GZIP_MAGIC) {
+        return Err(
+            compressed::advice(&bytes).map_or_else(|| IS_NONE.to_owned(), |advice| format!("{IS_NONE}: {advice}"))
+        );
+    }
+    for _ in 0..LAYERS_MAX {
+        let mut content = Vec::new();
+        let read = MultiGzDecoder::new(&*bytes).take(UNPACKED_BYTES_MAX).read_to_end(&mut content);
+        if bytes.len() > PACKAGE_BYTES_MAX || content.len() as u64 == UNPACKED_BYTES_MAX {
+            return Err(TOO_LARGE.to_owned());
+        }
+        read.map_err(|_damaged| "this package is damaged or incomplete; download or copy it again")?;
+        if !content.starts_with(GZIP_MAGIC) {
+            return Ok((bytes, content));
+        }
+        bytes = content.into();
+    }
+    Err(IS_NONE.to_owned())
+}
+
+/// Returns whether a trusted key has signed it.
+fn check_signature(bytes: &[u8], trust: &Trust) -> Result<bool, String> {
+    let keys: Vec<_> = trust.keys.iter().filter_map(|key| VerifyingKey::from_bytes(key).ok()).collect();
+    let why = match verify_tar(&mut Cursor::new(bytes), &keys, Some(SIGNATURE_CONTEXT)) {
+        Ok(_) => return Ok(true),
+        Err(_) if trust.allows_unsigned => return Ok(false),
+        // The library's error has no public variants.
+        Err(error) if error.to_string().contains("no matching key") => {
+            "the package was altered, or signed with a key that this machine does not trust; its owner adds the vendor's key \
+             with `ringfort config set update_keys FILE`"
+        }
+        Err(_) => "the package is not signed, or was packed again; sign it with `ringfort app pack --key FILE`",
+    };
+    Err(why.to_owned())
+}
+
+fn entries_of(archive: &[u8]) -> io::Result<Entries> {
+    let mut entries = Entries::new();
+    for entry in tar::Archive::new(archive).entries()? {
+        let mut entry = entry?;
+        if entry.header().entry_type().is_file() {
+            let mut bytes = Vec::new();
+            entry.read_to_end(&mut bytes)?;
+            entries.insert(String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned(), bytes);
+        }
+    }
+    Ok(entries)
+}

@@ -1,0 +1,312 @@
+//! One engine process: starts it, passes calls to it, and answers its nested requests. A process that breaks the protocol
+//! is killed.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use http::Response;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::time::{Interval, MissedTickBehavior, timeout};
+
+use crate::failure::Failure;
+use crate::host::CallError;
+use crate::messages;
+use crate::version::{Call, Queue, Version};
+use ringfort_base::{program, time};
+use ringfort_engine::wire::{
+    self, CALL_TIME, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
+};
+use ringfort_proto::diagnostics::crash;
+
+const OPEN_CALLS_MAX: usize = 256;
+const READ_BYTES: usize = 16 << 10;
+/// A buffer that a large body has grown beyond this is freed at the next tick.
+const BUFFER_BYTES_KEPT: usize = 256 << 10;
+const TICK: Duration = Duration::from_secs(2);
+/// The engine ends each call in time by itself. Ticks are counted, so that a frozen machine is not blamed on the app.
+const SILENT_TICKS_MAX: u64 = CALL_TIME.as_secs() / TICK.as_secs() + 1;
+const DRAIN_TIME: Duration = CALL_TIME.saturating_add(TICK);
+/// The signal with which the engine has itself killed.
+const SIGPROF: i32 = 27;
+
+pub(crate) struct Process {
+    version: Arc<Version>,
+    child: Child,
+    socket: UnixStream,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    written: usize,
+    calls: BTreeMap<u64, Open>,
+    last_call: u64,
+    requests: FuturesUnordered<BoxFuture<'static, (u64, Response<Bytes>)>>,
+    /// Replies in `output`. They count as requests, or a process that does not read could fill the node.
+    reply_ends: Vec<usize>,
+    phase: Phase,
+    ticks: Interval,
+    silent_ticks: u64,
+}
+
+struct Open {
+    call: Call,
+    /// It has sent a nested request that may change something.
+    may_have_written: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Loading,
+    Serving,
+    /// Its version takes no more calls.
+    Retired,
+    /// It has broken a limit or died, which is reported once.
+    Broken,
+}
+
+impl Process {
+    /// Returns once the code is loaded.
+    pub(crate) async fn start(version: &Arc<Version>) -> Result<Self, Failure> {
+        let (child, socket) =
+            spawn().map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
+        let mut ticks = tokio::time::interval_at((time::mono() + TICK).into(), TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut process = Self {
+            version: Arc::clone(version),
+            child,
+            socket,
+            input: Vec::new(),
+            output: version.load_message(),
+            written: 0,
+            calls: BTreeMap::new(),
+            last_call: wire::LOAD,
+            requests: FuturesUnordered::new(),
+            reply_ends: Vec::new(),
+            phase: Phase::Loading,
+            ticks,
+            silent_ticks: 0,
+        };
+        while process.phase == Phase::Loading {
+            process.step(None).await?;
+        }
+        Ok(process)
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id().unwrap_or(0)
+    }
+
+    /// Takes calls for as long as it can. Returns whether another process must follow it.
+    pub(crate) async fn serve(&mut self, queue: &Queue) -> bool {
+        while self.phase == Phase::Serving {
+            if let Err(failure) = self.step(Some(queue)).await {
+                self.end(failure);
+            }
+        }
+        self.phase == Phase::Broken
+    }
+
+    /// Lets the open calls finish, and ends the process.
+    pub(crate) async fn drain(mut self) {
+        let began = time::mono();
+        while !self.calls.is_empty() && began.elapsed() < DRAIN_TIME {
+            if let Err(failure) = self.step(None).await {
+                self.end(failure);
+            }
+        }
+        self.abandon_calls();
+        let _already_dead = self.child.kill().await;
+        while self.requests.next().await.is_some() {}
+    }
+
+    fn end(&mut self, failure: Failure) {
+        self.note_broken(failure, None);
+        self.abandon_calls();
+    }
+
+    fn note_broken(&mut self, failure: Failure, device: Option<u64>) {
+        if std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken {
+            self.version.note_death(failure, device);
+        }
+    }
+
+    fn abandon_calls(&mut self) {
+        for Open { call, may_have_written } in std::mem::take(&mut self.calls).into_values() {
+            self.version.finish(call, Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }));
+        }
+    }
+
+    /// Handles one event. An error means that the process is lost.
+    async fn step(&mut self, queue: Option<&Queue>) -> Result<(), Failure> {
+        let room = OPEN_CALLS_MAX - self.calls.len();
+        let mut new = Vec::new();
+        let take = async { Some(queue?.lock().await.recv_many(&mut new, room).await) };
+        let unwritten = self.output.split_at(self.written).1;
+        let (mut reader, mut writer) = self.socket.split();
+        self.input.reserve(READ_BYTES);
+        // Writing comes after all that adds to the output, so that those messages share it.
+        tokio::select! {
+            biased;
+            Some(count) = take, if room > 0 => {
+                if count == 0 {
+                    self.phase = Phase::Retired;
+                }
+                let now = time::mono();
+                new.into_iter().for_each(|call| self.send_call(call, now));
+            }
+            Some((request, response)) = self.requests.next() => self.send_reply(request, &response),
+            written = writer.write(unwritten), if !unwritten.is_empty() => {
+                // After an error, the read finds the process's last words and its end.
+                self.note_written(written.unwrap_or(self.output.len() - self.written));
+            }
+            read = reader.read_buf(&mut self.input) => match read {
+                Ok(0) | Err(_) => return Err(self.cause_of_death().await),
+                Ok(_) => self.read_messages()?,
+            },
+            _ = self.ticks.tick() => self.tick()?,
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self) -> Result<(), Failure> {
+        self.input.shrink_to(BUFFER_BYTES_KEPT);
+        self.output.shrink_to(BUFFER_BYTES_KEPT);
+        self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
+        if self.silent_ticks > SILENT_TICKS_MAX {
+            return Err(Failure::Process("its process stopped answering, and was killed".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn note_written(&mut self, bytes: usize) {
+        self.written += bytes;
+        self.reply_ends.retain(|end| *end > self.written);
+        if 2 * self.written >= self.output.len() {
+            self.reply_ends.iter_mut().for_each(|end| *end -= self.written);
+            self.output.drain(..std::mem::take(&mut self.written));
+        }
+    }
+
+    fn send_call(&mut self, mut call: Call, now: Instant) {
+        if call.is_stale(now) {
+            return call.refuse(CallError::Busy);
+        }
+        self.last_call += 1;
+        let body = std::mem::take(&mut call.body);
+        let fetch = ToEngine::Fetch {
+            call: self.last_call,
+            method: call.method.as_str(),
+            url: &call.url,
+            device: call.device.as_ref().map(|device| (&*device.fleet, &*device.id)),
+            content: Content { headers: &call.headers, body: &body },
+        };
+        wire::write(&mut self.output, &fetch);
+        self.calls.insert(self.last_call, Open { call, may_have_written: false });
+    }
+
+    fn send_reply(&mut self, request: u64, response: &Response<Bytes>) {
+        let content = Content { headers: &messages::headers_for_engine(response.headers()), body: response.body() };
+        wire::write(&mut self.output, &ToEngine::Reply { request, status: response.status().as_u16(), content });
+        self.reply_ends.push(self.output.len());
+    }
+
+    fn read_messages(&mut self) -> Result<(), Failure> {
+        self.silent_ticks = 0;
+        let mut input = std::mem::take(&mut self.input);
+        let mut rest = input.as_slice();
+        while let Some(message) = wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX).map_err(|_garbage| broke_protocol())? {
+            self.handle(message)?;
+        }
+        input.drain(..input.len() - rest.len());
+        self.input = input;
+        Ok(())
+    }
+
+    fn handle(&mut self, message: ToNode<'_>) -> Result<(), Failure> {
+        let is_loading = self.phase == Phase::Loading;
+        match message {
+            ToNode::Log { level, parts } => self.version.log(level, &parts),
+            ToNode::Unconfined { why } if is_loading => {
+                return Err(Failure::Process(format!("this machine cannot confine its process with seccomp: {why}")));
+            }
+            ToNode::Responded { .. } if is_loading => self.phase = Phase::Serving,
+            ToNode::Failed { cause, thrown, .. } if is_loading => return Err(Failure::Call(cause, thrown)),
+            ToNode::Responded { call, status, content } => match messages::response_of(status, content) {
+                Some(response) => self.finish(call, Ok(response)),
+                None => {
+                    self.version
+                        .note_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
+                    self.finish(call, Err(CallError::Failed));
+                }
+            },
+            ToNode::Failed { call, cause, thrown } => self.fail(call, cause, thrown),
+            ToNode::Refused { call, status } => self.finish(call, Err(CallError::Store { status })),
+            ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
+            ToNode::Request { request, call, method, path, content }
+                if !is_loading && self.requests.len() + self.reply_ends.len() < REQUESTS_MAX =>
+            {
+                let share = self.calls.get_mut(&call).and_then(|open| {
+                    open.may_have_written |= method != "GET";
+                    open.call.share.clone()
+                });
+                let response = self.version.request(messages::request_of(method, path, content), share);
+                self.requests.push(Box::pin(async move { (request, response.await) }));
+            }
+            ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(broke_protocol()),
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, call: u64, cause: Cause, thrown: Thrown) {
+        let failure = Failure::Call(cause, thrown);
+        match cause {
+            Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
+            Cause::Threw | Cause::OutOfTime => self.version.note_failure(failure),
+            Cause::OutOfCpu | Cause::OutOfMemory => {
+                self.note_broken(failure, self.calls.get(&call).and_then(|open| open.call.sender()));
+            }
+        }
+        self.finish(call, Err(CallError::Failed));
+    }
+
+    fn finish(&mut self, call: u64, outcome: Result<Response<Bytes>, CallError>) {
+        if let Some(open) = self.calls.remove(&call) {
+            self.version.finish(open.call, outcome);
+        }
+    }
+
+    async fn cause_of_death(&mut self) -> Failure {
+        let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return broke_protocol() };
+        Failure::Process(match status.signal() {
+            Some(SIGPROF) => {
+                "a built-in function, such as a search in a long string, went past the limit of processor time"
+                    .to_owned()
+            }
+            Some(signal) => format!("its process ended by {}", crash::signal_in_words(signal)),
+            None => format!("its process ended with {status}"),
+        })
+    }
+}
+
+fn broke_protocol() -> Failure {
+    Failure::Process("its process sent an invalid message, and was killed".to_owned())
+}
+
+/// The process ends by itself when this end of the socket closes.
+fn spawn() -> io::Result<(Child, UnixStream)> {
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    let mut command = Command::new(program::own()?);
+    // The node's environment may hold secrets. Every machine gives the app the same time zone.
+    command.arg(ringfort_engine::COMMAND).env_clear().env("TZ", "UTC0").envs([ringfort_base::allocator::settings()]);
+    let child = command.stdin(OwnedFd::from(theirs)).kill_on_drop(true).spawn()?;
+    ours.set_nonblocking(true)?;
+    Ok((child, UnixStream::from_std(ours)?))
+}

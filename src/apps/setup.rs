@@ -1,0 +1,189 @@
+//! Finds the steps that give a cluster what a manifest declares. It tries each command on a copy of the control state, so
+//! a manifest that would fail halfway is refused before the first step. No step deletes anything.
+
+use std::fmt::Display;
+
+use crate::manifest::{self, Consistency};
+use crate::package::Package;
+use ringfort_base::units;
+use ringfort_features::documents::content;
+use ringfort_features::fleets::{keys, manage};
+use ringfort_proto::access::fleet::PublicKey;
+use ringfort_proto::control::fleets::FleetCommand;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::schemas::SchemaCommand;
+use ringfort_proto::control::{Applied, Command, State, restore};
+use ringfort_proto::documents::{DocumentCommand, Draft};
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::log::sink::SinkCommand;
+use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_proto::tasks::state::TaskCommand;
+use ringfort_runtime::control::buckets::{BucketOptions, with_options};
+
+pub(crate) struct Step {
+    pub(crate) command: Command,
+    pub(crate) words: String,
+}
+
+pub(crate) struct Setup<'p> {
+    package: &'p Package,
+    /// The state after the steps so far.
+    state: State,
+    at_ms: u64,
+    pub(crate) steps: Vec<Step>,
+    pub(crate) notes: Vec<String>,
+}
+
+/// Checks all of a manifest that does not depend on the site.
+pub fn check(package: &Package) -> Result<(), String> {
+    Setup::plan(package, None, &State::default(), 1).map(drop)
+}
+
+impl<'p> Setup<'p> {
+    /// `previous` is the package in force.
+    pub(crate) fn plan(
+        package: &'p Package,
+        previous: Option<&Package>,
+        state: &State,
+        at_ms: u64,
+    ) -> Result<Self, String> {
+        let manifest = &package.manifest;
+        let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
+        // The deployment itself passes the level's gate.
+        setup.state.sections.format = state.level().max(Level::TWO).format();
+        for (name, bucket) in &manifest.buckets {
+            setup.add(&["buckets", name], setup.bucket(name, bucket))?;
+        }
+        for (bucket, (name, index)) in
+            manifest.indexes.iter().flat_map(|(bucket, all)| std::iter::repeat(bucket).zip(all))
+        {
+            let put = SchemaCommand::PutIndex { bucket: bucket.clone(), name: name.clone(), index: index.clone() };
+            setup.try_command(&["indexes", bucket, name], Command::Schema(put))?;
+        }
+        for (name, file) in manifest.documents.iter().filter_map(|(name, it)| Some((name, it.first.as_ref()?))) {
+            if !state.sections.documents.all.contains_key(name) {
+                setup.add(&["documents", name, "first"], setup.document(name, file))?;
+            }
+        }
+        // Before the fleets and sources, so that a sink gets their first writes.
+        for (name, sink) in &manifest.sinks {
+            // Dropping a bucket would drop its undelivered changes.
+            let known = state.sink(name).map(|known| known.document().buckets).unwrap_or_default();
+            let buckets =
+                known.into_iter().filter(|it| !sink.buckets.contains(it)).chain(sink.buckets.clone()).collect();
+            let put =
+                |definition| SinkCommand::Put { name: name.clone(), buckets, definition, secret: None, paused: false };
+            setup.add(&["sinks", name], sink.parse().map(put).map(Command::Sink))?;
+        }
+        for (name, fleet) in &manifest.fleets {
+            setup.add_fleet(name, fleet, previous)?;
+        }
+        for (name, source) in &manifest.sources {
+            let put = source.parse().and_then(|definition| {
+                Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms })
+            });
+            setup.add(
+                &["sources", name],
+                put.map(|put| Command::Source(SourceCommand::Put { name: name.clone(), put: Box::new(put) })),
+            )?;
+        }
+        for (name, task) in &manifest.tasks {
+            let put = |definition| TaskCommand::Put {
+                name: name.clone(),
+                definition: Box::new(definition),
+                fence_floor: 0,
+                at_ms,
+            };
+            setup.add(&["tasks", name], task.parse().map(put).map(Command::Task))?;
+        }
+        Ok(setup)
+    }
+
+    fn add(&mut self, path: &[&str], command: Result<Command, impl Display>) -> Result<(), String> {
+        self.try_command(path, command.map_err(|why| self.package.manifest.wrong(path, why))?)
+    }
+
+    fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
+        let words = command.in_words_at(&self.state);
+        if self.state.apply(command.clone()).map_err(|why| self.package.manifest.wrong(path, why))?
+            != Applied::Unchanged
+        {
+            self.steps.push(Step { command, words });
+        }
+        Ok(())
+    }
+
+    fn bucket(&self, name: &str, bucket: &manifest::Bucket) -> Result<Command, String> {
+        if restore::is_marker(name) || self.state.unfinished_restores().any(|restore| restore.closed.contains(name)) {
+            return Err("this bucket belongs to a restore; finish that first".to_owned());
+        }
+        let ttl_ms = match bucket.ttl.as_deref() {
+            None => None,
+            Some("none") => Some(None),
+            Some(ttl) => Some(Some(units::parse_duration_ms(ttl).map_err(|why| format!("ttl: {why}"))?)),
+        };
+        let strong =
+            bucket.fields.iter().filter(|(_, how)| **how == Consistency::Strong).map(|(field, _)| field.clone());
+        let manifest::Bucket { n, r, w, class, .. } = *bucket;
+        // The code relies on the kind. All else that the manifest leaves out is the site's choice.
+        let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
+        let options = BucketOptions { kind, n, r, w, ttl_ms, class, strong_fields: Some(strong.collect()) };
+        let known = self.state.buckets.get(name).map(|known| &known.definition);
+        let definition = with_options(known.cloned().unwrap_or_default(), &options);
+        if known.is_some_and(|known| definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)) {
+            return Err(
+                "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first".to_owned()
+            );
+        }
+        Ok(options.command(name, definition))
+    }
+
+    fn document(&self, name: &str, file: &str) -> Result<Command, String> {
+        let content_type = if file.to_ascii_lowercase().ends_with(".json") { "application/json" } else { "" };
+        let content = content::check(name, content_type, self.package.file(file), true)
+            .map_err(|why| format!("{file}: {why}"))?;
+        let author = format!("app {}", self.package.manifest.name);
+        let draft = Draft { content: Some(content), from_ms: None, based_on: Some(0), author, at_ms: self.at_ms };
+        Ok(Command::Document(DocumentCommand::Put { name: name.to_owned(), draft: Box::new(draft) }))
+    }
+
+    /// Keys that the site has added stay. A key that the vendor has taken out of the manifest goes.
+    fn add_fleet(&mut self, name: &str, fleet: &manage::Document, previous: Option<&Package>) -> Result<(), String> {
+        let path = ["fleets", name];
+        let known = self.state.fleet(name).ok().map(|known| known.definition.clone());
+        let declared = keys_of(self.package, name)?;
+        let earlier = previous.map(|previous| keys_of(previous, name)).transpose()?.unwrap_or_default();
+        let mut keys = known.as_ref().map(|known| known.keys.clone()).unwrap_or_default();
+        keys.retain(|key| declared.contains(key) || !earlier.contains(key));
+        for key in keys.iter().filter(|key| !declared.is_empty() && !declared.contains(key)) {
+            self.notes
+                .push(format!("fleet `{name}` also has the key {}, which app.toml does not name", key.fingerprint()));
+        }
+        for key in declared {
+            if !keys.contains(&key) {
+                keys.push(key);
+            }
+        }
+        if keys.is_empty() {
+            self.notes
+                .push(format!("fleet `{name}` has no key, so none of its devices gets in until an admin adds one"));
+        }
+        let rate = fleet.rate.or(known.map(|known| known.rate));
+        let put = manage::Document { keys: Vec::new(), rate, ..fleet.clone() }.parse().map(|mut definition| {
+            definition.keys = keys;
+            Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })
+        });
+        self.add(&path, put)?;
+        let Some(bytes_per_hour) = fleet.volume else { return Ok(()) };
+        self.try_command(&path, Command::Fleet(FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour }))
+    }
+}
+
+fn keys_of(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {
+    let files = package.manifest.fleets.get(fleet).into_iter().flat_map(|fleet| &fleet.keys);
+    let read = |file: &String| {
+        keys::read_public(package.file(file))
+            .map_err(|why| package.manifest.wrong(&["fleets", fleet, "keys"], format!("{file}: {why}")))
+    };
+    Ok(files.map(read).collect::<Result<Vec<_>, _>>()?.concat())
+}

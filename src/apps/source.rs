@@ -1,0 +1,172 @@
+//! An app's code. It translates stacks to the vendor's files, and tells the app's own words from those of a device.
+
+use sourcemap::DecodedMap;
+
+use crate::package::{CODE, SOURCE_MAP};
+use ringfort_engine::PRELUDE;
+use ringfort_engine::wire::{TOO_LARGE, Thrown};
+
+/// Replaces a text that may come from a device.
+pub(crate) const WITHHELD: &str = "[withheld]";
+
+const CLASSES: [&str; 9] = [
+    "AggregateError",
+    "Error",
+    "EvalError",
+    "InternalError",
+    "RangeError",
+    "ReferenceError",
+    "SyntaxError",
+    "TypeError",
+    "URIError",
+];
+/// Messages of QuickJS and of `ctx`, as the text before and after their variable part.
+const KNOWN_MESSAGES: [(&str, &str); 14] = [
+    ("cannot read property '", "' of undefined"),
+    ("cannot read property '", "' of null"),
+    ("cannot set property '", "' of undefined"),
+    ("", " is not defined"),
+    ("", " is not initialized"),
+    ("", "not a function"),
+    ("", "value is not iterable"),
+    ("", "Maximum call stack size exceeded"),
+    ("", "Unexpected end of JSON input"),
+    ("", TOO_LARGE),
+    ("forbidden: ", ""),
+    ("no_such_bucket: ", ""),
+    ("condition_failed: ", ""),
+    ("too_large: ", ""),
+];
+
+pub(crate) struct Source {
+    pub(crate) code: String,
+    /// The file in which the vendor has the code, unless the map says more.
+    name: String,
+    lines: usize,
+    map: Option<DecodedMap>,
+}
+
+/// A line of a stack that lies in the app's code.
+pub(crate) struct Frame<'s> {
+    function: &'s str,
+    pub(crate) line: u32,
+    column: u32,
+}
+
+impl<'s> Frame<'s> {
+    /// Reads `at NAME (app.js:LINE:COLUMN)` or `at app.js:LINE:COLUMN`.
+    pub(crate) fn parse(text: &'s str) -> Option<Self> {
+        let text = text.strip_prefix("    at ")?.trim_end_matches(')');
+        let (function, place) = text.rsplit_once(" (").unwrap_or(("", text));
+        let (line, column) = place.strip_prefix(CODE)?.strip_prefix(':')?.split_once(':')?;
+        Some(Self { function, line: line.parse().ok()?, column: column.parse().ok()? })
+    }
+}
+
+impl Source {
+    pub(crate) fn new(name: &str, code: Vec<u8>, map: Option<Vec<u8>>) -> Result<Self, String> {
+        let code = String::from_utf8(code).map_err(|_binary| format!("{name} is not UTF-8 text"))?;
+        let map = map
+            .map(|map| sourcemap::decode_slice(&map))
+            .transpose()
+            .map_err(|error| format!("{SOURCE_MAP}: {error}"))?;
+        Ok(Self { lines: code.lines().count(), name: name.to_owned(), code, map })
+    }
+
+    /// QuickJS counts from 1, and source maps from 0.
+    fn place(&self, Frame { line, column, .. }: &Frame<'_>) -> String {
+        let Some(map) = &self.map else { return format!("{}:{line}:{column}", self.name) };
+        match map.lookup_token(line.saturating_sub(1), column.saturating_sub(1)) {
+            Some(token) => {
+                let file = token.get_source().unwrap_or(CODE);
+                format!("{file}:{}:{}", u64::from(token.get_src_line()) + 1, u64::from(token.get_src_col()) + 1)
+            }
+            None => format!("the bundled code:{line}:{column}"),
+        }
+    }
+
+    fn show(&self, frame: &Frame<'_>) -> String {
+        if frame.function.is_empty() {
+            self.place(frame)
+        } else {
+            format!("{} ({})", frame.function, self.place(frame))
+        }
+    }
+
+    /// The text with the vendor's positions in each stack, and without the frames of the prelude.
+    pub(crate) fn translate(&self, text: &str) -> String {
+        if !text.contains("\n    at ") {
+            return text.to_owned();
+        }
+        let lines = text.lines().filter(|line| !(line.starts_with("    at ") && line.contains("(ringfort/")));
+        let translate = |line: &str| {
+            Frame::parse(line).map_or_else(|| line.to_owned(), |frame| format!("    at {}", self.show(&frame)))
+        };
+        lines.map(translate).collect::<Vec<_>>().join("\n")
+    }
+
+    /// The app's frames, for a report. A function can get its name from data.
+    pub(crate) fn public_frames(&self, stack: &str) -> Vec<String> {
+        let frames = stack.lines().filter_map(Frame::parse).filter(|frame| frame.line as usize <= self.lines);
+        frames
+            .map(|frame| self.show(&Frame { function: self.public_name(frame.function).unwrap_or(""), ..frame }))
+            .collect()
+    }
+
+    /// `Class: message`, for a report.
+    pub(crate) fn public_error(&self, Thrown { class, message, .. }: &Thrown) -> String {
+        let class = CLASSES
+            .into_iter()
+            .find(|known| known == class)
+            .or_else(|| self.literal(class))
+            .or_else(|| self.public_name(class));
+        let known = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
+            let variable = message.strip_prefix(before)?.strip_suffix(after)?;
+            let shown = if variable.is_empty() { "" } else { self.public_name(variable).unwrap_or(WITHHELD) };
+            Some(format!("{before}{shown}{after}"))
+        });
+        format!("{}: {}", class.unwrap_or("a value"), self.literal(message).or(known.as_deref()).unwrap_or(WITHHELD))
+    }
+
+    /// The text, if the code has it as a whole string. A mere substring could be a device's short id.
+    pub(crate) fn literal<'t>(&self, text: &'t str) -> Option<&'t str> {
+        let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
+        let mut all = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
+        (!text.is_empty() && all.any(|code| quoted.iter().any(|quoted| code.contains(quoted)))).then_some(text)
+    }
+
+    /// The name, if the code has it as a whole identifier.
+    fn public_name<'t>(&self, name: &'t str) -> Option<&'t str> {
+        let is_letter = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
+        let is_whole = |(at, _)| {
+            !self.code.split_at(at).0.ends_with(is_letter)
+                && !self.code.split_at(at + name.len()).1.starts_with(is_letter)
+        };
+        let is_identifier = name.starts_with(|c: char| !c.is_numeric()) && name.chars().all(is_letter);
+        (is_identifier && self.code.match_indices(name).any(is_whole)).then_some(name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Source, Thrown};
+
+    #[test]
+    fn only_whole_strings_and_names_of_the_code_become_public() {
+        let source =
+            Source::new("main.js", b"function bill(r) { r.total; throw 'meter 4711 is gone' }".to_vec(), None).unwrap();
+        for (class, message, public) in [
+            ("Error", "meter 4711 is gone", "Error: meter 4711 is gone"),
+            ("4711", "4711", "a value: [withheld]"),
+            ("TypeError", "cannot read property 'total' of null", "TypeError: cannot read property 'total' of null"),
+            ("TypeError", "cannot read property 'tot' of null", "TypeError: cannot read property '[withheld]' of null"),
+        ] {
+            assert_eq!(
+                source.public_error(&Thrown { class: class.into(), message: message.into(), stack: String::new() }),
+                public
+            );
+        }
+        let stack = "    at bill (app.js:1:20)\n    at secret (app.js:1:2)\n    at x (app.js:4711:1)\n    at parse (native)\nsecret";
+        assert_eq!(source.public_frames(stack), ["bill (main.js:1:20)", "main.js:1:2"]);
+    }
+}

@@ -1,0 +1,260 @@
+//! What operators see of the app: its status and log from all nodes, metrics, alarms, and the part of a bundle.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::cause_of;
+use crate::host::{Current, Host};
+use crate::log::{Cursor, LogView};
+use crate::package::Package;
+use crate::setup::Setup;
+use ringfort_base::{checksum, codec, schema, time};
+use ringfort_proto::app::tally::Tally;
+use ringfort_proto::app::{App, AppQuestion, Deployed, TRIAL_MS};
+use ringfort_proto::control::State;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker;
+
+/// How long a node's status waits for a version that it is still loading.
+const SWITCH_TIME: Duration = Duration::from_secs(3);
+/// A machine that has just joined needs a moment for the package.
+const START_DOUBT_MS: u64 = 10_000;
+
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppStatus {
+    /// Null if the cluster has no app.
+    pub name: Option<String>,
+    /// Rises with each deployment, rollback and removal.
+    pub revision: u64,
+    /// The version in force, then those that rollbacks reach.
+    pub versions: Vec<AppVersion>,
+    /// Until then a failing version is rolled back by itself.
+    #[schemars(transform = schema::time)]
+    pub on_trial_until: Option<String>,
+    /// The last rollback since the last deployment.
+    pub rolled_back: Option<String>,
+    /// Where the cluster differs from the manifest.
+    pub differences: Vec<String>,
+    /// The names of the app's alarms that are on.
+    pub alarms: Vec<String>,
+    pub machines: Vec<AppMachine>,
+    pub unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppVersion {
+    pub version: String,
+    pub sha256: String,
+    #[schemars(transform = schema::time)]
+    pub at: String,
+}
+
+/// The counts begin when the machine starts the version.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppMachine {
+    pub machine: String,
+    pub version: Option<String>,
+    pub sha256: Option<String>,
+    /// Why it does not run the version in force.
+    pub problem: Option<String>,
+    pub pids: Vec<u32>,
+    pub calls: u64,
+    pub failures: u64,
+    /// Processes that died or broke a limit.
+    pub restarts: u64,
+    /// The time of all calls together, including their waits.
+    pub time_us: u64,
+    pub causes: Vec<AppFailure>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppFailure {
+    pub count: u64,
+    pub reason: String,
+}
+
+impl AppMachine {
+    #[must_use]
+    pub fn mean_us(&self) -> u64 {
+        self.time_us / self.calls.max(1)
+    }
+}
+
+impl Host {
+    pub async fn status(&self) -> AppStatus {
+        self.control.catch_up_if_possible().await;
+        let state = self.control.state();
+        let app = &state.sections.app;
+        let Some(current) = app.current() else { return AppStatus { revision: app.revision, ..AppStatus::default() } };
+        let (mut machines, unanswered) = self.machines(&state).await;
+        machines.sort_by(|one, other| one.machine.cmp(&other.machine));
+        let view = |it: &Deployed| AppVersion {
+            version: it.version.clone(),
+            sha256: codec::hex(&it.package),
+            at: time::rfc3339(it.at_ms),
+        };
+        AppStatus {
+            name: Some(current.name.clone()),
+            revision: app.revision,
+            versions: app.versions.iter().rev().map(view).collect(),
+            on_trial_until: app
+                .is_on_trial_at(self.shared.cluster.time_ms())
+                .then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
+            rolled_back: app.rolled_back.as_ref().map(|(_, why)| why.clone()),
+            differences: self.differences(&state, current),
+            alarms: self.raised_alarms(app),
+            machines,
+            unanswered,
+        }
+    }
+
+    pub async fn log(&self, after: Cursor) -> LogView {
+        // An older release would not understand the question.
+        if self.control.state().sections.app.revision == 0 {
+            return LogView::default();
+        }
+        let cluster = &self.shared.cluster;
+        let own = async { self.shared.log.page(cluster.who.node.0, &cluster.who.name, &after) };
+        let (pages, unanswered) =
+            cluster.ask_all(Question::App(AppQuestion::Log(after.clone())), ASK_WITHIN, own).await;
+        LogView::merge(after, pages, unanswered)
+    }
+
+    pub async fn answer(&self, question: AppQuestion) -> DiagnosisResponse {
+        let who = &self.shared.cluster.who;
+        match question {
+            AppQuestion::Status { revision } => answer(&self.machine_at(revision).await),
+            AppQuestion::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
+            AppQuestion::Stage(id) => {
+                let staged = async { self.try_loading(&self.packages.open_stored(id).await.map_err(cause_of)?).await };
+                answer(&staged.await.map_err(|why| format!("on {}: {why}", who.name)))
+            }
+        }
+    }
+
+    /// Asks all nodes, once they have followed this state.
+    pub(crate) async fn machines(&self, state: &State) -> (Vec<AppMachine>, Vec<Unanswered>) {
+        let revision = state.sections.app.revision;
+        let question = Question::App(AppQuestion::Status { revision });
+        self.shared.cluster.ask_all(question, SWITCH_TIME + ASK_WITHIN, self.machine_at(revision)).await
+    }
+
+    pub(crate) fn package(&self) -> Option<Arc<Package>> {
+        self.current.borrow().version.as_ref().map(|version| Arc::clone(&version.package))
+    }
+
+    async fn machine_at(&self, revision: u64) -> AppMachine {
+        self.reach(revision, SWITCH_TIME).await;
+        self.machine()
+    }
+
+    fn machine(&self) -> AppMachine {
+        let Current { version, problem, .. } = self.current.borrow().clone();
+        let machine = self.shared.cluster.who.name.clone();
+        let problem = problem.map(|(why, _)| why);
+        let Some(version) = version else { return AppMachine { machine, problem, ..AppMachine::default() } };
+        let record = version.record.lock();
+        let described = record.failures.values().filter(|(_, reason)| !reason.is_empty());
+        AppMachine {
+            machine,
+            version: Some(version.package.manifest.version.clone()),
+            sha256: Some(codec::hex(&version.package.id)),
+            problem,
+            pids: record.pids.iter().copied().collect(),
+            calls: record.total.calls,
+            failures: record.total.failures,
+            restarts: record.total.deaths,
+            time_us: record.time.as_micros().try_into().unwrap_or(u64::MAX),
+            causes: described.map(|(count, reason)| AppFailure { count: *count, reason: reason.clone() }).collect(),
+        }
+    }
+
+    fn differences(&self, state: &State, current: &Deployed) -> Vec<String> {
+        let Some(package) = self.package().filter(|package| package.id == current.package) else {
+            return vec!["unknown, because this machine does not run the version in force".to_owned()];
+        };
+        let paused = current.jobs.iter().filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused));
+        let paused =
+            paused.chain(package.manifest.sinks.keys().filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)));
+        let mut differences: Vec<_> = paused.map(|name| format!("`{name}` is paused")).collect();
+        match Setup::plan(&package, None, state, self.shared.cluster.time_ms()) {
+            Ok(Setup { steps, notes, .. }) => {
+                differences.extend(steps.iter().map(|step| format!("applying it again {}", step.words)).chain(notes));
+            }
+            Err(why) => differences.push(why),
+        }
+        differences
+    }
+
+    /// Includes what this node cannot tell the others yet.
+    fn raised_alarms(&self, app: &App) -> Vec<String> {
+        let mut all = app.alarms.clone();
+        all.extend(self.unshared_alarms(app));
+        all.into_iter().filter(|(_, switch)| switch.is_on).map(|(name, _)| name).collect()
+    }
+}
+
+impl Subsystem for Host {
+    fn gauges(&self) -> Vec<Gauge> {
+        let AppMachine { pids, calls, failures, restarts, time_us, .. } = self.machine();
+        let gauge = |name, help, value| Gauge { name, help, value };
+        vec![
+            gauge("ringfort_app_processes", "Processes of the app that take calls.", pids.len() as u64),
+            gauge("ringfort_app_calls_total", "Calls of the app's running version.", calls),
+            gauge("ringfort_app_failures_total", "Calls that threw, answered 500 or broke a limit.", failures),
+            gauge("ringfort_app_restarts_total", "Processes that died or broke a limit.", restarts),
+            gauge("ringfort_app_call_microseconds_total", "Time of those calls, including their waits.", time_us),
+        ]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let Current { version, problem, last_period, .. } = self.current.borrow().clone();
+        if let Some((why, _)) = problem {
+            let cause = format!("It cannot start the app's version in force: {why}.");
+            let finding = Finding::new(Code::AppFailing, me, cause, "Remove that cause; it tries again by itself.");
+            return vec![Finding { doubt_ms: START_DOUBT_MS, ..finding }];
+        }
+        let recent = version.map(|version| version.record.lock().recent).unwrap_or_default();
+        let verdict = [recent, last_period].iter().find_map(|tally| tally.verdict(&Tally::default()));
+        let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
+        Vec::from_iter(
+            verdict.map(|why| {
+                Finding::new(Code::AppFailing, me, format!("The app fails: in the last minutes {why}."), to_do)
+            }),
+        )
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        let Some(package) = self.package() else { return Vec::new() };
+        let finding = |name: &String| {
+            let alarm = package.manifest.alarms.get(name)?;
+            let [a, b, c, d, ..] = checksum::sha256(&[name.as_bytes()]);
+            let cause = format!("App {}, alarm `{name}`: {}", package.manifest.name, alarm.text);
+            Some(Finding::new(Code::AppAlarm, Subject::App(u32::from_be_bytes([a, b, c, d])), cause, &alarm.to_do))
+        };
+        self.raised_alarms(&self.control.state().sections.app).iter().filter_map(finding).collect()
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::of_all_machines("app", async {
+            let package = self.package();
+            let entries = self.shared.log.last();
+            let public = move || {
+                let source = package.as_ref().and_then(|package| package.source.as_ref());
+                Ok(entries.iter().map(|entry| entry.in_public(source)).collect::<Vec<_>>())
+            };
+            let log =
+                worker::block("reading the app's log", public).await.unwrap_or_else(|error| vec![error.to_string()]);
+            json!({ "app": self.status().await, "log": log })
+        }))
+    }
+}

@@ -1,0 +1,199 @@
+//! Keeps packages as files in an internal bucket. Each node also caches them in `app/` of its data directory, so that it can
+//! start the app without a quorum.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::sync::mpsc;
+
+use crate::package::{Package, Trust};
+use crate::{cause_of, unsuitable};
+use ringfort_base::{checksum, codec, time};
+use ringfort_features::backup::app::AppPackages;
+use ringfort_features::files::{FileBucket, FileRef, Files, UploadOptions};
+use ringfort_kv::list::Range;
+use ringfort_proto::app::{AppCommand, BUCKET, PackageId};
+use ringfort_proto::control::Command;
+use ringfort_proto::files::Precondition;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, release_keys};
+use ringfort_runtime::worker;
+use ringfort_store::data_dir;
+
+/// A younger package may belong to a deployment in progress.
+const UNUSED_KEPT_MS: u64 = 10 * 60_000;
+const PRUNED_AT_ONCE: usize = 1000;
+
+pub struct PackageStore {
+    control: Arc<Control>,
+    configuration: Arc<Configuration>,
+    files: Arc<Files>,
+    cache: PathBuf,
+}
+
+impl PackageStore {
+    pub fn new(runtime: &Runtime, files: Arc<Files>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            configuration: runtime.configuration.clone(),
+            files,
+            cache: runtime.disk.dir().join("app"),
+        }
+    }
+
+    /// Opens a package if this machine's owner trusts it.
+    pub(crate) async fn open(&self, bytes: Bytes) -> Result<Arc<Package>, NodeError> {
+        let settings = self.configuration.now();
+        worker::block("checking a package", move || {
+            let trust =
+                Trust { keys: release_keys::trusted(&settings.update_keys), allows_unsigned: settings.app_unsigned };
+            Package::open(bytes, &trust).map(Arc::new).map_err(unsuitable)
+        })
+        .await
+    }
+
+    pub(crate) async fn open_stored(&self, id: PackageId) -> Result<Arc<Package>, NodeError> {
+        self.open(self.read(id).await?).await
+    }
+
+    pub(crate) async fn put(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
+        if self.bucket().is_err() {
+            self.control.order(caller, Command::App(AppCommand::Prepare)).await?;
+        }
+        let options = UploadOptions {
+            size: Some(package.bytes.len() as u64),
+            sha256: Some(package.id),
+            ..UploadOptions::default()
+        };
+        let upload = self.files.begin_upload(caller, self.file(package.id)?, options).await?;
+        let (to, pieces) = mpsc::channel(1);
+        let _has_room = to.try_send(Ok(package.bytes.clone()));
+        drop(to);
+        Box::pin(upload.receive(pieces)).await?;
+        self.add_to_cache(package.id, package.bytes.clone()).await;
+        Ok(())
+    }
+
+    fn bucket(&self) -> Result<Arc<FileBucket>, NodeError> {
+        let id = self.control.state().buckets.get(BUCKET).map(|bucket| bucket.id);
+        id.and_then(|id| self.files.bucket_by_id(BUCKET, id)).ok_or_else(lost)
+    }
+
+    fn file(&self, id: PackageId) -> Result<FileRef, NodeError> {
+        Ok(self.bucket()?.file(Key::new(codec::hex(&id).into_bytes())?))
+    }
+
+    async fn download(&self, id: PackageId) -> Result<Bytes, NodeError> {
+        if self.bucket().is_err() {
+            self.control.catch_up_if_possible().await;
+        }
+        let file = self.file(id)?;
+        let version = self.files.current(&file).await?.ok_or_else(lost)?;
+        let mut download = self.files.download(file, version.clone(), 0..version.size);
+        let mut bytes = Vec::new();
+        while let Some(piece) = download.next().await? {
+            bytes.extend_from_slice(&piece);
+        }
+        if checksum::sha256(&[&bytes]) == id { Ok(bytes.into()) } else { Err(lost()) }
+    }
+
+    /// A full disk must not keep the app from running.
+    async fn add_to_cache(&self, id: PackageId, bytes: Bytes) {
+        let dir = self.cache.clone();
+        let doing = "caching a package";
+        let write =
+            move || data_dir::make(&dir).and_then(|()| data_dir::write_whole(&dir.join(codec::hex(&id)), &bytes));
+        if let Err(error) =
+            worker::block(doing, move || write().map_err(|source| NodeError::Io { doing, source })).await
+        {
+            tracing::warn!(%error, "the next start of the app needs a quorum");
+        }
+    }
+
+    /// Tells by a package's name and time whether it can go.
+    fn is_unused(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
+        let used: Vec<_> =
+            self.control.state().sections.app.versions.iter().map(|it| codec::hex(&it.package)).collect();
+        move |name, at_ms| {
+            used.iter().all(|used| used.as_bytes() != name) && time::wall_ms().abs_diff(at_ms) > UNUSED_KEPT_MS
+        }
+    }
+
+    pub(crate) async fn prune_cache(&self) {
+        let dir = self.cache.clone();
+        let is_unused = self.is_unused();
+        let prune = move || -> io::Result<()> {
+            for entry in std::fs::read_dir(dir)? {
+                let entry = entry?;
+                let at_ms = entry.metadata()?.modified()?.duration_since(std::time::UNIX_EPOCH).map_or(0, time::millis);
+                if is_unused(entry.file_name().as_encoded_bytes(), at_ms) {
+                    std::fs::remove_file(entry.path())?;
+                }
+            }
+            Ok(())
+        };
+        let _next_deployment_tries_again = worker::block("pruning packages", move || Ok(prune())).await;
+    }
+
+    /// Deletes the packages that no rollback can reach.
+    pub(crate) async fn prune(self: Arc<Self>) -> Result<(), NodeError> {
+        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+        for (file, version) in self.files.list(&self.bucket()?, all, PRUNED_AT_ONCE).await?.files {
+            if self.is_unused()(file.key().as_bytes(), version.at_ms) {
+                self.files.delete(&file, Precondition::default()).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn lost() -> NodeError {
+    unsuitable("the cluster has lost the app's package; apply it again")
+}
+
+impl AppPackages for PackageStore {
+    fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>> {
+        let path = self.cache.join(codec::hex(&id));
+        Box::pin(async move {
+            let cached = move || Ok(std::fs::read(path).ok().filter(|bytes| checksum::sha256(&[bytes]) == id));
+            if let Some(bytes) = worker::block("reading a package", cached).await? {
+                return Ok(bytes.into());
+            }
+            let bytes = self.download(id).await?;
+            self.add_to_cache(id, bytes.clone()).await;
+            Ok(bytes)
+        })
+    }
+
+    fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>> {
+        let refused = |why| {
+            unsuitable(format!("the app in this backup is refused: {why}; or restore all else with `--without-app`"))
+        };
+        Box::pin(async move { self.open(package).await.map(drop).map_err(cause_of).map_err(refused) })
+    }
+
+    fn restore<'a>(&'a self, caller: &'a Caller, package: Bytes) -> BoxFuture<'a, Result<bool, NodeError>> {
+        Box::pin(async move {
+            let package = self.open(package).await?;
+            let app = self.control.state().sections.app.clone();
+            if let Some(current) = app.current() {
+                return Ok(current.package == package.id);
+            }
+            self.put(caller, &package).await?;
+            let activate = AppCommand::Activate {
+                revision: app.revision,
+                version: package.deployed(time::wall_ms()),
+                is_on_trial: false,
+            };
+            self.control.order(caller, Command::App(activate)).await.map(|_| true)
+        })
+    }
+}
