@@ -54,6 +54,9 @@ const THREADS_END: Duration = Duration::from_secs(2);
 /// Runs the command line and returns the exit status.
 #[must_use]
 pub fn main() -> u8 {
+    if std::env::args_os().skip(1).eq([ringfort_engine::COMMAND]) {
+        return ringfort_engine::run().map_or(Exit::Io, |()| Exit::Ok).code();
+    }
     memory::outlive_file_limit();
     let arguments = match Arguments::read() {
         Ok(arguments) => arguments,
@@ -320,10 +323,9 @@ async fn serve(
     let reloading = worker::vital("reload", live.watch(signals.hangup, node.configuration.reload_requests()));
     let spare = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
-    let serving = worker::vital(
-        "serve",
-        listeners.serve(served::assemble(node.clone(), route_sets()), Some(node.clone()), stopped),
-    );
+    let served = served::assemble(node.clone(), route_sets());
+    node.app.connect(ringfort_http::nested::api(served.clone()));
+    let serving = worker::vital("serve", listeners.serve(served, Some(node.clone()), stopped));
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
         () = node.updates.switches_release() => Exit::Switched,

@@ -9,6 +9,7 @@ pub mod fuzz;
 
 pub use ringfort_admin as admin;
 pub use ringfort_api as api;
+pub use ringfort_apps as apps;
 pub use ringfort_base as base;
 pub use ringfort_cli as cli;
 pub use ringfort_cluster as cluster;

@@ -120,7 +120,8 @@ pub async fn restore(
     let (parts, body) = request.into_parts();
     let query = parameter::parse(&parts.uri, RESTORE_PARAMETERS)?;
     let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
-    let options = RestoreOptions { bucket: text("bucket")?, called: text("as")? };
+    let options =
+        RestoreOptions { bucket: text("bucket")?, called: text("as")?, without_app: query.flag("without_app")? };
     let restore = node.backups.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
@@ -136,6 +137,7 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
         Form::TextUpTo(BUCKET_NAME_BYTES_MAX),
         "airports-of-monday",
     ),
+    parameter::query("without_app", "Leave the app out, as when its signature is refused", Form::Flag, "false"),
 ];
 
 fn describe_restore() -> Described {

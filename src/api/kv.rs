@@ -254,7 +254,7 @@ pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Respons
     response
 }
 
-fn never_executed(headers: &mut HeaderMap) {
+pub(crate) fn never_executed(headers: &mut HeaderMap) {
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
     headers.insert(header::CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("default-src 'none'; sandbox") });
 }

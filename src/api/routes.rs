@@ -9,9 +9,10 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::files;
 use crate::openapi::Document;
 use crate::{
-    admin, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents, events,
-    fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, register, rescue, ring,
-    routing as route_table, settings, shared, sinks, site, sources, status, tasks, timeline, topics, transfer, update,
+    admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents,
+    events, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, register, rescue,
+    ring, routing as route_table, settings, shared, sinks, site, sources, status, tasks, timeline, topics, transfer,
+    update,
 };
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -26,6 +27,8 @@ const FILES: &[&Routes] = &[
     &batch::ROUTES,
     &register::ROUTES,
     &files::ROUTES,
+    &app::calls::ROUTES,
+    &app::ROUTES,
     &admin::ROUTES,
     &audit::ROUTES,
     &backup::ROUTES,

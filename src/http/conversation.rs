@@ -88,7 +88,7 @@ fn date() -> HeaderValue {
 }
 
 /// Turns a panic into a 500, so that the other requests of the connection continue.
-fn answered(caught: std::thread::Result<Response<Body>>) -> Response<Body> {
+pub(super) fn answered(caught: std::thread::Result<Response<Body>>) -> Response<Body> {
     match caught {
         Ok(response) => response,
         Err(_panic) => {

@@ -24,6 +24,7 @@ pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderVal
         "/v1/programs/",
         "/v1/documents/",
         "/d/",
+        "/app/",
     ]
     .iter()
     .any(|start| path.starts_with(start))

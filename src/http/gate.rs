@@ -12,6 +12,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
+use ringfort_apps::host::Nested;
 use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
 
@@ -102,6 +103,12 @@ impl Gate {
     ) -> Response {
         let gate = self;
         let route = row.route;
+        if request.extensions().get::<Nested>().is_some() {
+            return match admit_nested(&mut request, route) {
+                Ok(()) => run(request).await,
+                Err(problem) => problem.into_response(),
+            };
+        }
         let work = flight::begin_work(route.operation as usize);
         let _panics = PanicCounter { node: &gate.node, operation: route.operation, started };
         drill::meet_request();
@@ -206,6 +213,22 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
     // The owner is admitted even when everyone else has to wait.
     let free = route.need == Need::Nothing || peer == Some(Peer::Local);
     Ok(if free { Entrance::Free } else { Entrance::Counted })
+}
+
+/// Checks a request of the app. It takes no slot, because the engine limits those, and its writes count for the device that
+/// has called the app.
+fn admit_nested(request: &mut Request, route: &Route) -> Result<(), Problem> {
+    let Nested { caller, share } =
+        request.extensions_mut().remove().ok_or_else(|| unauthorized("this needs a token"))?;
+    caller.check(route.need)?;
+    reach::check(&caller, route.need, route.touches, request.uri())?;
+    if let Some(share) = share.filter(|_| route.stores || route.path == "/v1/batch") {
+        share.admit_write(
+            request.uri().path().len() + usize::try_from(request.body().size_hint().lower()).unwrap_or(0),
+        )?;
+    }
+    request.extensions_mut().insert(caller);
+    Ok(())
 }
 
 /// Tells the caller how old a cut-off node's copy of tokens and users is.

@@ -23,6 +23,7 @@ pub mod lingering_close;
 pub mod logs;
 pub mod long_poll;
 pub mod malformed;
+pub mod nested;
 pub mod origin;
 pub mod path;
 pub mod peer;

@@ -61,10 +61,15 @@ pub fn answer(
             return now;
         }
     };
-    let later: BoxFuture<'static, Response> = Box::pin(async move {
+    without_slot(Box::pin(async move {
         let _place = place;
         later.await.into_response()
-    });
+    }))
+}
+
+/// Answers with `later`, which must have a limit of its own, after the request's slot is released.
+#[must_use]
+pub fn without_slot(later: BoxFuture<'static, Response>) -> Response {
     let mut placeholder = PLACEHOLDER.into_response();
     placeholder.extensions_mut().insert(Later(Arc::new(Mutex::new(Some(later)))));
     placeholder

@@ -8,6 +8,8 @@ use ringfort_proto::kv::key::Key;
 
 const KV: &str = "/v1/kv/";
 pub const REGISTER: &str = "/v1/register/";
+/// Every path below this belongs to the app.
+pub const APP: &str = "/app/";
 const WHERE: &str = "/v1/where/";
 
 /// Bucket and key of `/v1/kv/{bucket}/{key}`.

@@ -217,9 +217,9 @@ impl From<NodeError> for Problem {
             NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").outcome("failed").retry_after(10),
             NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),
             // The outcome of the failed write does not apply to the rows before it.
-            NodeError::Interrupted { source, .. } | NodeError::RestoreStopped(source) => {
-                Self { detail, outcome: None, ..Self::from(*source) }
-            }
+            NodeError::Interrupted { source, .. }
+            | NodeError::RestoreStopped(source)
+            | NodeError::DeploymentStopped(source) => Self { detail, outcome: None, ..Self::from(*source) },
             NodeError::RestoreIncomplete { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete"),
             NodeError::OtherSite(_) => new(StatusCode::BAD_GATEWAY, "other_site"),
             NodeError::Unsuitable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),

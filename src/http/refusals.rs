@@ -79,6 +79,8 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
             | "too_low" | "too_high"
             // A take is also how a gateway learns where a device belongs.
             | "held"
+// The app has an alarm of its own.
+| "app_failed"
         )
 }
 

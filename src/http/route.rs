@@ -177,11 +177,7 @@ impl Table {
     /// The row and handler of a request that can bypass the router.
     pub(crate) fn direct(&self, request: &Request) -> Option<(Row, Direct)> {
         let path = request.uri().path();
-        let (start, spans) = DIRECT.into_iter().find(|(start, _)| path.starts_with(start))?;
-        let (bucket, key) = path.strip_prefix(start)?.split_once('/')?;
-        if bucket.is_empty() || key.is_empty() || (!spans && key.contains('/')) {
-            return None;
-        }
+        let start = if path.starts_with(path::APP) { path::APP } else { start_of_key(path)? };
         let method = request.method().as_str();
         self.direct.iter().copied().find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
     }
@@ -205,6 +201,13 @@ impl Table {
         let fitting = self.under.iter().filter(|(under, _)| path.starts_with(under));
         fitting.max_by_key(|(under, _)| under.len()).map_or(refuse_as_document, |(_, refuse)| *refuse)
     }
+}
+
+/// The prefix in [`DIRECT`], if the path names a bucket and a key below it.
+fn start_of_key(path: &str) -> Option<&'static str> {
+    let (start, spans) = DIRECT.into_iter().find(|(start, _)| path.starts_with(start))?;
+    let (bucket, key) = path.strip_prefix(start)?.split_once('/')?;
+    (!bucket.is_empty() && !key.is_empty() && (spans || !key.contains('/'))).then_some(start)
 }
 
 pub(super) fn is_for_devices(need: Need) -> bool {

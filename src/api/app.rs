@@ -1,0 +1,121 @@
+//! `/v1/app`: deploys the cluster's app, and shows its status and log.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::{Extension, Json, routing};
+use serde_json::json;
+
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
+use ringfort_apps::deploy::{ApplyOptions, Plan};
+use ringfort_apps::log::{self, LogView};
+use ringfort_apps::status::AppStatus;
+use ringfort_http::body;
+use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::PACKAGE_BYTES_MAX;
+use ringfort_runtime::caller::Caller;
+
+pub(crate) mod calls;
+
+pub(crate) const ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/app", Need::Observe, "The app's versions and health", || routing::get(status)),
+            || describe::ok::<AppStatus>("The app on every machine"),
+        ),
+        Endpoint::new(Route::new("PUT", "/v1/app", Need::Admin, "Apply a package", || routing::put(apply)), || {
+            describe_package("What was done. The same package again changes nothing").taking(APPLY_PARAMETERS)
+        }),
+        Endpoint::new(
+            Route::new("DELETE", "/v1/app", Need::Admin, "Stop the app; its data stays", || routing::delete(remove)),
+            describe::removed,
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/app/plan", Need::Admin, "What applying a package would do", || routing::post(plan)),
+            || describe_package("The plan; nothing was changed"),
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/app/rollback", Need::Admin, "Go back one version", || routing::post(roll_back)),
+            || {
+                describe::change().taking(&[REVISION]).with(&[
+                    (200, "The app afterwards", Content::json::<AppStatus>()),
+                    (404, "There is no app", Content::Problem),
+                    (409, "No earlier version is kept, or the revision has changed", Content::Problem),
+                    (422, "The earlier package is no longer trusted", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("GET", "/v1/app/logs", Need::Data, "The app's log, which may quote devices", || {
+                routing::get(logs)
+            }),
+            || describe::ok::<LogView>("The last lines of every machine").taking(&[AFTER]),
+        ),
+    ],
+    in_path: &[],
+};
+
+const REVISION: Parameter =
+    parameter::query("revision", "Only if the app still has this revision", Form::AtLeast(0), "3");
+const AFTER: Parameter = parameter::query("after", "The `next` of the last answer", Form::Text, "1.7");
+const APPLY_PARAMETERS: &[Parameter] =
+    &[REVISION, parameter::query("no_rollback", "Keep this version even if it fails", Form::Flag, "false")];
+
+fn describe_package(done: &'static str) -> Described {
+    describe::change().body("application/gzip", describe::BYTES, json!("")).with(&[
+        (200, done, Content::json::<Plan>()),
+        (408, "The body came too slowly", Content::Problem),
+        (409, "The cluster has another app or revision, or an update or restore is unfinished", Content::Problem),
+        (413, "The package is larger than 8 MiB", Content::Problem),
+        (422, "The signature, the manifest or the code is refused", Content::Problem),
+    ])
+}
+
+async fn status(State(node): State<Node>) -> Json<AppStatus> {
+    Json(node.app.status().await)
+}
+
+async fn plan(State(node): State<Node>, headers: HeaderMap, body: Body) -> Result<Json<Plan>, Problem> {
+    let package = body::whole(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
+    Ok(Json(node.deployments.plan(package.bytes.clone()).await?))
+}
+
+async fn apply(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Plan>, Problem> {
+    let query = parameter::parse(&uri, APPLY_PARAMETERS)?;
+    let options = ApplyOptions { revision: query.number("revision")?, rolls_back: !query.flag("no_rollback")? };
+    let package = body::whole(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
+    Ok(Json(node.deployments.apply(&caller, package.bytes.clone(), options).await?))
+}
+
+async fn roll_back(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<AppStatus>, Problem> {
+    let revision = parameter::parse(&uri, &[REVISION])?.number("revision")?;
+    Ok(Json(node.deployments.roll_back(&caller, revision).await?))
+}
+
+async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+    node.deployments.remove(&caller).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Problem> {
+    let after = log::parse_cursor(parameter::parse(&uri, &[AFTER])?.text("after")?.unwrap_or_default());
+    let after =
+        after.ok_or_else(|| Problem::bad_request("bad_query", "`after` must be the `next` of an earlier answer"))?;
+    Ok(Json(node.app.log(after).await))
+}

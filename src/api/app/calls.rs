@@ -1,0 +1,127 @@
+//! `/app/…`: passes a request to the app's `fetch`.
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{self, MethodRouter};
+
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::kv;
+use crate::parameter::{self, Form};
+use ringfort_apps::host::CallError;
+use ringfort_http::path::APP;
+use ringfort_http::problem::Problem;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, host, long_poll};
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+const ANY: &str = "/app/{*path}";
+
+pub(crate) const ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(route("GET", ANY, || routing::get(call)), describe),
+        Endpoint::new(route("POST", ANY, || routing::post(call)), || describe().value()),
+        Endpoint::new(route("PUT", ANY, || routing::put(call)), || describe().value()),
+        Endpoint::new(route("PATCH", ANY, || routing::patch(call)), || describe().value()),
+        Endpoint::new(route("DELETE", ANY, || routing::delete(call)), describe),
+        Endpoint::new(route("GET", APP, || routing::get(call)), describe),
+        Endpoint::new(route("POST", APP, || routing::post(call)), || describe().value()),
+        Endpoint::new(route("PUT", APP, || routing::put(call)), || describe().value()),
+        Endpoint::new(route("PATCH", APP, || routing::patch(call)), || describe().value()),
+        Endpoint::new(route("DELETE", APP, || routing::delete(call)), describe),
+    ],
+    in_path: &[parameter::path("path", "Any path; the app decides what it means", Form::KEY, "readings")],
+};
+
+const fn route(method: &'static str, path: &'static str, handler: fn() -> MethodRouter<Node>) -> Route {
+    Route::new(method, path, Need::AnyValues, "Call the app, as a device of its fleets or with the scope data", handler)
+        .touching(Touches::Each)
+        .answered_by(|node, request| Box::pin(call(State(node), request)))
+}
+
+fn describe() -> Described {
+    describe::plain(&[
+        (200, "The app's response, which may have any status", Content::Stored),
+        (404, "The cluster has no app with code", Content::Problem),
+        (408, "The body came too slowly", Content::Problem),
+        (413, "The body is larger than the manifest allows", Content::Problem),
+        (500, "The handler threw or broke a limit", Content::Problem),
+        (504, "Whether the handler has finished is unknown", Content::Problem),
+        (507, "The handler met a full disk", Content::Problem),
+    ])
+}
+
+async fn call(State(node): State<Node>, request: Request) -> Response {
+    begin(&node, request).await.into_response()
+}
+
+async fn begin(node: &Node, request: Request) -> Result<Response, Problem> {
+    let (mut head, body) = request.into_parts();
+    let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
+    let mut admitted = node.app.admit(&caller);
+    if matches!(admitted, Err(CallError::NotRunning)) {
+        admitted = Box::pin(node.app.wait_until_running()).await.and_then(|()| node.app.admit(&caller));
+    }
+    let body = body::whole(node, &head.headers, body, admitted.map_err(problem_of)?).await?;
+    let url = host::origin(node, &head) + head.uri.path_and_query().map_or(APP, |path| path.as_str());
+    let response = node.app.fetch(&caller, &head, url, body.bytes).map_err(problem_of)?;
+    // A slow app must not hold the slots that requests for keys need.
+    Ok(long_poll::without_slot(Box::pin(async {
+        match response.await {
+            Ok(mut response) => {
+                kv::never_executed(response.headers_mut());
+                response.map(Body::from)
+            }
+            Err(error) => problem_of(error).into_response(),
+        }
+    })))
+}
+
+/// No text of the app is passed on, because it may quote another device's data.
+fn problem_of(error: CallError) -> Problem {
+    let again = |problem| Problem { retry_after_s: Some(1), ..problem };
+    let unavailable = |why: &str| {
+        let problem = Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "app_unavailable",
+            format!("{why}; nothing was changed; try again"),
+        );
+        Problem { outcome: Some("failed"), ..again(problem) }
+    };
+    let unfinished = |status, code, why: &str| Problem {
+        outcome: Some("unknown"),
+        ..Problem::new(status, code, format!("{why}; what it had written until then stays"))
+    };
+    match error {
+        CallError::Refused(error) => (*error).into(),
+        CallError::NoApp => {
+            Problem::new(StatusCode::NOT_FOUND, "no_app", "this cluster has no app that answers requests")
+        }
+        CallError::NotRunning => unavailable("the app does not run on this machine yet"),
+        CallError::Busy => unavailable("the app has too many calls"),
+        CallError::Interrupted => unavailable("the app's process ended"),
+        CallError::Failed => unfinished(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "app_failed",
+            "the app failed, and `ringfort app logs` says why",
+        ),
+        CallError::Unknown => unfinished(StatusCode::GATEWAY_TIMEOUT, "app_unfinished", "the app did not answer"),
+        CallError::Store { status: 429 } => again(unfinished(
+            StatusCode::TOO_MANY_REQUESTS,
+            "app_unfinished",
+            "a write of the app met a limit, such as this device's volume",
+        )),
+        CallError::Store { status: 507 } => {
+            unfinished(StatusCode::INSUFFICIENT_STORAGE, "app_unfinished", "the app met a full disk")
+        }
+        CallError::Store { .. } => {
+            again(unfinished(StatusCode::GATEWAY_TIMEOUT, "app_unfinished", "the app could not reach its data"))
+        }
+    }
+}

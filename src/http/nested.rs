@@ -1,0 +1,56 @@
+//! Answers the requests that the app sends to its own node. They pass the gate and the handlers of the API like any other.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::{Request, Response, StatusCode, header};
+use axum::response::IntoResponse;
+use futures_util::FutureExt;
+use tokio::time::timeout;
+
+use crate::conversation;
+use crate::long_poll;
+use crate::problem::Problem;
+use crate::served::Served;
+use ringfort_apps::host::{Api, REPLY_BYTES_MAX, REPLY_TIME};
+
+#[must_use]
+pub fn api(served: Served) -> Api {
+    let served = Arc::new(served);
+    Arc::new(move |request| {
+        let served = Arc::clone(&served);
+        Box::pin(async move {
+            let too_slow = || {
+                Problem::new(StatusCode::GATEWAY_TIMEOUT, "too_slow", "the request did not end within the call's time")
+            };
+            match timeout(REPLY_TIME, answer(&served, request)).await.unwrap_or_else(|_late| Err(too_slow())) {
+                Ok(response) => response,
+                Err(problem) => {
+                    let (head, body) = problem.into_response().into_parts();
+                    Response::from_parts(head, to_bytes(body, REPLY_BYTES_MAX).await.unwrap_or_default())
+                }
+            }
+        })
+    })
+}
+
+async fn answer(served: &Served, request: Request<Bytes>) -> Result<Response<Bytes>, Problem> {
+    let response =
+        conversation::answered(AssertUnwindSafe(served.answer(request.map(Body::from))).catch_unwind().await);
+    // A wait would keep the place of another call's request.
+    if long_poll::take(&response).is_some()
+        || response.headers().get(header::CONTENT_TYPE).is_some_and(|it| it == "text/event-stream")
+    {
+        return Err(Problem::unprocessable("unsuitable", "an app cannot wait for changes; nothing was changed"));
+    }
+    let (head, body) = response.into_parts();
+    let body = to_bytes(body, REPLY_BYTES_MAX).await.map_err(|error| {
+        Problem::new(
+            StatusCode::BAD_GATEWAY,
+            "too_large",
+            format!("the answer has more than 2 MiB, or broke off: {error}"),
+        )
+    })?;
+    Ok(Response::from_parts(head, body))
+}
