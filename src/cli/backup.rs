@@ -33,6 +33,9 @@ pub struct RestoreArguments {
     /// What the bucket is called here
     #[arg(long = "as", value_name = "NAME", requires = "bucket")]
     pub called: Option<String>,
+    /// Leave the app out, as when its signature is refused
+    #[arg(long)]
+    pub without_app: bool,
 }
 
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
@@ -48,7 +51,11 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
 }
 
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
-    let query = [("bucket", arguments.bucket.as_deref()), ("as", arguments.called.as_deref())];
+    let query = [
+        ("bucket", arguments.bucket.as_deref()),
+        ("as", arguments.called.as_deref()),
+        ("without_app", arguments.without_app.then_some("true")),
+    ];
     let path = transfer::with_query("/v1/restore", &query);
     let sending =
         Sending { path, source: Source::open(&arguments.file)?, what: "the backup", plain: false, rejected: None };

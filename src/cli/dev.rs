@@ -37,6 +37,7 @@ use ringfort_diagnostics::status::Status;
 use ringfort_proto::access::scope::Scope;
 use ringfort_store::data_dir;
 
+mod app;
 mod log;
 mod node;
 mod text;
@@ -67,6 +68,9 @@ pub struct DevArguments {
     /// Import a file after the start; may be repeated
     #[arg(long, value_name = "BUCKET=FILE[:KEYFIELD]", value_parser = OsStringValueParser::new().try_map(parse_import))]
     import: Vec<ImportArguments>,
+    /// Run the app in this directory, apply each change, and print its log
+    #[arg(long, value_name = "DIR")]
+    app: Option<PathBuf>,
 }
 
 /// `BUCKET=FILE[:KEYFIELD]`.
@@ -125,6 +129,7 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let nothing = |Failure { exit, message }| Failure::new(exit, format!("{message}; nothing was started"));
     let files = arguments.import.iter().map(open_import).collect::<Result<_, _>>().map_err(nothing)?;
     has_ports(&nodes).map_err(nothing)?;
+    arguments.app.as_deref().map_or(Ok(()), app::check_directory).map_err(nothing)?;
     let mut signals = [
         unix::signal(SignalKind::interrupt()).map_err(failed)?,
         unix::signal(SignalKind::terminate()).map_err(failed)?,
@@ -181,7 +186,12 @@ async fn run(
     let names = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
     output::note(text::beginning(dir, &names(there), &names(new)));
     start_all(arguments, nodes, global.verbose).await?;
-    let document = prepare(arguments, files, nodes, before, global.verbose).await?;
+    let mut document = prepare(arguments, files, nodes, before, global.verbose).await?;
+    let mut app = None;
+    if let Some((source, members)) = arguments.app.as_ref().zip(document.as_object_mut()) {
+        let started = app.insert(app::DevApp::start(source, dir, nodes).await?);
+        members.insert("app_tokens".to_owned(), json!(started.tokens));
+    }
     data_dir::write_whole(&dir.join(DEV_FILE), format!("{document:#}\n").as_bytes()).map_err(failed)?;
     // Kept for nothing, if it stays: the next start puts the new one in its place.
     let _stays = std::fs::remove_file(dir.join(DEV_FILE_BEFORE));
@@ -190,6 +200,15 @@ async fn run(
     } else {
         tell(arguments, nodes, &document).await;
     }
+    let Some(app) = app else { return watch(nodes).await };
+    tokio::select! {
+        ended = watch(nodes) => ended,
+        () = app.follow() => Ok(()),
+    }
+}
+
+/// Tells of each node that ends. Returns only if that was the only one.
+async fn watch(nodes: &mut [DevNode]) -> Done {
     if let [only] = nodes {
         let status = only.ended().await;
         return Err(Failure::new(exit_of(status), only.is_over("the node", status)));
@@ -373,7 +392,9 @@ async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
     output::line(format_args!(
         "          opens once, signed in; `{here}ringfort user link {DEV_USER}` prints another link"
     ));
-    output::line(format_args!("Try it:   {try_it}"));
+    if arguments.app.is_none() {
+        output::line(format_args!("Try it:   {try_it}"));
+    }
     output::line(format_args!("Logs:     {logs} (-v shows them here)"));
     output::line("Stop:     Ctrl-C; the same command goes on with what is stored");
 }

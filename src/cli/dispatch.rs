@@ -11,7 +11,7 @@ use crate::bundle::BundleCommand;
 use crate::output::{Done, Failure};
 use crate::place::{ConfigCommand, RunArguments};
 use crate::{
-    Arguments, Command, admin, alone, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
+    Arguments, Command, admin, alone, app, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
     events, install, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status, tasks, timeline,
     transfer, update,
 };
@@ -61,6 +61,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,
         Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
         Command::File(command) => files::run(&client()?, command, as_json).await,
+        Command::App(command) => app::run(command, client, as_json).await,
         Command::Import(options) => transfer::import(&client()?, options, as_json).await,
         Command::Source(command) => sources::source(&client()?, command, as_json).await,
         Command::Sink(command) => sinks::sink(&client()?, command, as_json).await,

@@ -10,6 +10,7 @@ use ringfort_base::exit::Exit;
 
 pub mod admin;
 pub mod alone;
+pub mod app;
 pub mod audit;
 pub mod backup;
 pub mod bucket;
@@ -157,7 +158,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
-    ("Tasks", &["alone", "task", "programs"]),
+    ("App and tasks", &["app", "alone", "task", "programs"]),
     ("Access", &["user", "token", "fleet", "audit", "ca", "certificate"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan", "update", "site"]),
     ("Repair", &["doctor", "rescue", "recover"]),
@@ -277,6 +278,9 @@ pub enum Command {
     /// Upload and download files of up to 1 GiB
     #[command(subcommand)]
     File(files::FileCommand),
+    /// Write, sign and deploy the app that runs inside the cluster
+    #[command(subcommand)]
+    App(app::AppCommand),
     /// Index fields of values, so that `kv find` finds their keys
     #[command(subcommand)]
     Index(indexes::IndexCommand),

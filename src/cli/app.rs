@@ -1,0 +1,214 @@
+//! `ringfort app`.
+
+pub(crate) mod pack;
+mod scaffold;
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::client::Client;
+use crate::output::{self, Done, Failure, read};
+use crate::prompt;
+use crate::transfer::source::Source;
+use ringfort_apps::deploy::Plan;
+use ringfort_apps::log::{Line, LogView};
+use ringfort_apps::package;
+use ringfort_apps::status::{AppMachine, AppStatus};
+use ringfort_base::exit::Exit;
+use ringfort_base::units;
+use ringfort_net::client::full;
+use ringfort_proto::app::PACKAGE_BYTES_MAX;
+
+const FOLLOW_EVERY: Duration = Duration::from_millis(500);
+
+/// `ringfort app`.
+#[derive(Subcommand, Debug)]
+pub enum AppCommand {
+    /// Write a small working app with types
+    New {
+        /// Its directory, whose name becomes the app's
+        dir: PathBuf,
+    },
+    /// Make the key pair with which a vendor signs apps
+    Keygen {
+        /// The file for the private key
+        private: PathBuf,
+        /// The file for the public key, which sites name in `update_keys`
+        public: PathBuf,
+    },
+    /// Bundle and sign an app; needs no cluster
+    Pack {
+        /// The directory with app.toml
+        #[arg(default_value = ".")]
+        dir: PathBuf,
+        /// The private key of `app keygen`
+        #[arg(long, value_name = "FILE", required_unless_present = "unsigned")]
+        key: Option<PathBuf>,
+        /// Do not sign it; it then runs only with the setting `app_unsigned`
+        #[arg(long, conflicts_with = "key")]
+        unsigned: bool,
+        /// The file or directory to write to [default: app-NAME-VERSION.tar.gz]
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+    /// Show what a package changes, and put it in force
+    Apply {
+        /// The package; `-` reads standard input
+        file: PathBuf,
+        /// Only show the plan
+        #[arg(long)]
+        plan: bool,
+        /// Do not ask at a terminal
+        #[arg(long)]
+        yes: bool,
+        /// Keep this version even if it fails
+        #[arg(long)]
+        no_rollback: bool,
+    },
+    /// The version in force, its calls and failures, and where the site differs from its manifest
+    Status,
+    /// Go back one version; restores the code, never data
+    Rollback,
+    /// What the app has logged on all machines
+    Logs {
+        /// Keep printing new lines
+        #[arg(short, long)]
+        follow: bool,
+    },
+    /// Stop the app; its data and set-up stay
+    Remove,
+}
+
+pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+    match command {
+        AppCommand::New { dir } => scaffold::write(dir),
+        AppCommand::Keygen { private, public } => pack::keygen(private, public),
+        AppCommand::Pack { dir, key, output, .. } => pack::write(dir, key.as_deref(), output.as_deref(), as_json),
+        AppCommand::Apply { file, plan, yes, no_rollback } => {
+            let client = client()?;
+            let package = read_package(file)?;
+            let planned = send(&client, Method::POST, "/v1/app/plan", &package).await?;
+            if *plan || !as_json {
+                output::answer(&planned, as_json, print_plan)?;
+            }
+            if *plan {
+                return Ok(());
+            }
+            let Plan { revision, changes, notes: known, .. } = read(&planned)?;
+            if !yes && !changes.is_empty() {
+                prompt::confirm("Apply this package?", "yes")?;
+            }
+            let applied =
+                send(&client, Method::PUT, &format!("/v1/app?revision={revision}&no_rollback={no_rollback}"), &package)
+                    .await?;
+            output::answer(&applied, as_json, |Plan { name, version, notes, .. }| {
+                notes.iter().filter(|note| !known.contains(note)).for_each(output::line);
+                output::line(format_args!("{name} {version} is in force"));
+            })
+        }
+        AppCommand::Status => output::answer(&client()?.ask(Method::GET, "/v1/app").await?, as_json, print_status),
+        AppCommand::Rollback => {
+            output::answer(&client()?.ask(Method::POST, "/v1/app/rollback").await?, as_json, print_status)
+        }
+        AppCommand::Logs { follow } => logs(&client()?, *follow, as_json).await,
+        AppCommand::Remove => {
+            prompt::confirm("The app stops answering devices, and its earlier versions are forgotten.", "remove")?;
+            client()?.ask(Method::DELETE, "/v1/app").await?;
+            output::note("the app is removed, and its tasks and sources are paused; its data stays");
+            Ok(())
+        }
+    }
+}
+
+fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
+    if file.is_dir() {
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("{} is a directory; make a package with `ringfort app pack`", file.display()),
+        ));
+    }
+    let mut bytes = Vec::new();
+    let read = Source::open(file)?.reader.take(PACKAGE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    if read.map_err(|error| Failure::io(file.display(), &error))? > PACKAGE_BYTES_MAX {
+        return Err(Failure::new(Exit::BadData, format!("{}: {}", file.display(), package::TOO_LARGE)));
+    }
+    Ok(bytes)
+}
+
+pub(crate) async fn send(client: &Client, method: Method, path: &str, package: &[u8]) -> Result<Value, Failure> {
+    client.send(method, path, &[("content-type", "application/gzip")], full(package.to_vec())).await?.json().await
+}
+
+fn print_list(heading: &str, items: &[String]) {
+    if !items.is_empty() {
+        output::line(format_args!("{heading}:\n  {}", items.join("\n  ")));
+    }
+}
+
+fn print_plan(Plan { name, version, changes, new_rights, notes, .. }: Plan) {
+    if changes.is_empty() {
+        output::line(format_args!("Plan for {name} {version}: nothing to change"));
+    }
+    print_list(&format!("Plan for {name} {version}"), &changes);
+    print_list("New rights of its code", &new_rights);
+    print_list("Notes", &notes);
+}
+
+fn print_status(status: AppStatus) {
+    let (Some(name), [current, earlier @ ..]) = (&status.name, status.versions.as_slice()) else {
+        return output::line("this cluster has no app; `ringfort app apply FILE` deploys one");
+    };
+    output::line(format_args!("{name} {} is in force, deployed at {}", current.version, current.at));
+    status
+        .on_trial_until
+        .iter()
+        .for_each(|at| output::line(format_args!("It is rolled back by itself if it fails before {at}")));
+    status.rolled_back.iter().for_each(|why| output::line(format_args!("Rolled back {why}")));
+    let row = |it: &AppMachine| {
+        let counts = [it.calls, it.failures, it.restarts].map(units::count);
+        let names = [it.machine.clone(), it.version.clone().unwrap_or_else(|| "-".to_owned())];
+        names.into_iter().chain(counts).chain([units::latency(it.mean_us())]).collect()
+    };
+    let head = ["MACHINE", "VERSION", "CALLS", "FAILURES", "RESTARTS", "MEAN TIME"].map(str::to_owned).to_vec();
+    output::table(&std::iter::once(head).chain(status.machines.iter().map(row)).collect::<Vec<_>>());
+    let mut problems: Vec<_> = status.unanswered.iter().map(|it| format!("{}: {}", it.machine, it.why)).collect();
+    for AppMachine { machine, problem, causes, .. } in &status.machines {
+        problems.extend(problem.iter().map(|problem| format!("{machine}: {problem}")));
+        problems.extend(causes.iter().map(|cause| format!("{machine}, {} ×: {}", cause.count, cause.reason)));
+    }
+    print_list("Problems", &problems);
+    print_list("Its alarms", &status.alarms);
+    print_list("Differences from its manifest", &status.differences);
+    print_list(
+        "Earlier versions",
+        &earlier.iter().map(|it| format!("{}, deployed at {}", it.version, it.at)).collect::<Vec<_>>(),
+    );
+}
+
+/// Further lines are indented, so that a device's text cannot pass for an entry.
+pub(crate) fn line_in_words(Line { at, machine, version, level, text }: &Line) -> String {
+    format!("{at} {machine} {version} {level}: {}", text.replace('\n', "\n  "))
+}
+
+async fn logs(client: &Client, follow: bool, as_json: bool) -> Done {
+    let mut last = LogView::default();
+    loop {
+        let page: LogView = client.get(&format!("/v1/app/logs?after={}", last.next)).await?;
+        for silent in page.unanswered.iter().filter(|it| !last.unanswered.contains(it)) {
+            output::note(format_args!("{} is left out: {}", silent.machine, silent.why));
+        }
+        page.lines
+            .iter()
+            .for_each(|line| output::line(if as_json { json!(line).to_string() } else { line_in_words(line) }));
+        if !follow {
+            return Ok(());
+        }
+        last = page;
+        tokio::time::sleep(FOLLOW_EVERY).await;
+    }
+}

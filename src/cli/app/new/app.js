@@ -1,0 +1,25 @@
+// Stores the last reading of each sensor. Every request below /app/ arrives here.
+
+/** @type {Ringfort.App} */
+export default {
+  async fetch(request, ctx) {
+    if (!ctx.device) return new Response("only devices may call this app\n", { status: 403 });
+    const { id } = ctx.device;
+
+    switch (`${request.method} ${new URL(request.url).pathname}`) {
+      case "GET /app/": {
+        const last = await ctx.get("readings", id);
+        return Response.json({ device: id, last: last?.value ?? null });
+      }
+      case "POST /app/readings": {
+        const reading = await request.json().catch(() => null);
+        if (typeof reading?.celsius !== "number") return new Response('send {"celsius": 21.5}\n', { status: 422 });
+        await ctx.put("readings", id, { celsius: reading.celsius, at: new Date().toISOString() });
+        console.log("stored a reading of", id);
+        return new Response(null, { status: 204 });
+      }
+      default:
+        return new Response("not found\n", { status: 404 });
+    }
+  },
+};

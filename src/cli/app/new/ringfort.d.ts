@@ -1,0 +1,44 @@
+// The types of a Ringfort app. The manual's page reference/app-runtime lists the Web APIs that exist.
+
+declare namespace Ringfort {
+  /** The default export of an app. */
+  interface App {
+    fetch(request: Request, ctx: Context): Response | Promise<Response>;
+  }
+
+  /** With Hono this is `c.env`: `new Hono<{ Bindings: Ringfort.Context }>()`. */
+  interface Context {
+    /** Verified from the token. Null for a token with the scope `data`. */
+    readonly device: { fleet: string; id: string } | null;
+    /** The version in app.toml. */
+    readonly version: string;
+
+    /** JSON arrives parsed, text as a string, and all else as a Uint8Array. Null if there is no value. */
+    get<T = unknown>(bucket: string, key: string): Promise<{ value: T; etag: string } | null>;
+    /** Stores a string as text, bytes as they are, and all else as JSON. Returns when it is on disk. Only a strong bucket gives the new ETag. */
+    put(bucket: string, key: string, value: unknown, options?: WriteOptions): Promise<{ etag: string | null }>;
+    delete(bucket: string, key: string, options?: Pick<WriteOptions, "ifMatch" | "idempotencyKey">): Promise<void>;
+    /** The version in force now or at that time. `final` says that the answer for that time never changes. */
+    document<T = unknown>(name: string, options?: { at?: string | number | Date }): Promise<{ value: T; version: number; final: boolean } | null>;
+    /** Any route below /v1/, for the buckets and documents in app.toml. Unlike the others, it returns a refusal. */
+    request(method: string, path: string, body?: unknown, headers?: Record<string, string>): Promise<Response>;
+    /** Raises or ends an alarm that app.toml declares, for the whole cluster. */
+    alarm(name: string, on: boolean): void;
+  }
+
+  interface WriteOptions {
+    /** Such as "30d". */
+    ttl?: string;
+    /** Only if the key still has this ETag. */
+    ifMatch?: string;
+    ifAbsent?: boolean;
+    contentType?: string;
+    idempotencyKey?: string;
+  }
+}
+
+/** A refusal of the store, with the status and code of the HTTP API. */
+declare class RingfortError extends Error {
+  readonly status: number;
+  readonly code: string;
+}

@@ -1,0 +1,130 @@
+//! Turns an app's directory into a package. If the project has esbuild, that bundles its code.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::json;
+use zipsign_api::SigningKey;
+use zipsign_api::keys::{encode_signing_key, encode_verifying_key, parse_signing_key};
+
+use crate::output::{self, Done, Failure};
+use ringfort_apps::manifest::{self, Manifest};
+use ringfort_apps::package::{self, CODE, Entries, Package, SOURCE_MAP, Trust};
+use ringfort_apps::setup;
+use ringfort_base::exit::Exit;
+use ringfort_base::file::Privacy;
+use ringfort_base::{codec, rng, user_file};
+
+/// The vendor's sources stay out of the map. Texts stay unescaped, so that reports can find them in the code.
+const ESBUILD_OPTIONS: [&str; 8] = [
+    "--bundle",
+    "--format=esm",
+    "--target=es2023",
+    "--conditions=worker,module",
+    "--charset=utf8",
+    "--sourcemap=inline",
+    "--sources-content=false",
+    "--log-level=warning",
+];
+const INLINE_MAP: &str = "\n//# sourceMappingURL=data:application/json;base64,";
+
+fn bad(why: impl Into<String>) -> Failure {
+    Failure::new(Exit::BadData, why)
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+    user_file::read(path).map_err(|error| Failure::io(path.display(), &error))
+}
+
+pub(super) fn keygen(private: &Path, public: &Path) -> Done {
+    if let Some(taken) = [private, public].into_iter().find(|file| file.is_file() || private == public) {
+        return Err(bad(format!("{}: name two files that do not exist yet", taken.display())));
+    }
+    let key = SigningKey::from_bytes(&rng::array().map_err(|error| Failure::io("randomness", &error))?);
+    user_file::write_new_secret(private, encode_signing_key(&key).as_bytes())
+        .map_err(|error| Failure::io(private.display(), &error))?;
+    user_file::write(public, encode_verifying_key(&key.verifying_key()).as_bytes(), Privacy::Public)
+        .map_err(|error| Failure::io(public.display(), &error))?;
+    let private = private.display();
+    let public = public.display();
+    output::note(format_args!(
+        "keep {private} secret; a site trusts it after `ringfort config set update_keys {public}`"
+    ));
+    Ok(())
+}
+
+fn read_key(file: &Path) -> Result<SigningKey, Failure> {
+    let bytes = read(file)?;
+    let as_text = || parse_signing_key(manifest::text_of("", &bytes).ok()?.trim().as_bytes()).ok();
+    let key = parse_signing_key(&bytes).ok().or_else(as_text);
+    key.ok_or_else(|| bad(format!("{} is no private key of `ringfort app keygen`", file.display())))
+}
+
+pub(super) fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_json: bool) -> Done {
+    let package = build(dir, key.map(read_key).transpose()?)?;
+    let Manifest { name, version, .. } = &package.manifest;
+    let file_name = PathBuf::from(format!("app-{name}-{version}.tar.gz"));
+    let to = to.map_or(file_name.clone(), |to| if to.is_dir() { to.join(file_name) } else { to.to_owned() });
+    user_file::write(&to, &package.bytes, Privacy::Public).map_err(|error| Failure::io(to.display(), &error))?;
+    match as_json {
+        _ if user_file::is_stdout(&to) => {}
+        true => output::json(
+            &json!({ "file": to.to_string_lossy(), "name": name, "version": version, "sha256": codec::hex(&package.id) }),
+        ),
+        false => output::line(to.display()),
+    }
+    Ok(())
+}
+
+/// Fails for a package that every cluster would refuse because of its manifest.
+pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
+    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE))?).map_err(bad)?;
+    let mut entries = code_of(dir, &manifest)?;
+    entries.insert(manifest::FILE.to_owned(), manifest.text().into());
+    for (file, path) in manifest.files() {
+        entries.insert(
+            package::path_of(file),
+            read(&dir.join(file)).map_err(|why| bad(manifest.wrong(&path, why.message)))?,
+        );
+    }
+    let bytes = package::pack(&entries, key).map_err(|error| Failure::io("packing", &error))?;
+    let package = Package::open(bytes.into(), &Trust { keys: Vec::new(), allows_unsigned: true }).map_err(bad)?;
+    setup::check(&package).map(|()| package).map_err(bad)
+}
+
+fn code_of(dir: &Path, manifest: &Manifest) -> Result<Entries, Failure> {
+    let Some(main) = manifest.main.as_deref().or_else(|| dir.join(CODE).exists().then_some(CODE)) else {
+        output::note("app.toml names no `main`, and there is no app.js, so this app only sets a site up");
+        return Ok(Entries::new());
+    };
+    let wrong = |why: &str| bad(manifest.wrong(&["main"], why));
+    let own = read(&dir.join(main)).map_err(|why| wrong(&why.message))?;
+    let whole = dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error))?;
+    // Only a project's own, because anybody can write to a parent such as /tmp.
+    let code = match Some(whole.join("node_modules/.bin/esbuild")).filter(|esbuild| esbuild.exists()) {
+        Some(esbuild) => bundle(&esbuild, dir, main)?,
+        None if main.ends_with(".js") || main.ends_with(".mjs") => manifest::text_of(main, &own).map_err(bad)?,
+        None => {
+            return Err(wrong("TypeScript needs esbuild; run `npm install --save-dev esbuild` in the app's directory"));
+        }
+    };
+    let beside = dir.join(format!("{main}.map"));
+    let (code, map) = match code.rsplit_once(INLINE_MAP) {
+        Some((code, map)) => {
+            (code, Some(codec::from_base64(map.trim()).ok_or_else(|| wrong("its source map is damaged"))?))
+        }
+        None => (&*code, beside.exists().then(|| read(&beside)).transpose()?),
+    };
+    Ok([(CODE.to_owned(), code.into())].into_iter().chain(map.map(|map| (SOURCE_MAP.to_owned(), map))).collect())
+}
+
+fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {
+    let ended = Command::new(esbuild).arg(Path::new(".").join(main)).args(ESBUILD_OPTIONS).current_dir(dir).output();
+    let ended = ended.map_err(|error| Failure::io(esbuild.display(), &error))?;
+    let said = String::from_utf8_lossy(&ended.stderr);
+    if !ended.status.success() {
+        return Err(bad(format!("esbuild failed:\n{}", said.trim_end())));
+    }
+    said.lines().for_each(output::note);
+    String::from_utf8(ended.stdout).map_err(|_binary| bad("esbuild wrote no UTF-8 text"))
+}

@@ -1,0 +1,165 @@
+//! `ringfort dev --app DIR` applies the directory after each change, and prints the app's log and tokens for its fleets.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use hyper::Method;
+use serde_json::json;
+
+use super::node::DevNode;
+use super::order;
+use crate::app::{self, pack};
+use crate::client::Client;
+use crate::output::{self, Done, Failure, read};
+use ringfort_apps::deploy::Plan;
+use ringfort_apps::log::LogView;
+use ringfort_apps::manifest;
+use ringfort_base::exit::Exit;
+use ringfort_base::{time, user_file};
+use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::keys;
+use ringfort_features::fleets::manage::{Document, FleetView};
+
+/// Polling also works on shared folders, which send no events.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const FACTORY_KEY: &str = "factory.key";
+const DEVICE: &str = "dev-1";
+
+/// The time and size of each file.
+type Snapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+
+pub(super) struct DevApp {
+    source: PathBuf,
+    data: PathBuf,
+    /// The first is used for as long as it answers.
+    nodes: Vec<(String, Client)>,
+    factory: Factory,
+    seen: Snapshot,
+    /// A device's token for each fleet.
+    pub(super) tokens: BTreeMap<String, String>,
+    has_failed: bool,
+}
+
+pub(super) fn check_directory(source: &Path) -> Done {
+    let why = format!("{} has no {}; `ringfort app new DIR` writes an app", source.display(), manifest::FILE);
+    if source.join(manifest::FILE).exists() { Ok(()) } else { Err(Failure::new(Exit::NoInput, why)) }
+}
+
+fn open_factory(file: &Path) -> Result<Factory, Failure> {
+    let failed = |error| Failure::io(file.display(), &error);
+    if !file.exists() {
+        keys::generate().and_then(|key| user_file::write_new_secret(file, key.reveal().as_bytes())).map_err(failed)?;
+    }
+    Factory::new(&user_file::read(file).map_err(failed)?)
+        .map_err(|why| Failure::new(Exit::BadData, format!("{}: {why}", file.display())))
+}
+
+impl DevApp {
+    /// A mistake in the app is only printed, because the next change may correct it.
+    pub(super) async fn start(source: &Path, data: &Path, nodes: &[DevNode]) -> Result<Self, Failure> {
+        let whole = |dir: &Path| dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error));
+        let mut app = Self {
+            source: whole(source)?,
+            data: whole(data)?,
+            nodes: nodes.iter().map(|node| (node.url.clone(), node.local())).collect(),
+            factory: open_factory(&data.join(FACTORY_KEY))?,
+            seen: Snapshot::new(),
+            tokens: BTreeMap::new(),
+            has_failed: false,
+        };
+        // Through each node, so that all have them before the package arrives.
+        for (_, node) in &app.nodes {
+            for (key, value) in [("app_unsigned", "true"), ("import_dir", &app.source.to_string_lossy())] {
+                order(node, Method::PUT, &format!("/v1/settings/{key}"), &json!({ "value": value })).await?;
+            }
+        }
+        app.apply_if_changed().await;
+        Ok(app)
+    }
+
+    pub(super) async fn follow(mut self) {
+        let mut after = String::new();
+        let mut told = BTreeMap::new();
+        while let Some((url, node)) = self.nodes.first() {
+            for (fleet, token) in self.tokens.iter().filter(|(fleet, _)| !told.contains_key(*fleet)) {
+                output::note(format_args!("Call the app as device {DEVICE} of fleet {fleet}:"));
+                output::note(format_args!("  TOKEN={token}\n  curl -H \"Authorization: Bearer $TOKEN\" {url}/app/"));
+            }
+            told.clone_from(&self.tokens);
+            match node.get::<LogView>(&format!("/v1/app/logs?after={after}")).await {
+                Ok(page) => {
+                    page.lines.iter().map(app::line_in_words).for_each(output::note);
+                    after = page.next;
+                    self.apply_if_changed().await;
+                }
+                // `dev` tells of a node that has ended.
+                Err(_) => self.nodes.rotate_left(1),
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    async fn apply_if_changed(&mut self) {
+        let mut now = Snapshot::new();
+        self.look(&self.source, &mut now);
+        if now == self.seen {
+            return;
+        }
+        self.seen = now;
+        let failure = self.apply().await.err();
+        self.has_failed = failure.is_some();
+        if let Some(Failure { message, .. }) = failure {
+            output::note(format_args!("the app was not applied: {message}"));
+        }
+    }
+
+    /// Files come and go while an editor saves. `apply` reports one that it cannot read.
+    fn look(&self, dir: &Path, snapshot: &mut Snapshot) {
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            let path = entry.path();
+            // A log may be this command's own output.
+            let is_output = path.extension().is_some_and(|it| it == "log" || it == "out") || path == self.data;
+            if is_output
+                || entry.file_name() == "node_modules"
+                || entry.file_name().as_encoded_bytes().starts_with(b".")
+            {
+                continue;
+            }
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                self.look(&path, snapshot);
+            } else if let Ok(file) = path.metadata() {
+                snapshot.insert(path, (file.modified().ok(), file.len()));
+            }
+        }
+    }
+
+    async fn apply(&mut self) -> Done {
+        let Some((_, node)) = self.nodes.first() else { return Ok(()) };
+        let began = time::mono();
+        let package = pack::build(&self.source, None)?;
+        // A developer wants to see a failing version, not the one before it.
+        let plan: Plan = read(&app::send(node, Method::PUT, "/v1/app?no_rollback=true", &package.bytes).await?)?;
+        for fleet in package.manifest.fleets.keys() {
+            self.add_key(node, fleet).await?;
+            self.tokens.insert(
+                fleet.clone(),
+                self.factory.token(fleet, DEVICE, None).map_err(|why| Failure::new(Exit::Internal, why))?,
+            );
+        }
+        if !plan.changes.is_empty() || self.has_failed {
+            output::note(format_args!("applied {} {} in {} ms", plan.name, plan.version, began.elapsed().as_millis()));
+        }
+        Ok(())
+    }
+
+    async fn add_key(&self, node: &Client, fleet: &str) -> Done {
+        let path = format!("/v1/fleets/{fleet}");
+        let FleetView { mut keys, fingerprints, read, write, rate, .. } = node.get(&path).await?;
+        if !fingerprints.contains(&self.factory.public.fingerprint()) {
+            keys.push(keys::write_public(&self.factory.public));
+            order(node, Method::PUT, &path, &Document { keys, read, write, rate: Some(rate), volume: None }).await?;
+        }
+        Ok(())
+    }
+}
