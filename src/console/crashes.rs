@@ -205,6 +205,7 @@ pub fn words(kind: &Kind) -> &'static str {
         Kind::Watchdog => "hung and was restarted",
         Kind::Exit => "ended with an error",
         Kind::Power => "lost power or was killed",
+        Kind::App => "error in the app",
     }
 }
 

@@ -19,6 +19,7 @@ use ringfort_proto::access::scope::Need;
 
 pub mod activity;
 pub mod alarms;
+mod app;
 pub mod asset;
 pub mod chart;
 pub mod crashes;
@@ -263,6 +264,12 @@ const ROUTES: &[Route] = &[
     Route::new("POST", fleets::REMOVE, Need::Admin, "Remove a fleet", || post(fleets::remove)),
     Route::new("GET", fleets::DEVICE, Need::Admin, "One device", || get(fleets::device)),
     Route::new("POST", fleets::DEVICE, Need::Admin, "Block a device, or unblock it", || post(fleets::block)),
+    Route::new("GET", app::PAGE, Need::Observe, "The app", || get(app::show)),
+    Route::new("GET", app::LOG, Need::Data, "The app's log", || get(app::log)),
+    Route::new("POST", app::PLAN, Need::Admin, "Upload a package and see its plan", || post(app::plan)),
+    Route::new("POST", app::PAGE, Need::Admin, "Apply the package, roll the app back, or remove it", || {
+        post(app::order)
+    }),
     Route::new("GET", "/settings/invites", Need::Admin, "Open invites", || get(invites::list)),
     Route::new("POST", "/settings/invites/{id}/remove", Need::Admin, "Remove an invite", || post(invites::remove)),
     Route::new("GET", certificates::PATH, Need::Observe, "Authority and certificate", || get(certificates::show)),

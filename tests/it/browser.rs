@@ -2,6 +2,7 @@
 //! chromedriver and axe-core, which `tests/browser-tools` installs; without them these tests fail and say so.
 
 mod actions;
+mod app;
 mod cluster;
 mod cors;
 mod documents;

@@ -57,7 +57,8 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
     let fields = upload.fields().await?;
     let text = |name: &str| Some(fields.text(name).to_owned()).filter(|text| !text.is_empty());
-    let options = RestoreOptions { bucket: text("bucket"), called: text("as") };
+    let options =
+        RestoreOptions { bucket: text("bucket"), called: text("as"), without_app: text("without_app").is_some() };
     let restored = match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
         Ok(restore) => restore.finish().await,
         Err(error) => Err(error),

@@ -66,7 +66,7 @@ pub static GROUPS: [GroupLabel; 7] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 21] = [
+const FIELDS: [(&str, &str, &str); 22] = [
     (
         "backup_dir",
         "Directory",
@@ -103,7 +103,8 @@ const FIELDS: [(&str, &str, &str); 21] = [
     ("cors_origins", "Origins", "Such as https://app.example.com, with commas. Empty: none."),
     ("may_call", "Servers that jobs may call", "HOST:PORT,HOST:PORT"),
     ("import_dir", "Directory that sources may read", "DIRECTORY"),
-    ("update_keys", "More keys that may sign releases", "KEY_FILE"),
+    ("update_keys", "More keys that may sign releases and apps", "KEY_FILE"),
+    ("app_unsigned", "Run apps without a trusted signature", "true"),
 ];
 
 /// The label of a key and its hint. The hint of a key for the owner is the form of its value.

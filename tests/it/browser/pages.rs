@@ -29,6 +29,7 @@ const PAGES: &[(&str, &str)] = &[
     ("overview", "/"),
     ("overview-day", "/?range=24h"),
     ("overview-month", "/?range=30d"),
+    ("app", "/application"),
     ("members", "/members"),
     ("members-none", "/members?find=nobody-is-called-so"),
     ("member", "/members/1"),

@@ -1,0 +1,132 @@
+//! `/application`: the app's versions and health, deployments, and its log. `/app/` belongs to the app itself.
+
+use askama::Template;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+
+use crate::form::Form;
+use crate::page::{self, Answer, Page, Section, Visit};
+use crate::show::{self, Prose};
+use crate::upload::Upload;
+use ringfort_apps::deploy::{ApplyOptions, Plan};
+use ringfort_apps::log::{Cursor, LogView};
+use ringfort_apps::package;
+use ringfort_apps::status::AppStatus;
+use ringfort_base::units;
+use ringfort_features::files::UPLOAD_STALL_TIMEOUT;
+use ringfort_http::body;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::PACKAGE_BYTES_MAX;
+use ringfort_runtime::error::NodeError;
+
+pub const PAGE: &str = "/application";
+pub const PLAN: &str = "/application/plan";
+pub const LOG: &str = "/application/log";
+const FORM_BYTES_MAX: usize = 1024;
+const LINES_SHOWN: usize = 300;
+
+const DONE: &[(&str, &str)] =
+    &[("rollback", "The app is rolled back."), ("remove", "The app is removed. Its data and set-up stay.")];
+
+#[derive(Template)]
+#[template(path = "app/page.html")]
+struct AppPage {
+    page: Page,
+    status: AppStatus,
+    done: &'static str,
+    wrong: String,
+}
+
+#[derive(Template)]
+#[template(path = "app/plan.html")]
+struct PlanPage {
+    page: Page,
+    plan: Plan,
+    is_applied: bool,
+}
+
+#[derive(Template)]
+#[template(path = "app/log.html")]
+struct LogPage {
+    page: Page,
+    log: LogView,
+}
+
+fn prose(text: &str) -> Prose {
+    Prose::of(&show::sentence(text))
+}
+
+async fn render(node: &Node, visit: &Visit, done: &'static str, problem: Option<Problem>) -> Answer {
+    let status = node.app.status().await;
+    let wrong = problem.as_ref().map(|problem| format!("Refused: {}.", problem.detail)).unwrap_or_default();
+    page::render_or_refuse(
+        problem.as_ref(),
+        &AppPage { page: Page::new(node, visit, Section::Jobs, "App"), status, done, wrong },
+    )
+}
+
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    render(&node, &visit, page::done(&uri, DONE)?, None).await
+}
+
+pub async fn log(State(node): State<Node>, visit: Visit) -> Answer {
+    let mut log = node.app.log(Cursor::new()).await;
+    log.lines.reverse();
+    log.lines.truncate(LINES_SHOWN);
+    page::render(&LogPage { page: Page::new(&node, &visit, Section::Jobs, "Log of the app"), log })
+}
+
+pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let mut form = Upload::begin(&headers, body::stream(body, UPLOAD_STALL_TIMEOUT))?;
+    form.fields().await?;
+    match async { node.deployments.plan(receive(form).await?.into()).await }.await {
+        Ok(plan) => {
+            page::render(&PlanPage { page: Page::new(&node, &visit, Section::Jobs, "Plan"), plan, is_applied: false })
+        }
+        Err(error) => render(&node, &visit, "", Some(error.into())).await,
+    }
+}
+
+async fn receive(form: Upload) -> Result<Vec<u8>, NodeError> {
+    let mut pieces = form.file();
+    let mut bytes = Vec::new();
+    while let Some(piece) = pieces.recv().await {
+        bytes.extend_from_slice(&piece.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
+        if bytes.len() > PACKAGE_BYTES_MAX {
+            return Err(NodeError::Unsuitable(package::TOO_LARGE.to_owned()));
+        }
+    }
+    Ok(bytes)
+}
+
+pub async fn order(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    match carry_out(&node, &visit, &form).await {
+        // No redirect, because the result may show a sink's secret once.
+        Ok(Some(plan)) => page::render(&PlanPage {
+            page: Page::new(&node, &visit, Section::Jobs, "Deployment"),
+            plan,
+            is_applied: true,
+        }),
+        Ok(None) => Ok(page::see_other(&format!("{PAGE}?done={}", form.text("do")))),
+        Err(error) => render(&node, &visit, "", Some(error.into())).await,
+    }
+}
+
+async fn carry_out(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Plan>, NodeError> {
+    let deployments = &node.deployments;
+    let revision = form.text("revision").parse().ok();
+    let is_confirmed = node.control.state().current_app().is_ok_and(|app| app.name == form.text("confirm").trim());
+    match form.text("do") {
+        "apply" => {
+            let options = ApplyOptions { revision, rolls_back: form.text("no_rollback").is_empty() };
+            deployments.apply(&visit.caller, deployments.planned(form.text("sha256"))?, options).await.map(Some)
+        }
+        "rollback" => deployments.roll_back(&visit.caller, revision).await.map(|_| None),
+        "remove" if is_confirmed => deployments.remove(&visit.caller).await.map(|()| None),
+        _ => Err(NodeError::Unsuitable("type the app's name to remove it; nothing was changed".to_owned())),
+    }
+}
