@@ -11,6 +11,7 @@
 )]
 
 mod alarm_gossip;
+mod apps;
 mod audit;
 mod backup;
 mod bad_input;

@@ -473,6 +473,8 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/data/{bucket}/discard", "DELETE", "/v1/register/{bucket}/{id}/refused/{kept}"),
     ("/data/{bucket}/upload", "PUT", "/v1/files/{bucket}/{*key}"),
     ("/data/{bucket}/delete-file", "DELETE", "/v1/files/{bucket}/{*key}"),
+    ("/application", "PUT", "/v1/app"),
+    ("/application/plan", "POST", "/v1/app/plan"),
     ("/settings/users", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/password", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/scopes", "PUT", "/v1/users/{name}"),

@@ -48,7 +48,7 @@ pub async fn level_waits_for_finish(site: &Site) {
     ];
     let owner = site.nodes[0].owner();
     assert_eq!(call(&owner, "PUT", "/v1/buckets/watched", &[], "{}").await.status, 201);
-    for (method, path, body) in features {
+    for (method, path, body) in features.into_iter().chain([("PUT", "/v1/app", "")]) {
         assert_eq!(
             call(&owner, method, path, &[], body.to_owned()).await.problem(),
             (409, "update_not_finished".to_owned()),

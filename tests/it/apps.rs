@@ -1,0 +1,299 @@
+//! Apps on real nodes. This file has the vendor who packs them, and tests the manual, the handlers and the prelude.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::cluster::free_ports;
+use crate::documents::run_manual;
+use crate::support::{
+    self, Ended, Node, Reply, assert_speed, call, client, ended, eventually, ringfort_in, spawn_logged,
+};
+use ringfort_cli::client::Client;
+use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::keys;
+
+mod faults;
+mod packages;
+mod upgrades;
+
+/// Runs what a request names, from `js/probe.js`.
+pub const PROBE: &str = include_str!("apps/js/probe.js");
+const SETUP: &str = r#"
+buckets.readings = { kind = "strong" }
+fleets.meters = { keys = ["factory.pem"], rate = 100000, volume = 1048576 }
+documents.tariff = { first = "tariff.json" }
+alarms.leak = { text = "A pipe leaks.", to_do = "Close the valve." }
+alarms.frost = { text = "It freezes.", to_do = "Heat." }
+"#;
+
+/// An app's directory, with the keys of its vendor and its factory.
+pub struct Vendor {
+    dir: tempfile::TempDir,
+    factory: Factory,
+}
+
+impl Vendor {
+    pub fn new() -> Self {
+        let vendor = Self { dir: tempfile::tempdir().unwrap(), factory: crate::fleets::factory() };
+        assert_eq!(vendor.run(&["app", "keygen", "vendor.key", "vendor.pub"]).code, 0);
+        vendor.write("factory.pem", keys::write_public(&vendor.factory.public));
+        vendor.write("tariff.json", r#"{"cents":30}"#);
+        vendor
+    }
+
+    pub fn path(&self, file: &str) -> PathBuf {
+        self.dir.path().join(file)
+    }
+
+    fn write(&self, file: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.path(file), content).unwrap();
+    }
+
+    fn run(&self, words: &[&str]) -> Ended {
+        ringfort_in(self.dir.path(), words)
+    }
+
+    /// Also leaves the package in the file `package`.
+    pub fn pack(&self, version: &str, code: &str) -> Vec<u8> {
+        self.write("app.js", code);
+        self.pack_setup(version, SETUP)
+    }
+
+    fn pack_setup(&self, version: &str, setup: &str) -> Vec<u8> {
+        self.write("app.toml", format!("name = \"metering\"\nversion = \"{version}\"\n{setup}"));
+        self.pack_with(&["--key", "vendor.key"])
+    }
+
+    fn pack_with(&self, words: &[&str]) -> Vec<u8> {
+        let packed = self.run(&[&["app", "pack", "-o", "package"], words].concat());
+        assert_eq!(packed.code, 0, "{packed:?}");
+        fs::read(self.path("package")).unwrap()
+    }
+
+    pub async fn be_trusted_by(&self, owner: &Client) {
+        set(owner, "update_keys", self.path("vendor.pub").to_str().unwrap()).await;
+    }
+
+    /// A lone node that trusts this vendor.
+    async fn site(&self, name: &str) -> Node {
+        let node = Node::start(&self.path(name)).await;
+        self.be_trusted_by(&node.owner()).await;
+        node
+    }
+
+    fn device(&self, url: &str, id: &str) -> Client {
+        client(url, Some(&self.factory.token("meters", id, None).unwrap()))
+    }
+}
+
+fn assert_within(seconds: u64, took: Duration, what: &str) {
+    println!("{what} took {took:.2?}");
+    assert_speed(took.as_secs() < seconds, what);
+}
+
+async fn set(owner: &Client, key: &str, value: &str) {
+    let reply = call(owner, "PUT", &format!("/v1/settings/{key}"), &[], json!({ "value": value }).to_string()).await;
+    assert_eq!(reply.status, 200, "{reply:?}");
+}
+
+async fn get(client: &Client, path: &str) -> Reply {
+    call(client, "GET", path, &[], "").await
+}
+
+pub async fn apply(admin: &Client, package: Vec<u8>) -> Value {
+    let reply = call(admin, "PUT", "/v1/app", &[], package).await;
+    assert_eq!(reply.status, 200, "{}", reply.text());
+    reply.json()
+}
+
+/// Lets the probe call a method of `ctx`.
+async fn ctx(device: &Client, call_and_arguments: Value) -> Value {
+    call(device, "POST", "/app/ctx", &[], call_and_arguments.to_string()).await.json()
+}
+
+async fn probe() -> (Vendor, Node, Client) {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    apply(&node.owner(), vendor.pack("1", PROBE)).await;
+    let device = vendor.device(&node.url().await, "m-1");
+    (vendor, node, device)
+}
+
+async fn reports(client: &Client, count: usize) -> Vec<Value> {
+    let all = async || get(client, "/v1/crashes").await.json()["crashes"].as_array().unwrap().clone();
+    let found = eventually("the reports", async || Some(all().await).filter(|all| all.len() >= count)).await;
+    assert_eq!(found.len(), count, "{found:#?}");
+    found
+}
+
+/// The npm project with esbuild, Hono, zod and TypeScript.
+fn npm_project() -> PathBuf {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/apps/js");
+    let install = ["package.json", "-c", "[ -d node_modules ] || npm ci --silent"];
+    assert!(Command::new("flock").args(install).current_dir(&dir).status().unwrap().success());
+    dir
+}
+
+fn check_types(dir: &Path) {
+    let checked = Command::new(npm_project().join("node_modules/.bin/tsc")).current_dir(dir).output().unwrap();
+    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
+}
+
+#[tokio::test]
+async fn the_examples_of_the_manual_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    let as_owner = format!("env -u RINGFORT_URL -u RINGFORT_TOKEN RINGFORT_DATA={}/d ", dir.path().display());
+    let out = run_manual(&include_str!("../../docs/guides/apps.md").replace("sudo ", &as_owner), &node).await;
+    assert!(
+        out.contains(r#"{"device":"room-7","last":{"celsius":21.5"#) && out.contains("from 0.2.0 to 0.1.0"),
+        "{out}"
+    );
+}
+
+#[tokio::test]
+async fn the_manuals_app_with_typescript_hono_and_zod_runs_and_reports_its_own_lines() {
+    let vendor = Vendor::new();
+    assert_eq!(vendor.run(&["app", "new", "."]).code, 0);
+    std::os::unix::fs::symlink(npm_project().join("node_modules"), vendor.path("node_modules")).unwrap();
+    let example =
+        include_str!("../../docs/guides/apps.md").split("```ts\n").nth(1).unwrap().split("```").next().unwrap();
+    vendor.write("main.ts", format!("{example}app.get('/app/bug', () => {{ throw new RangeError('zu groß'); }});\n"));
+    check_types(vendor.dir.path());
+    let node = vendor.site("data").await;
+    apply(&node.owner(), vendor.pack_setup("1", &format!("main = \"main.ts\"{SETUP}"))).await;
+    let device = vendor.device(&node.url().await, "m-1");
+    for (body, status) in [(r#"{"celsius":3}"#, 204), (r#"{"celsius":"3"}"#, 422), ("{", 422)] {
+        assert_eq!(call(&device, "POST", "/app/readings", &[], body).await.status, status, "{body}");
+    }
+    assert_eq!(get(&node.owner(), "/v1/kv/readings/m-1").await.json(), json!({ "celsius": 3 }));
+    assert_eq!(get(&device, "/app/bug").await.status, 500);
+    let reason = reports(&node.owner(), 1).await[0]["reason"].to_string();
+    assert!(reason.contains(&format!("RangeError: zu groß, at main.ts:{}:", example.lines().count() + 1)), "{reason}");
+}
+
+#[tokio::test]
+async fn the_prelude_gives_the_results_of_node() {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    apply(&node.owner(), vendor.pack("1", include_str!("apps/js/web.js"))).await;
+    let mut compare = Command::new("node");
+    compare.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/apps/js/compare.js"));
+    compare.args([node.url().await, node.token("compare", &["data"]).await]);
+    let compared = ended(compare);
+    assert_eq!(compared.code, 0, "{compared:?}");
+    println!("{}", compared.out);
+}
+
+#[tokio::test]
+async fn a_handler_gets_the_verified_device_and_no_credential() {
+    let (vendor, node, device) = probe().await;
+    let url = node.url().await;
+    let echo = call(&device, "PATCH", "/app/echo?a=%20", &[("cookie", "a=1"), ("x-note", "b")], &b"\xff\x00"[..]).await;
+    let seen = echo.json();
+    assert_eq!((&seen["device"], &seen["body"]), (&json!({ "fleet": "meters", "id": "m-1" }), &json!([255, 0])));
+    assert_eq!(seen["url"], format!("{url}/app/echo?a=%20"));
+    assert_eq!(
+        ["x-note", "cookie", "authorization"].map(|name| seen["headers"][name].is_string()),
+        [true, false, false]
+    );
+    assert_eq!((echo.header("set-cookie"), echo.header("x-own")), (None, Some("1")));
+    assert_eq!(echo.header("content-security-policy"), Some("default-src 'none'; sandbox"));
+    assert_eq!(call(&device, "POST", "/app/echo", &[], vec![0; 65_537]).await.status, 413);
+    assert_eq!(call(&device, "HEAD", "/app/version", &[], "").await.status, 200);
+
+    let owner = node.owner();
+    assert_eq!(get(&node.client("office", &["data"]).await, "/app/echo").await.json()["device"], Value::Null);
+    call(&owner, "PUT", "/v1/fleets/others", &[], crate::fleets::definition(&vendor.factory).to_string()).await;
+    let limited =
+        call(&owner, "POST", "/v1/tokens", &[], r#"{"name":"l","scopes":["data"],"only":["readings"]}"#).await.json();
+    let of_other_fleet = vendor.factory.token("others", "m-1", None).unwrap();
+    for token in [&of_other_fleet, limited["token"].as_str().unwrap(), &node.token("shared", &["device:write"]).await] {
+        assert_eq!(get(&client(&url, Some(token)), "/app/version").await.status, 403);
+    }
+    assert_eq!(call(&device, "PUT", "/v1/kv/readings/m-1", &[], "1").await.status, 403);
+}
+
+#[tokio::test]
+async fn the_app_reaches_only_what_its_manifest_declares() {
+    let (vendor, node, device) = probe().await;
+    let owner = node.owner();
+    call(&owner, "PUT", "/v1/buckets/salaries", &[], "{}").await;
+    for value in [json!({ "a": [1] }), json!("\u{feff}ä"), Value::Null] {
+        let etag = ctx(&device, json!(["put", "readings", "../a b", value])).await["etag"].clone();
+        assert_eq!(ctx(&device, json!(["get", "readings", "../a b"])).await, json!({ "value": value, "etag": etag }));
+    }
+    ctx(&device, json!(["delete", "readings", "../a b"])).await;
+    assert_eq!(ctx(&device, json!(["get", "readings", "../a b"])).await, Value::Null);
+    assert_eq!(ctx(&device, json!(["document", "tariff"])).await["value"]["cents"], 30);
+    assert_eq!(get(&device, "/app/many").await.json(), 300);
+    assert_eq!(ctx(&device, json!(["get", "salaries", "a"])).await["code"], "forbidden");
+    for (method, path, status) in [
+        ("GET", "/v1/kv/readings", 200),
+        ("PUT", "/v1/presence/readings/m-1?ttl=30s", 200),
+        ("GET", "/v1/kv/salaries", 403),
+        ("GET", "/v1/documents/other", 403),
+        ("DELETE", "/v1/buckets/readings", 403),
+        ("GET", "/v1/tokens", 403),
+        ("GET", "/v1/app/logs", 403),
+        ("GET", "/v1/changes/readings", 422),
+        ("GET", "/app/version", 400),
+        ("GET", "/metrics", 400),
+    ] {
+        let reply = ctx(&device, json!(["request", method, path])).await;
+        assert_eq!(reply["status"].as_u64().map(|it| if it < 300 { 200 } else { it }), Some(status), "{path}: {reply}");
+    }
+    apply(&owner, vendor.pack_setup("2", "")).await;
+    assert_eq!(ctx(&owner, json!(["get", "readings", "a"])).await["code"], "forbidden");
+}
+
+#[tokio::test]
+async fn one_device_stays_within_its_calls_and_its_volume() {
+    let (vendor, node, device) = probe().await;
+    let other = vendor.device(&node.url().await, "m-2");
+    let held = futures_util::future::join_all((0..16).map(|_| get(&device, "/app/hold")));
+    let (held, ()) = tokio::join!(held, async {
+        let count = async || get(&node.owner(), "/v1/app/logs").await.text().matches("held").count();
+        eventually("all are held", async || (count().await == 16).then_some(())).await;
+        assert_eq!(get(&device, "/app/version").await.problem(), (429, "share_used_up".to_owned()));
+        ctx(&other, json!(["put", "readings", "release", 1])).await;
+    });
+    assert!(held.iter().all(|reply| reply.status == 200));
+    assert_eq!(get(&device, "/app/fill").await.problem(), (429, "app_unfinished".to_owned()));
+    assert!(ctx(&other, json!(["put", "readings", "a", 1])).await["etag"].is_string());
+    assert_eq!(get(&node.owner(), "/v1/app").await.json()["machines"][0]["failures"], 0);
+}
+
+#[tokio::test]
+async fn dev_applies_each_change_and_prints_the_log_the_errors_and_a_token() {
+    let vendor = Vendor::new();
+    assert_eq!(vendor.run(&["app", "new", "rooms"]).code, 0);
+    let command =
+        support::command(&vendor.path("rooms"), &["dev", "--app", ".", "--port", &free_ports(18).to_string()]);
+    let mut dev = spawn_logged(command, &vendor.path("log"));
+    let printed = async |text| {
+        eventually(text, async || fs::read_to_string(vendor.path("log")).ok().filter(|log| log.contains(text))).await
+    };
+    let log = printed("/app/\n").await;
+    let facts: Value = serde_json::from_slice(&fs::read(vendor.path("rooms/ringfort-dev/dev.json")).unwrap()).unwrap();
+    let token = facts["app_tokens"]["sensors"].as_str().unwrap();
+    assert!(log.contains(token));
+    let device = client(facts["endpoints"][0].as_str().unwrap(), Some(token));
+    assert_eq!(call(&device, "POST", "/app/readings", &[], r#"{"celsius":1}"#).await.status, 204);
+    printed("stored a reading of dev-1").await;
+    vendor.write("rooms/app.js", "\nexport default {{");
+    printed("app.js:2").await;
+    assert_eq!(get(&device, "/app/").await.json()["last"]["celsius"], 1);
+    let began = Instant::now();
+    vendor.write("rooms/app.js", PROBE);
+    eventually("the change", async || (get(&device, "/app/version").await.status == 200).then_some(())).await;
+    assert_within(1, began.elapsed(), "a change");
+    call(&device, "POST", "/app/throw", &[], "what went wrong").await;
+    printed("Error: what went wrong").await;
+    dev.kill().unwrap();
+    dev.wait().unwrap();
+}

@@ -1,0 +1,129 @@
+//! An app that loops, hogs memory, dies or quotes a device harms neither its node nor the device's privacy.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use super::{PROBE, assert_within, ctx, get, probe, reports, set};
+use crate::support::{call, eventually};
+use crate::{bundle, mail_and_upload};
+use ringfort_cli::client::Client;
+
+async fn engine(owner: &Client) -> Pid {
+    let pid =
+        eventually("a process", async || get(owner, "/v1/app").await.json()["machines"][0]["pids"][0].as_i64()).await;
+    Pid::from_raw(pid.try_into().unwrap()).unwrap()
+}
+
+#[tokio::test]
+async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
+    let (_vendor, node, device) = probe().await;
+    let owner = node.owner();
+    let office = node.client("office", &["data"]).await;
+    let keys = async {
+        while call(&office, "PUT", "/v1/kv/readings/a", &[], "1").await.status == 200 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let cases = [
+        ("loop", 500, "1 s of processor time"),
+        ("promises", 500, "1 s of processor time"),
+        ("regex", 500, "1 s of processor time"),
+        ("hog", 500, "128 MiB"),
+        ("recursion", 500, "Maximum call stack"),
+        ("search", 503, "a built-in function"),
+        ("kill", 0, "SIGKILL"),
+    ];
+    let faults = async {
+        for (before, (name, status, words)) in cases.into_iter().enumerate() {
+            let began = Instant::now();
+            match name {
+                "kill" => kill_process(engine(&owner).await, Signal::KILL).unwrap(),
+                _ => assert_eq!(get(&device, &format!("/app/{name}")).await.status, status, "{name}"),
+            }
+            let reason = reports(&owner, before + 1).await[0]["reason"].to_string();
+            assert_eq!(get(&device, "/app/version").await.status, 200);
+            assert_within(3, began.elapsed(), name);
+            // An interrupt between two promise jobs finds no stack.
+            let has_place = status == 500 && name != "promises";
+            let line = PROBE.lines().position(|line| line.trim().trim_start_matches("async ").starts_with(name));
+            assert!(
+                reason.contains(words) && (!has_place || reason.contains(&format!("app.js:{}:", line.unwrap() + 1))),
+                "{reason}"
+            );
+        }
+        assert_eq!(get(&device, "/app/hog").await.status, 500);
+        eventually("the alarm", async || get(&owner, "/v1/alarms").await.text().contains("app_failing").then_some(()))
+            .await;
+        reports(&owner, cases.len()).await;
+    };
+    tokio::select! {
+        () = keys => panic!("a key request failed"),
+        () = faults => {}
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_never_ends_and_a_frozen_process_are_given_up() {
+    let (_vendor, node, device) = probe().await;
+    let owner = node.owner();
+    assert_eq!(get(&device, "/app/never").await.status, 500);
+    kill_process(engine(&owner).await, Signal::STOP).unwrap();
+    eventually("a call meets it", async || (get(&device, "/app/version").await.status > 500).then_some(())).await;
+    let all = json!(reports(&owner, 2).await).to_string();
+    assert!(all.contains("did not end within 10 s") && all.contains("stopped answering"), "{all}");
+    assert_eq!(get(&device, "/app/version").await.status, 200);
+}
+
+#[tokio::test]
+async fn the_engine_is_confined_and_lives_only_as_long_as_its_app() {
+    let (_vendor, node, device) = probe().await;
+    let owner = node.owner();
+    let process = format!("/proc/{}", engine(&owner).await.as_raw_nonzero());
+    // The engine loads no code unless it has seen this filter refuse a file and a socket.
+    assert!(fs::read_to_string(format!("{process}/status")).unwrap().contains("NoNewPrivs:\t1\nSeccomp:\t2"));
+    assert_eq!(fs::read_dir(format!("{process}/fd")).unwrap().count(), 3);
+    assert!(!fs::read_to_string(format!("{process}/environ")).unwrap().contains("RINGFORT"));
+    assert_eq!(get(&device, "/app/modules").await.json(), json!([false, false, false, false]));
+    assert_eq!(call(&owner, "DELETE", "/v1/app", &[], "").await.status, 204);
+    eventually("its end", async || fs::metadata(&process).err()).await;
+    assert_eq!(get(&device, "/app/version").await.problem(), (404, "no_app".to_owned()));
+    reports(&owner, 0).await;
+}
+
+#[tokio::test]
+async fn no_text_of_a_device_reaches_a_bundle_or_a_mail() {
+    const MARKER: &str = "zebra7private";
+    let (_vendor, node, device) = probe().await;
+    let owner = node.owner();
+    let routes = ["throw", "named", "parse", "property", "bucket", "unawaited", MARKER];
+    for route in routes {
+        assert!(
+            !call(&device, "POST", &format!("/app/{route}?{MARKER}"), &[("x-note", MARKER)], MARKER)
+                .await
+                .text()
+                .contains(MARKER)
+        );
+    }
+    ctx(&device, json!(["alarm", "leak", true])).await;
+    reports(&owner, routes.len()).await;
+    assert!(get(&owner, "/v1/app/logs").await.text().contains(&format!("a device sent {MARKER}")));
+    assert_eq!(get(&node.client("vendor", &["support"]).await, "/v1/app/logs").await.status, 403);
+
+    let relay = mail_and_upload::Site::start(&["relay", "starttls", "10000000"]).await;
+    for (key, value) in [0, 4, 2, 3, 1].map(|at| relay.mail_settings()[at].clone()) {
+        set(&owner, key, &value).await;
+    }
+    let mails = || json!(relay.events("mail")).to_string();
+    eventually("the mails", async || (mails().contains("A pipe leaks") && mails().contains("it threw")).then_some(()))
+        .await;
+    assert!(!mails().contains(MARKER) && !node.log().contains(MARKER));
+    let mut all = String::new();
+    for (name, bytes) in bundle::unpacked(&node, json!({})).await.1 {
+        all += &String::from_utf8_lossy(&bytes);
+        assert!(!all.contains(MARKER) && !all.contains("[not declared]\""), "{name}");
+    }
+    assert!(all.contains("a device sent [withheld]") && all.contains("the own words") && all.contains("app.js:32:"));
+}
