@@ -8,6 +8,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "no part of a node")]
 
+mod apps;
 mod clients;
 mod counts;
 mod files;
@@ -24,7 +25,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
 const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
-const SINGLE: [&str; 7] = ["files", "tls", "idle", "keys", "backup", "devices", "storm"];
+const SINGLE: [&str; 8] = ["files", "apps", "tls", "idle", "keys", "backup", "devices", "storm"];
 
 pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
@@ -80,6 +81,7 @@ async fn main() -> ExitCode {
             "quiet" => scale::quiet(&all).await,
             "counts" => counts::run(&all).await,
             "files" => files::run(&binary).await,
+            "apps" => apps::run(&binary).await,
             "tls" => speed::new_connections(&binary).await,
             "idle" => scale::idle_connections(&binary).await,
             "keys" => scale::many_keys(&binary).await,

@@ -82,3 +82,22 @@ pub async fn nginx(tls: Option<&Certificate>) -> Peer {
     processes.until("nginx", async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
     Peer { processes, ports }
 }
+
+/// Runs one ES module.
+pub async fn workerd(code: &str) -> Peer {
+    let mut processes = Processes::new();
+    let ports = free_ports(1);
+    let port = ports[0];
+    let configuration = format!(
+        r#"using Workerd = import "/workerd/workerd.capnp";
+           const app :Workerd.Worker = (modules = [(name = "app.js", esModule = embed "app.js")], compatibilityDate = "2026-12-01");
+           const config :Workerd.Config = (
+             services = [(name = "app", worker = .app)],
+             sockets = [(name = "http", address = "127.0.0.1:{port}", http = (), service = "app")]);"#
+    );
+    fs::write(processes.dir().join("app.js"), code).unwrap();
+    fs::write(processes.dir().join("config.capnp"), configuration).unwrap();
+    processes.spawn(processes.command("workerd", "serve config.capnp"));
+    processes.until("workerd", async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+    Peer { processes, ports }
+}

@@ -44,15 +44,9 @@ impl Processes {
         self.children.iter().map(Child::id)
     }
 
-    /// A supervisor and nginx have workers.
+    /// A supervisor and nginx have workers, and a worker has the engines of its app.
     fn with_workers(&self) -> Vec<String> {
-        let family = |child: &Child| {
-            let threads = fs::read_dir(format!("/proc/{}/task", child.id())).unwrap().flatten();
-            let workers: String =
-                threads.map(|it| fs::read_to_string(it.path().join("children")).unwrap_or_default()).collect();
-            format!("{} {workers}", child.id())
-        };
-        self.children.iter().map(family).collect::<String>().split_whitespace().map(str::to_owned).collect()
+        self.ids().flat_map(|pid| with_descendants(&pid.to_string())).collect()
     }
 
     /// Of all processes so far, in the kernel too.
@@ -103,6 +97,13 @@ impl Drop for Processes {
             drop((kill_process(Pid::from_child(child), Signal::TERM), child.wait()));
         }
     }
+}
+
+fn with_descendants(pid: &str) -> Vec<String> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+    let children: String =
+        threads.map(|it| fs::read_to_string(it.path().join("children")).unwrap_or_default()).collect();
+    children.split_whitespace().flat_map(with_descendants).chain([pid.to_owned()]).collect()
 }
 
 pub fn free_ports(count: usize) -> Vec<u16> {
