@@ -1,5 +1,6 @@
 // The calls that a program makes.
 
+import { type AppOptions, type AppResponse, call } from "./app.js";
 import { type Document, changed, etagOf, inForce } from "./documents.js";
 import { piecesOf } from "./download.js";
 import { encode } from "./encode.js";
@@ -16,7 +17,7 @@ import { type Entry, condition } from "./values.js";
 import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
 
 export { Refused, Unavailable, UnknownOutcome } from "./errors.js";
-export type { Conditions, Document, Entry, FileInfo, Message, Presence, Present, Range, Term, UploadOptions, WatchEvent };
+export type { AppOptions, AppResponse, Conditions, Document, Entry, FileInfo, Message, Presence, Present, Range, Term, UploadOptions, WatchEvent };
 
 export interface Options {
   /** One node or several. The client finds the others, unless `discover` is false. */
@@ -60,6 +61,14 @@ export class Client {
       return new Response(bytes.byteLength ? bytes : null, response);
     });
     return answer.body;
+  }
+
+  /**
+   * Calls a path such as `/app/readings?day=1`, and returns the app's response, whatever its status. A call in doubt is sent again only if
+   * it is a GET or a HEAD.
+   */
+  async callApp<T = unknown>(method: string, path: string, value?: unknown, options: AppOptions = {}): Promise<AppResponse<T>> {
+    return call(this.#nodes, method.toUpperCase(), path, value, checked(options));
   }
 
   get<T = unknown>(bucket: string, key: string, { signal }: Abortable = {}): Promise<Entry<T> | undefined> {

@@ -2,7 +2,7 @@
 
 import { Refused, Unavailable, UnknownOutcome, couldApply, isFinal, refusal } from "./errors.js";
 import { Pauses } from "./pauses.js";
-import type { Reader } from "./readers.js";
+import { type Reader, isFromApp } from "./readers.js";
 import { Deadline, Stopwatch, sleep } from "./time.js";
 
 /**
@@ -26,6 +26,8 @@ export interface Request {
   signal?: AbortSignal;
   /** The caller goes on reading the body after the try, and has to cancel it. */
   staysOpen?: boolean;
+  /** A response of the app is an answer, whatever its status. */
+  isForApp?: boolean;
 }
 
 export interface Answer<T> {
@@ -137,7 +139,8 @@ export class Nodes {
       const response = await this.fetch(url + target, { method, headers, body, signal: deadline.signal });
       const others = response.headers.get("Ringfort-Nodes");
       if (others !== null) this.demote(url, others.split(","));
-      if (!response.ok && response.status !== 300 && response.status !== 304) throw await refusal(response);
+      const isAnswer = response.ok || response.status === 300 || response.status === 304 || (request.isForApp && isFromApp(response));
+      if (!isAnswer) throw await refusal(response);
       const answer = { status: response.status, headers: response.headers, body: await read(response), sent, node: url };
       if (request.staysOpen) deadline.set(undefined);
       else deadline.end();
@@ -171,6 +174,8 @@ export class Nodes {
         if (cause instanceof Refused && isFinal(cause)) {
           throw isInDoubt ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause }) : cause;
         }
+        // Each repeat would count towards a rollback of the app.
+        if (request.isForApp && request.retry === "safe" && cause instanceof Refused && cause.status === 500) throw cause;
         this.demote(url);
         pauses.note(url, cause);
         if (request.retry !== "safe" && !isInDoubt && (cause instanceof Refused ? couldApply(cause) : !wasNotSent(cause))) {

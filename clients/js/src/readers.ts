@@ -21,3 +21,16 @@ export async function storedBytes(response: Response): Promise<ArrayBuffer> {
 export function noContent({ status }: Response): Promise<void> {
   return status === 204 ? Promise.resolve() : Promise.reject(new Error(`the answer has the status ${status}, so it is not from Ringfort`));
 }
+
+/**
+ * A node sets this policy on each response of the app, and on no refusal. The body cannot tell, because a handler may pass on a refusal
+ * that it got after a write. A browser hides all of a redirect, so the handler may have run.
+ */
+export function isFromApp({ headers, type }: Response): boolean {
+  return type === "opaqueredirect" || (headers.get("Content-Security-Policy") ?? "").includes("default-src 'none'; sandbox");
+}
+
+export async function appBytes(response: Response): Promise<ArrayBuffer> {
+  if (!isFromApp(response)) throw new Error("the answer is not the app's");
+  return response.arrayBuffer();
+}

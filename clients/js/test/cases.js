@@ -2,6 +2,7 @@
 
 import { Client } from "../dist/index.js";
 import { cases as answers } from "./answers.js";
+import { cases as app } from "./app.js";
 import { cases as calls } from "./calls.js";
 import { cases as cluster } from "./cluster.js";
 import { cases as expiry } from "./expiry.js";
@@ -9,7 +10,7 @@ import { cases as files } from "./files.js";
 import { cases as types } from "./types.js";
 
 // `cluster` comes last, because it kills a node.
-const cases = { ...types, ...answers, ...expiry, ...calls, ...files, ...cluster };
+const cases = { ...types, ...answers, ...expiry, ...calls, ...files, ...app, ...cluster };
 
 /** Runs all cases, and tells the runner at `base` how they ended. */
 export async function run(base) {

@@ -9,6 +9,7 @@ import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { json } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
 
 import { Client } from "../dist/index.js";
 import { run } from "./cases.js";
@@ -60,7 +61,7 @@ async function startNginx(node) {
 }
 
 async function startCluster() {
-  const words = ["dev", "--nodes", "3", "--port", process.env.PORT ?? "17520"];
+  const words = ["dev", "--nodes", "3", "--port", process.env.PORT ?? "17520", "--app", fileURLToPath(new URL("../../test-app", import.meta.url))];
   const dev = start(process.env.RINGFORT_BINARY ?? "ringfort", words, { RINGFORT_CORS_ORIGINS: base });
   const file = `${directory}/ringfort-dev/dev.json`;
   while (!existsSync(file)) {

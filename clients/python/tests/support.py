@@ -98,12 +98,14 @@ class ClusterCase(Case):
     """The tests of a class share a cluster, which has one bucket of each kind."""
 
     nodes = "1"
+    dev_options = ()
 
     @classmethod
     def setUpClass(cls):
         directory = cls.enterClassContext(tempfile.TemporaryDirectory())
         port = os.environ.get("PORT", "17480")
         words = [os.environ.get("RINGFORT_BINARY", "ringfort"), "dev", "--json", "--nodes", cls.nodes, "--port", port]
+        words += cls.dev_options
         dev = cls.enterClassContext(subprocess.Popen(words, cwd=directory, stdout=subprocess.PIPE, text=True))
         cls.addClassCleanup(dev.terminate)
         text = ""

@@ -1,5 +1,6 @@
 """Client for Ringfort. Begin with `Client`."""
 
+from .app import AppResponse
 from .cache import Cache
 from .client import Client, Document
 from .errors import ConditionFailed, Error, Fenced, HeldByOther, Refused, Siblings, Unavailable, UnknownOutcome
@@ -11,6 +12,7 @@ from .values import Entry
 from .watch import Event
 
 __all__ = [
+    "AppResponse",
     "Cache",
     "Client",
     "ConditionFailed",

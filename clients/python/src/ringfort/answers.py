@@ -37,6 +37,12 @@ def is_packed(response: httpx.Response) -> bool:
     return bool(response.extensions["ringfort_packed"])
 
 
+def is_from_app(response: httpx.Response) -> bool:
+    """A node sets this policy on each response of the app, and on no refusal. The body cannot tell, because a handler
+    may pass on a refusal that it got after a write."""
+    return "default-src 'none'; sandbox" in response.headers.get("Content-Security-Policy", "")
+
+
 def sent_at(response: httpx.Response) -> float:
     """When the request left, by `time.monotonic()`. The answer is no older, however long it lay in a buffer."""
     return float(response.extensions["ringfort_sent"])

@@ -16,8 +16,9 @@ from typing import Any, Self
 
 import httpx
 
-from . import download, files, reads
+from . import app, download, files, reads
 from .answers import strong
+from .app import AppResponse
 from .cache import Cache
 from .errors import ConditionFailed, Error, Refused, Unavailable, UnknownOutcome
 from .files import FileInfo, Source
@@ -87,6 +88,11 @@ class Client:
         merged = httpx.Headers(own)
         merged.update(headers)
         return self._nodes.send(method, path, retry, query=query, headers=merged, body=body)
+
+    def call_app(self, method: str, path: str, value: Any = None, *, headers: Mapping[str, str] | None = None) -> AppResponse:
+        """Calls a path such as `/app/readings?day=1`, and returns the app's response, whatever its status. A call in
+        doubt is sent again only if it is a GET or a HEAD."""
+        return app.call(self._nodes, method, path, value, headers)
 
     def _write(
         self, method: str, path: str, retry: Retry, value: Any, headers: dict[str, str], query: Query | None = None

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import httpx
 
-from .answers import object_in, read, retry_after
+from .answers import is_from_app, object_in, read, retry_after
 from .errors import Error, Refused, Unavailable, UnknownOutcome, refusal
 from .process import PerProcess
 from .upload import Upload
@@ -151,6 +151,7 @@ class Nodes:
         within: float | None = None,
         is_over: Callable[[], bool] = lambda: False,
         reader: Callable[[httpx.Response, float], httpx.Response] = read,
+        is_for_app: bool = False,
     ) -> httpx.Response:
         """Tries node after node for `within` or `timeout` seconds, each for `each`. A long poll adds `wait` to both.
         An upload takes as long as it needs, and `each` limits its silences."""
@@ -176,6 +177,8 @@ class Nodes:
             else:
                 if "Ringfort-Nodes" in response.headers:
                     self.demote(url, response.headers.get_list("Ringfort-Nodes", split_commas=True))
+                if is_for_app and is_from_app(response):
+                    return response
                 # Only the routing table redirects. Any other redirect is a proxy's, and has stored nothing.
                 if response.status_code < 400 and (path.startswith("/d/") or not response.has_redirect_location):
                     response.extensions["ringfort_node"] = url
@@ -190,6 +193,8 @@ class Nodes:
                     if is_in_doubt:
                         raise UnknownOutcome(f"{method} {path}: a repeat was refused with {refused}") from refused
                     raise refused
+                if is_for_app and retry == "safe" and refused.status == 500:
+                    raise refused  # each repeat would count towards a rollback of the app
                 may_apply = could_apply(refused)
                 tries.heed(url, response)
             self.demote(url)

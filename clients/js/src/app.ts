@@ -1,0 +1,34 @@
+// Calls the cluster's app.
+
+import { encode } from "./encode.js";
+import type { Nodes } from "./nodes.js";
+import { appBytes } from "./readers.js";
+import { valueOf } from "./values.js";
+
+export interface AppResponse<T = unknown> {
+  status: number;
+  headers: Headers;
+  /** Parsed JSON, a string or a `Uint8Array`, by the content type. Undefined for an empty body. */
+  value: T;
+}
+
+export interface AppOptions {
+  headers?: Record<string, string>;
+  /** Once it aborts, a call that fails is not tried again. */
+  signal?: AbortSignal;
+}
+
+/** A call may wait for 5 s, and then run for 10 s. */
+const TRY_MS = 17_000;
+
+export async function call<T>(nodes: Nodes, method: string, path: string, value: unknown, options: AppOptions): Promise<AppResponse<T>> {
+  const encoded = value === undefined ? undefined : await encode(value);
+  const body = encoded?.body;
+  // It throws what `fetch` would, where a wrong header or a GET with a body would pass for a broken connection.
+  const { url } = new Request(new URL(path, "http://node"), { method, body, headers: options.headers });
+  if (!path.startsWith("/app/") || !url.startsWith("http://node/app/")) throw new TypeError(`give a path below /app/, not "${path}"`);
+  const headers = { ...(new Headers(options.headers).has("Content-Type") ? {} : encoded?.headers), ...options.headers };
+  const retry = method === "GET" || method === "HEAD" ? "safe" : "once";
+  const answer = await nodes.send({ method, target: path, retry, headers, body, each: TRY_MS, signal: options.signal, isForApp: true }, appBytes);
+  return { status: answer.status, headers: answer.headers, value: (answer.body.byteLength ? valueOf(answer.body, answer.headers) : undefined) as T };
+}

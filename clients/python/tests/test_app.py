@@ -1,0 +1,57 @@
+"""Calls of the app in clients/test-app."""
+
+import json
+from pathlib import Path
+
+from support import ClusterCase, Relay, serve
+
+import ringfort
+
+PROBLEM = {"content-type": "application/problem+json"}
+UNAVAILABLE = {"code": "app_unavailable", "outcome": "failed"}
+
+
+class AppTest(ClusterCase):
+    dev_options = ("--app", Path(__file__).resolve().parents[2] / "test-app")
+
+    def calls(self, name):
+        return self.db.get("lww", f"app/{name}").value
+
+    def test_values_and_headers_go_there_and_back(self):
+        for value in ({"é": [1]}, "12", b"\0\xff", 0, None):
+            answer = self.db.call_app("POST", "/app/echo", value, headers={"X-Own": "1"})
+            self.assertEqual((answer.status, answer.headers["X-Own"], answer.value), (200, "1", value))
+        for path in ("echo", "/app/../v1/status"):
+            self.assertRaises(ValueError, self.db.call_app, "GET", path)
+
+    def test_any_status_of_the_app_is_returned_even_with_the_words_of_a_node(self):
+        for status in (303, 404, 429, 500, 503):
+            answer = self.db.call_app("POST", f"/app/own?status={status}", UNAVAILABLE, headers=PROBLEM | {"Location": "/"})
+            self.assertEqual((answer.status, answer.value), (status, UNAVAILABLE))
+        self.assertEqual(self.calls("own"), 5)
+
+    def test_a_refusal_and_a_failed_handler_raise_at_once(self):
+        self.assertRaisesRegex(ringfort.Refused, "413", self.db.call_app, "POST", "/app/fails", bytes(70_000))
+        for method, kind in [("POST", ringfort.UnknownOutcome), ("GET", ringfort.Refused), ("HEAD", ringfort.Refused)]:
+            self.assertRaisesRegex(kind, "500", self.db.call_app, method, "/app/fails?throw")
+        self.assertEqual(self.calls("fails"), 3)
+
+    def test_a_write_goes_to_another_node_only_if_it_had_no_effect(self):
+        def after(status, problem):
+            answer = (status, PROBLEM, json.dumps(problem).encode()) if problem else (status, {}, b"a proxy's page")
+            db = self.client([serve(self, lambda _: answer), *self.urls], discover=False)
+            db._nodes.rank_at = float("inf")  # or the real node could come first
+            return db
+
+        for first in [(503, UNAVAILABLE), (429, {"code": "too_many_requests"})]:
+            self.assertEqual(after(*first).call_app("POST", "/app/moved").status, 200)
+        for first in [(429, {"code": "app_unfinished", "outcome": "unknown"}), (503, None), (200, None)]:
+            self.assertRaises(ringfort.UnknownOutcome, after(*first).call_app, "POST", "/app/moved")
+        self.assertEqual(after(503, None).call_app("GET", "/app/moved").status, 200)
+        self.assertEqual(self.calls("moved"), 3)
+
+    def test_a_call_whose_answer_is_lost_runs_once(self):
+        relay = Relay(self.urls[0])
+        relay.lose = 1
+        self.assertRaises(ringfort.UnknownOutcome, self.client(relay.url, discover=False).call_app, "PUT", "/app/lost")
+        self.assertEqual(self.calls("lost"), 1)

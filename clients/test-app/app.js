@@ -1,0 +1,12 @@
+// The app that the tests of both clients call. It echoes a request, and counts the calls of each path in the key `app/PATH`.
+
+export default {
+  async fetch(request, ctx) {
+    const { pathname, searchParams } = new URL(request.url);
+    const key = pathname.slice(1);
+    await ctx.put("lww", key, ((await ctx.get("lww", key))?.value ?? 0) + 1);
+    if (searchParams.has("throw")) throw new Error("as asked");
+    const body = await request.bytes();
+    return new Response(body.length ? body : null, { status: Number(searchParams.get("status") ?? 200), headers: request.headers });
+  },
+};
