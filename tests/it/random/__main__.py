@@ -2,8 +2,8 @@
 
 Exit status: 0 without a violation, 1 with one, 2 if the test itself failed or was stopped.
 
-A feature is one module, named in FEATURES. It declares its steps with `world.step`, and may add to `AT_END`,
-`AFTER_RESTORE` and `TRAITS` there. Any change to the steps gives each seed another run.
+A feature is one module, named in FEATURES. It declares its steps with `world.step`, and may add to `TRAITS` and
+the lists of checks there. Any change to the steps gives each seed another run.
 """
 import argparse
 import collections
@@ -22,9 +22,10 @@ import traceback
 from nodes import Violation
 from world import AT_END, STEPS, TRAITS, World
 
-FEATURES = ["buckets", "values", "maps", "registers", "files", "documents", "sinks", "sites", "backups", "kills"]
-# This seed has every kind of step early. After a change to the steps, choose one that has them again.
-SHORT_RUN = ["--seed", "872", "--steps", "95", "--every-step"]
+FEATURES = ["buckets", "values", "maps", "registers", "files", "documents", "sinks", "sites", "apps", "backups", "kills"]
+# This seed has every kind of step early, and restarts and restores an app. After a change to the steps, choose
+# one that does so again.
+SHORT_RUN = ["--seed", "425", "--steps", "115", "--every-step"]
 STOPS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 
 

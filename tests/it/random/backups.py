@@ -3,7 +3,7 @@ import copy
 import shutil
 
 from buckets import NAMES
-from world import AFTER_RESTORE, Site, step
+from world import AFTER_RESTORE, BEFORE_RESTORE, Site, step
 
 
 class Backup:
@@ -36,6 +36,8 @@ def backup(world, site):
 def restore_all(world, saved):
     node = world.node("spare", world.spare_ports)
     node.start()
+    for prepare in BEFORE_RESTORE:
+        prepare(world, node, saved)
     node.command("restore", saved.file)
     node.token, restored = saved.site.nodes[0].token, Site("spare", [node])
     for bucket in saved.buckets:

@@ -90,13 +90,14 @@ class Node:
             process.wait()
             self.process = None
 
-    def command(self, *words):
+    def command(self, *words, expect=0):
         end = time.monotonic() + PATIENCE
         while True:
             done = subprocess.run([self.binary, *words], env={**self.environment, "RINGFORT_DATA": self.data},
                                   cwd=self.data, capture_output=True, text=True, timeout=3 * PATIENCE)
             if done.returncode != 75 or time.monotonic() > end:  # 75 says "try again later"
-                require(done.returncode == 0, f"`{' '.join(words)}` ends with {done.returncode}: {done.stderr[-600:]}")
+                require(done.returncode == expect,
+                        f"`{' '.join(words)}` ends with {done.returncode}: {done.stderr[-600:]}")
                 return done.stdout
             time.sleep(0.2)
 

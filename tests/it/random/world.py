@@ -20,6 +20,8 @@ Step = collections.namedtuple("Step", "run weight targets bears_outage")
 STEPS = {}
 TRAITS = {"etags": "the check that no ETag names two contents", "ttls": "lifetimes of buckets and writes"}
 AT_END = []  # checks that take the world
+AFTER_RESTART = []  # checks that take the world and the site
+BEFORE_RESTORE = []  # preparations that take the world, the new machine and the backup
 AFTER_RESTORE = []  # checks that take the world, the restored site, the saved one, and its notes as they were saved
 
 
@@ -171,6 +173,8 @@ class World:
                 node.start()
             if down:
                 site.rest()
+                for check in AFTER_RESTART:
+                    check(self, site)
 
     def buckets(self, *kinds):
         """Those that serve now. Linked and fresh ones count more, because most can go wrong there."""
@@ -220,13 +224,13 @@ class World:
         return ttl if self.has("ttls") and not is_barred else None
 
     def write(self, bucket, key, method, body, changes, headers=(), ttl=None, is_keyed=None, doomed=None,
-              is_quiet=False):
+              is_quiet=False, path=None):
         """Writes until it is acknowledged or rightly refused; `changes` pairs cells with what happens to them.
         The first try goes to `doomed`, a machine that is being killed. Returns the headers of an acknowledged write."""
         self.catch_up(bucket)
         node, headers, end = doomed or self.via(bucket.site), dict(headers), time.monotonic() + PATIENCE
         is_keyed, name = self.random.random() < 0.5 if is_keyed is None else is_keyed, self.random.getrandbits(64)
-        path = self.path(bucket, key) + (f"?ttl={ttl}s" if ttl else "")
+        path = path or self.path(bucket, key) + (f"?ttl={ttl}s" if ttl else "")
         shown = brief(json.dumps(body).encode() if isinstance(body, dict) else body or b"")
         if not is_quiet:
             self.say(f"{node.name}: {method} {path[:60]} {shown} {headers or ''}{' keyed' * is_keyed}")

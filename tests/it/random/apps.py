@@ -1,0 +1,124 @@
+"""Signed versions of an app are deployed, rolled back and removed. Its bucket shares the steps of all buckets."""
+import os
+from pathlib import Path
+from urllib.parse import quote
+
+from model import Bucket
+from nodes import eventually, parse, require
+from values import BINARY, put_value
+from world import AFTER_RESTART, AFTER_RESTORE, AT_END, BEFORE_RESTORE, KEYS, brief, require_among, step
+
+BUCKET = "yew"
+VERSIONS_MAX = 5
+TEXT_KEYS = [key for key in KEYS if b"\xff" not in key]
+CODE = """export default {
+  async fetch(request, ctx) {
+    const key = new URL(request.url).searchParams.get("key");
+    if (!key) return new Response("%(version)s");
+    if (request.method === "PUT") await ctx.put("%(bucket)s", key, await request.bytes(), { contentType: "%(type)s" });
+    return new Response((await ctx.get("%(bucket)s", key))?.value);
+  },
+};
+"""
+
+
+def versions(site):
+    """The one in force, then those that rollbacks reach."""
+    return site.notes["app"].setdefault("versions", [])
+
+
+def with_app(world):
+    return [site for site in world.sites if versions(site)]
+
+
+def trust_vendor(world, node):
+    if not os.path.exists(f"{world.directory}/vendor.key"):
+        node.command("app", "keygen", f"{world.directory}/vendor.key", f"{world.directory}/vendor.pub")
+    node.command("config", "set", "update_keys", f"{world.directory}/vendor.pub")
+
+
+def check(site):
+    for node in site.up():
+        kept = [one["version"] for one in node.get("/v1/app")["versions"]]
+        require(kept == versions(site), f"{node.name} has the app's versions {kept}, not {versions(site)}")
+        status, body, _ = node.ask("GET", "/app/", expect=(200, 404))
+        runs = body.decode() if status == 200 else parse(body)["code"]
+        require(runs == (kept[0] if kept else "no_app"), f"{node.name} runs {runs}, but has the versions {kept}")
+
+
+@step(2, lambda world: [site for site in [world.office, *world.sites] if world.is_whole() or BUCKET in site.buckets],
+      bears_outage=True)
+def deploy_app(world, site):
+    """It creates the bucket if that is missing. A machine that is down fetches the package when it returns."""
+    node, version, source = world.via(site), f"1.{world.number}", Path(world.directory, "app")
+    source.mkdir(exist_ok=True)
+    (source / "app.toml").write_text(f'name = "trees"\nversion = "{version}"\nbuckets.{BUCKET}.kind = "strong"\n')
+    (source / "app.js").write_text(CODE % {"version": version, "bucket": BUCKET, "type": BINARY})
+    if not versions(site):
+        trust_vendor(world, node)
+    node.command("app", "pack", str(source), "--key", f"{world.directory}/vendor.key", "--output", f"{source}.tar.gz")
+    node.command("app", "apply", f"{source}.tar.gz")
+    versions(site)[:] = [version, *versions(site)][:VERSIONS_MAX]
+    site.buckets.setdefault(BUCKET, Bucket(site, BUCKET, "strong"))
+    check(site)
+
+
+@step(1, lambda world: [site for site in world.sites if len(versions(site)) > 1], bears_outage=True)
+def roll_back_app(world, site):
+    node = world.via(site)
+    path = f"/v1/app/rollback?revision={node.get('/v1/app')['revision']}"
+    node.ask("POST", path, if_done=(409,))
+    node.ask("POST", path, expect=(409,))  # a repeat does not go back another version
+    del versions(site)[0]
+    eventually(lambda: check(site))
+
+
+@step(0.4, with_app, bears_outage=True)
+def remove_app(world, site):
+    world.via(site).ask("DELETE", "/v1/app", if_done=(404,))
+    versions(site).clear()
+    eventually(lambda: check(site))
+
+
+@step(4, lambda world: [bucket for bucket in world.buckets() if bucket.name == BUCKET and versions(bucket.site)],
+      bears_outage=True)
+def call_app(world, bucket):
+    key = world.random.choice(TEXT_KEYS)
+    path = f"/app/?key={quote(key, safe='')}"
+    put_value(world, bucket, key, (BINARY, world.random.randbytes(world.random.choice([0, 12, 1 << 16]))), path=path)
+    world.check_key(bucket, key)
+    # A write in doubt may be a delete, or JSON that the app gets parsed.
+    for node in [] if bucket.cells[key].doubts else bucket.site.up():
+        require_among(((BINARY, node.ask("GET", path).body),), bucket.contents(key, 0),
+                      f"{bucket} key {brief(key)} through the app at {node.name}")
+
+
+@AFTER_RESTART.append
+def app_runs_again(world, site):
+    world.counts["(restarts with an app)"] += bool(versions(site))
+    eventually(lambda: check(site))
+
+
+@BEFORE_RESTORE.append
+def trust_comes_first(world, node, backup):
+    if backup.notes["app"].get("versions"):
+        world.counts["(restores with an app)"] += 1
+        node.command("restore", backup.file, expect=65)
+        left = parse(node.command("bucket", "list", "--json"))
+        require(not left, f"a restore that refused its app has left {left}")
+        trust_vendor(world, node)
+
+
+@AFTER_RESTORE.append
+def app_is_back(world, restored, site, saved):
+    """Without its earlier versions."""
+    versions(restored)[:] = saved["app"].get("versions", [])[:1]
+    eventually(lambda: check(restored))
+    if versions(restored) and BUCKET in restored.buckets:
+        call_app(world, restored.buckets[BUCKET])
+
+
+@AT_END.append
+def nothing_rolled_back_by_itself(world):
+    for site in world.sites:
+        check(site)
