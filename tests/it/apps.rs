@@ -90,6 +90,7 @@ impl Vendor {
     }
 }
 
+#[expect(clippy::print_stdout, reason = "a timed run shows its figures")]
 fn assert_within(seconds: u64, took: Duration, what: &str) {
     println!("{what} took {took:.2?}");
     assert_speed(took.as_secs() < seconds, what);
