@@ -238,7 +238,8 @@ pub async fn batch(
     let ops = batch.ops.within_limit()?;
     fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::shut_out(&node, why, caller.from))?;
     let of_share = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
-    let room = Mutex::new(Room { left: BATCH_ANSWER_BYTES_MAX, of_share });
+    let left = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { BATCH_ANSWER_BYTES_MAX };
+    let room = Mutex::new(Room { left, of_share });
     let reads = Semaphore::new(if caller.share.is_some() { READS_OF_A_DEVICE_MAX } else { ops.len() });
     let answers = join_all(ops.iter().map(|op| answer(&node, &caller, op, &reads, &room))).await;
     Ok(Json(Answers { results: answers }))

@@ -380,8 +380,12 @@ fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Ve
         let detail = format!("an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
         return Err(Problem::bad_request("bad_idempotency_key", detail));
     }
+    let device = match (&caller.device, &caller.share) {
+        (Some(device), _) => format!("/{}", device.id),
+        (None, Some(share)) if caller.is_app() => format!("/{}", share.number()),
+        (None, _) => String::new(),
+    };
     // The number that the audit chains too: it never changes.
-    let device = caller.device.as_ref().map(|device| format!("/{}", device.id)).unwrap_or_default();
     Ok(Some([&[caller.via as u8], caller.name.as_bytes(), device.as_bytes(), b"\0", key.as_bytes()].concat()))
 }
 

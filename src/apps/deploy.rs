@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::host::Host;
+use crate::host::{self, Host};
 use crate::manifest::Manifest;
 use crate::package::{Package, Trust};
-use crate::setup::{Setup, Step};
+use crate::setup::{self, Setup, Step};
 use crate::status::AppStatus;
 use crate::{cause_of, unsuitable};
 use ringfort_base::codec;
@@ -21,12 +21,12 @@ use ringfort_features::backup::app::AppPackages;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
-use ringfort_proto::app::{AppCommand, AppQuestion};
+use ringfort_proto::app::{AppCommand, AppQuestion, Rollback};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
-use ringfort_proto::log::sink::{self, SinkCommand};
+use ringfort_proto::log::sink::SinkCommand;
 use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::Runtime;
@@ -117,8 +117,13 @@ impl Deployments {
         }
         Box::pin(self.stage(caller, &package)).await?;
         let version = package.deployed(self.cluster.time_ms());
-        let activate =
-            Command::App(AppCommand::Activate { revision: plan.revision, version, is_on_trial: options.rolls_back });
+        let activate = Command::App(AppCommand::Activate {
+            revision: plan.revision,
+            version,
+            is_on_trial: options.rolls_back,
+            fleet_keys: setup::fleet_keys(&package).map_err(unsuitable)?,
+            paused: BTreeSet::new(),
+        });
         for (done, command) in steps.into_iter().map(|step| step.command).chain([activate]).enumerate() {
             let note = Box::pin(self.order(caller, &package.manifest, command)).await;
             plan.notes.extend(
@@ -146,9 +151,8 @@ impl Deployments {
         self.host.packages.open_stored(previous.package).await?;
         let why = format!("from {} to {} by hand", state.current_app()?.version, previous.version);
         let revision = revision.unwrap_or(state.sections.app.revision);
-        self.control
-            .order(caller, Command::App(AppCommand::RollBack { revision, why, at_ms: self.cluster.time_ms() }))
-            .await?;
+        let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
+        self.control.order(caller, Command::App(AppCommand::RollBack { revision, rollback })).await?;
         Ok(self.host.status().await)
     }
 
@@ -173,9 +177,15 @@ impl Deployments {
         let previous = self.package_in_force(&state).await;
         let known = previous.as_ref().ok().and_then(Option::as_deref);
         let Setup { steps, mut notes, .. } =
-            Setup::plan(&package, known, &state, self.cluster.time_ms()).map_err(unsuitable)?;
+            Setup::plan(&package, &state, self.cluster.time_ms()).map_err(unsuitable)?;
         steps.iter().try_for_each(|step| self.check_guards(manifest, &step.command)).map_err(unsuitable)?;
-        self.host.try_loading(&package).await.map_err(unsuitable)?;
+        host::try_loading(&package).await.map_err(unsuitable)?;
+        if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
+            notes.push("this package has no code, so the app stops answering devices".to_owned());
+        }
+        if state.level() < Level::TWO {
+            notes.push("an app needs format level 2, from which the cluster cannot go back to release 0.3".to_owned());
+        }
         notes.extend(
             previous.as_ref().err().map(|error| format!("the version in force is not compared: {}", cause_of(error))),
         );
@@ -233,11 +243,10 @@ impl Deployments {
     /// Returns what the admin must know about it.
     async fn order(&self, caller: &Caller, manifest: &Manifest, command: Command) -> Result<Option<String>, NodeError> {
         self.control.recheck(caller)?;
-        if let Command::Sink(SinkCommand::Put { name, buckets, .. }) = &command
+        if let Command::Sink(SinkCommand::Put { name, .. }) = &command
             && let Some(declared) = manifest.sinks.get(name)
         {
-            let defined =
-                self.sinks.put(caller, name, sink::Document { buckets: buckets.clone(), ..declared.clone() }).await?;
+            let defined = self.sinks.put(caller, name, setup::sink_at(&self.control.state(), name, declared)).await?;
             return Ok(defined
                 .secret
                 .map(|secret| format!("sink `{name}` signs with the secret {secret}, which is shown only now")));

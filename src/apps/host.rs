@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{Request, Response};
 use parking_lot::{Mutex, RwLock};
+use ringfort_proto::diagnostics::diagnosis::Question;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -26,10 +27,10 @@ use ringfort_engine::wire::CALL_TIME;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::tally::Tally;
-use ringfort_proto::app::{App, AppCommand, PackageId, Switch};
+use ringfort_proto::app::{App, AppCommand, AppQuestion, PackageId, Rollback, Switch};
 use ringfort_proto::control::Command;
 use ringfort_runtime::Runtime;
-use ringfort_runtime::admission::share::{Pool, Share};
+use ringfort_runtime::admission::share::Pool;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -44,19 +45,20 @@ const PLACE_BYTES: usize = 8 << 10;
 /// A change of the app's alarms is a command of the control group, and each node sends one in this time at most.
 const TICK: Duration = Duration::from_secs(1);
 const LOAD_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// A broken limit holds up all calls of a process, so a device can cause one only this often.
+pub const BARRED_TIME: Duration = Duration::from_secs(10);
+/// Other devices get this time to show that a new version works, before the failures of a single one count.
+const HEAD_START_MS: u64 = 5_000;
 /// The alarm judges the calls of this period and of the one before.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// Answers the app's nested requests.
 pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
-/// Marks a request as the app's own. Only code in this process can add it.
+/// Marks a request as the app's own. Only code in this process can add it. The caller has the share of the device that has
+/// called the app.
 #[derive(Clone)]
-pub struct Nested {
-    pub caller: Caller,
-    /// The share of the device that has called the app.
-    pub share: Option<Arc<Share>>,
-}
+pub struct Nested(pub Caller);
 
 #[derive(Debug)]
 pub enum CallError {
@@ -64,6 +66,8 @@ pub enum CallError {
     NoApp,
     NotRunning,
     Busy,
+    /// An earlier call of this device has broken a limit.
+    Barred,
     Refused(Box<NodeError>),
     /// The handler threw or broke a limit.
     Failed,
@@ -81,7 +85,7 @@ type Unreported = (Arc<Version>, Failure, Vec<Entry>);
 
 /// What outlasts a version.
 pub(crate) struct Shared {
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
     pub(crate) log: Log,
     /// The app's last word on this node about each of its alarms.
@@ -105,6 +109,7 @@ pub(crate) struct Current {
 }
 
 pub struct Host {
+    pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
     pub(crate) packages: Arc<PackageStore>,
     pub(crate) shared: Arc<Shared>,
@@ -121,8 +126,14 @@ impl From<NodeError> for CallError {
 }
 
 impl Shared {
-    fn new(cluster: Arc<Cluster>, failures: mpsc::Sender<Unreported>) -> Arc<Self> {
-        Arc::new(Self { cluster, api: RwLock::default(), log: Log::default(), alarms: Mutex::default(), failures })
+    fn new(time_ms: impl Fn() -> u64 + Send + Sync + 'static, failures: mpsc::Sender<Unreported>) -> Arc<Self> {
+        Arc::new(Self {
+            time_ms: Box::new(time_ms),
+            api: RwLock::default(),
+            log: Log::default(),
+            alarms: Mutex::default(),
+            failures,
+        })
     }
 }
 
@@ -145,10 +156,12 @@ impl Current {
 impl Host {
     pub fn new(runtime: &Runtime, packages: Arc<PackageStore>) -> Self {
         let (failures, unreported) = mpsc::channel(REPORTS_MAX);
+        let cluster = runtime.cluster.clone();
         Self {
+            cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             packages,
-            shared: Shared::new(runtime.cluster.clone(), failures),
+            shared: Shared::new(move || cluster.time_ms(), failures),
             current: watch::Sender::default(),
             closing: runtime.closing.clone(),
             places: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
@@ -214,18 +227,6 @@ impl Host {
         Ok(async {
             timeout(QUEUE_TIME + CALL_TIME, replied).await.ok().and_then(Result::ok).unwrap_or(Err(CallError::Unknown))
         })
-    }
-
-    /// Loads the code in a process of its own, which then ends.
-    pub(crate) async fn try_loading(&self, package: &Arc<Package>) -> Result<(), String> {
-        if package.source.is_none() {
-            return Ok(());
-        }
-        // With a log of its own, because this is no version of the cluster yet.
-        let apart = Shared::new(self.shared.cluster.clone(), self.shared.failures.clone());
-        let started = Process::start(&Version::new(Arc::clone(package), apart)).await;
-        started.map_err(|failure| does_not_load(&failure, package))?.drain().await;
-        Ok(())
     }
 
     /// The next failure that needs a crash report. `None` when the node stops.
@@ -323,15 +324,28 @@ impl Host {
     async fn judge(&self) -> Result<(), NodeError> {
         let state = self.control.state();
         let app = &state.sections.app;
-        let at_ms = self.shared.cluster.time_ms();
+        let at_ms = self.cluster.time_ms();
         let Current { revision, version: Some(version), before, problem: None, .. } = self.current.borrow().clone()
         else {
             return Ok(());
         };
-        let verdict = version.record.lock().total.verdict(&before);
-        let Some(verdict) = verdict.filter(|_| revision == app.revision && app.is_on_trial_at(at_ms)) else {
+        let mut tally = version.record.lock().total;
+        if revision != app.revision || !app.is_on_trial_at(at_ms) || tally.verdict(&before).is_none() {
             return Ok(());
-        };
+        }
+        if tally.blames_one_device() {
+            if state.current_app()?.at_ms.abs_diff(at_ms) < HEAD_START_MS {
+                return Ok(());
+            }
+            let question = Question::App(AppQuestion::Tally { revision });
+            let (all, _) = self.cluster.ask_all(question, TICK, async { Tally::default() }).await;
+            all.iter().for_each(|other| tally.add_senders_of(other));
+        }
+        let Some(verdict) = tally.verdict(&before) else { return Ok(()) };
+        // A failing version is better than one that has no code, or is no longer trusted.
+        if self.packages.open_stored(state.previous_app()?.package).await?.source.is_none() {
+            return Ok(());
+        }
         let commonest =
             version.record.lock().failures.values().max().map(|(_, reason)| reason.clone()).unwrap_or_default();
         let mostly = commonest
@@ -340,13 +354,14 @@ impl Host {
         let from = &state.current_app()?.version;
         let to = &state.previous_app()?.version;
         let why = format!("from {from} to {to}, because {verdict}{}", mostly.unwrap_or_default());
-        let machine = Caller { name: self.shared.cluster.who.name.as_str().into(), ..Caller::local() };
-        self.control.order(&machine, Command::App(AppCommand::RollBack { revision, why, at_ms })).await.map(drop)
+        let machine = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
+        let rollback = Rollback { why, at_ms, is_automatic: true };
+        self.control.order(&machine, Command::App(AppCommand::RollBack { revision, rollback })).await.map(drop)
     }
 
     /// What the app has said here about its alarms, and the cluster does not know yet.
     pub(crate) fn unshared_alarms(&self, app: &App) -> BTreeMap<String, Switch> {
-        let now_ms = self.shared.cluster.time_ms();
+        let now_ms = self.cluster.time_ms();
         let mut own = self.shared.alarms.lock();
         own.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
         own.iter()
@@ -362,6 +377,17 @@ impl Host {
         }
         Ok(())
     }
+}
+
+/// Loads the code in a process of its own, which then ends. It needs no node.
+pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
+    if package.source.is_none() {
+        return Ok(());
+    }
+    let apart = Shared::new(time::wall_ms, mpsc::channel(1).0);
+    let started = Process::start(&Version::new(Arc::clone(package), apart)).await;
+    started.map_err(|failure| does_not_load(&failure, package))?.drain().await;
+    Ok(())
 }
 
 /// The code has seen no request yet, so its whole error may be shown anywhere.

@@ -100,7 +100,10 @@ impl Manifest {
         }
         let text = text_of(FILE, bytes)?;
         let document = Document::parse(text.as_str()).map_err(|error| {
-            format!("{FILE}:{}: {}", line_at(&text, error.span().map_or(0, |span| span.start)), error.message())
+            let line = line_at(&text, error.span().map_or(0, |span| span.start));
+            let is_pasted = text.lines().nth(line - 1).is_some_and(|it| it.contains(['\u{a0}', '“', '”', '„']));
+            let hint = if is_pasted { "; this line has a no-break space or typographic quotes" } else { "" };
+            format!("{FILE}:{line}: {}{hint}", error.message())
         })?;
         let read: Self = serde_path_to_error::deserialize(json_of(document.as_item())).map_err(|error| {
             let keys = error
@@ -151,6 +154,7 @@ impl Manifest {
     /// What the commands of the cluster do not check for themselves.
     fn check(&self) -> Result<(), String> {
         let require = |holds: bool, path: &[&str], why: &str| if holds { Ok(()) } else { Err(self.wrong(path, why)) };
+        require(!self.name.is_empty(), &["name"], "begin the file with a line such as name = \"metering\"")?;
         require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
         let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
             && self.version.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));

@@ -36,8 +36,6 @@ const TICK: Duration = Duration::from_secs(2);
 /// The engine ends each call in time by itself. Ticks are counted, so that a frozen machine is not blamed on the app.
 const SILENT_TICKS_MAX: u64 = CALL_TIME.as_secs() / TICK.as_secs() + 1;
 const DRAIN_TIME: Duration = CALL_TIME.saturating_add(TICK);
-/// The signal with which the engine has itself killed.
-const SIGPROF: i32 = 27;
 
 pub(crate) struct Process {
     version: Arc<Version>,
@@ -195,18 +193,21 @@ impl Process {
         }
     }
 
-    fn send_call(&mut self, mut call: Call, now: Instant) {
+    fn send_call(&mut self, call: Call, now: Instant) {
         if call.is_stale(now) {
             return call.refuse(CallError::Busy);
         }
+        if call.sender().is_some_and(|device| self.version.is_barred(device, now)) {
+            return call.refuse(CallError::Barred);
+        }
         self.last_call += 1;
-        let body = std::mem::take(&mut call.body);
         let fetch = ToEngine::Fetch {
             call: self.last_call,
+            sender: call.sender(),
             method: call.method.as_str(),
             url: &call.url,
             device: call.device.as_ref().map(|device| (&*device.fleet, &*device.id)),
-            content: Content { headers: &call.headers, body: &body },
+            content: Content { headers: &call.headers, body: &call.body },
         };
         wire::write(&mut self.output, &fetch);
         self.calls.insert(self.last_call, Open { call, may_have_written: false });
@@ -239,6 +240,10 @@ impl Process {
             }
             ToNode::Responded { .. } if is_loading => self.phase = Phase::Serving,
             ToNode::Failed { cause, thrown, .. } if is_loading => return Err(Failure::Call(cause, thrown)),
+            ToNode::Stuck { call } => return Err(self.give_up(call)),
+            ToNode::Returned { call } => {
+                self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
+            }
             ToNode::Responded { call, status, content } => match messages::response_of(status, content) {
                 Some(response) => self.finish(call, Ok(response)),
                 None => {
@@ -253,11 +258,10 @@ impl Process {
             ToNode::Request { request, call, method, path, content }
                 if !is_loading && self.requests.len() + self.reply_ends.len() < REQUESTS_MAX =>
             {
-                let share = self.calls.get_mut(&call).and_then(|open| {
-                    open.may_have_written |= method != "GET";
-                    open.call.share.clone()
-                });
-                let response = self.version.request(messages::request_of(method, path, content), share);
+                let open = self.calls.get_mut(&call).ok_or_else(broke_protocol)?;
+                open.may_have_written |= method != "GET";
+                let response =
+                    self.version.request(messages::request_of(method, path, content), open.call.share.clone());
                 self.requests.push(Box::pin(async move { (request, response.await) }));
             }
             ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(broke_protocol()),
@@ -269,12 +273,31 @@ impl Process {
         let failure = Failure::Call(cause, thrown);
         match cause {
             Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
-            Cause::Threw | Cause::OutOfTime => self.version.note_failure(failure),
-            Cause::OutOfCpu | Cause::OutOfMemory => {
-                self.note_broken(failure, self.calls.get(&call).and_then(|open| open.call.sender()));
-            }
+            Cause::Threw => self.version.note_failure(failure),
+            // After a call that never ended, a promise that later calls need may be stuck too.
+            Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.blame(call, failure),
         }
         self.finish(call, Err(CallError::Failed));
+    }
+
+    fn blame(&mut self, call: u64, failure: Failure) {
+        let device = self.calls.get(&call).and_then(|open| open.call.sender());
+        if let Some(device) = device.filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _))) {
+            self.version.bar(device);
+        }
+        self.note_broken(failure, device);
+    }
+
+    /// The process has ended because of this call. The others get a second try unless they may have written.
+    fn give_up(&mut self, call: u64) -> Failure {
+        let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
+        let failure = Failure::Process(why.to_owned());
+        if self.phase != Phase::Loading {
+            self.blame(call, failure.clone());
+        }
+        self.finish(call, Err(CallError::Failed));
+        self.calls.extract_if(.., |_, it| !it.may_have_written).for_each(|(_, it)| self.version.requeue(it.call));
+        failure
     }
 
     fn finish(&mut self, call: u64, outcome: Result<Response<Bytes>, CallError>) {
@@ -286,10 +309,6 @@ impl Process {
     async fn cause_of_death(&mut self) -> Failure {
         let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return broke_protocol() };
         Failure::Process(match status.signal() {
-            Some(SIGPROF) => {
-                "a built-in function, such as a search in a long string, went past the limit of processor time"
-                    .to_owned()
-            }
             Some(signal) => format!("its process ended by {}", crash::signal_in_words(signal)),
             None => format!("its process ended with {status}"),
         })

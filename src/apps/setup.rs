@@ -9,13 +9,15 @@ use ringfort_base::units;
 use ringfort_features::documents::content;
 use ringfort_features::fleets::{keys, manage};
 use ringfort_proto::access::fleet::PublicKey;
+use ringfort_proto::app::FleetKeys;
 use ringfort_proto::control::fleets::FleetCommand;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Command, State, restore};
 use ringfort_proto::documents::{DocumentCommand, Draft};
 use ringfort_proto::kv::bucket::Definition;
-use ringfort_proto::log::sink::SinkCommand;
+use ringfort_proto::log::sink::{self, SinkCommand};
+use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::control::buckets::{BucketOptions, with_options};
@@ -36,17 +38,11 @@ pub(crate) struct Setup<'p> {
 
 /// Checks all of a manifest that does not depend on the site.
 pub fn check(package: &Package) -> Result<(), String> {
-    Setup::plan(package, None, &State::default(), 1).map(drop)
+    Setup::plan(package, &State::default(), 1).map(drop)
 }
 
 impl<'p> Setup<'p> {
-    /// `previous` is the package in force.
-    pub(crate) fn plan(
-        package: &'p Package,
-        previous: Option<&Package>,
-        state: &State,
-        at_ms: u64,
-    ) -> Result<Self, String> {
+    pub(crate) fn plan(package: &'p Package, state: &State, at_ms: u64) -> Result<Self, String> {
         let manifest = &package.manifest;
         let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
         // The deployment itself passes the level's gate.
@@ -67,19 +63,24 @@ impl<'p> Setup<'p> {
         }
         // Before the fleets and sources, so that a sink gets their first writes.
         for (name, sink) in &manifest.sinks {
-            // Dropping a bucket would drop its undelivered changes.
-            let known = state.sink(name).map(|known| known.document().buckets).unwrap_or_default();
-            let buckets =
-                known.into_iter().filter(|it| !sink.buckets.contains(it)).chain(sink.buckets.clone()).collect();
+            let sink = sink_at(state, name, sink);
+            let buckets = sink.buckets.clone();
             let put =
                 |definition| SinkCommand::Put { name: name.clone(), buckets, definition, secret: None, paused: false };
             setup.add(&["sinks", name], sink.parse().map(put).map(Command::Sink))?;
         }
         for (name, fleet) in &manifest.fleets {
-            setup.add_fleet(name, fleet, previous)?;
+            setup.add_fleet(name, fleet)?;
         }
         for (name, source) in &manifest.sources {
+            let takes_over = state.source(name).is_err() && state.buckets.contains_key(&source.bucket);
             let put = source.parse().and_then(|definition| {
+                if takes_over && definition.mode == Mode::Mirror {
+                    setup.notes.push(format!(
+                        "source `{name}` is a mirror, so it deletes the keys of bucket `{}` that its file lacks",
+                        source.bucket
+                    ));
+                }
                 Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms })
             });
             setup.add(
@@ -148,13 +149,18 @@ impl<'p> Setup<'p> {
     }
 
     /// Keys that the site has added stay. A key that the vendor has taken out of the manifest goes.
-    fn add_fleet(&mut self, name: &str, fleet: &manage::Document, previous: Option<&Package>) -> Result<(), String> {
+    fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), String> {
         let path = ["fleets", name];
         let known = self.state.fleet(name).ok().map(|known| known.definition.clone());
         let declared = keys_of(self.package, name)?;
-        let earlier = previous.map(|previous| keys_of(previous, name)).transpose()?.unwrap_or_default();
+        let earlier = self.state.sections.app.fleet_keys.get(name).cloned().unwrap_or_default();
         let mut keys = known.as_ref().map(|known| known.keys.clone()).unwrap_or_default();
-        keys.retain(|key| declared.contains(key) || !earlier.contains(key));
+        for key in keys.extract_if(.., |key| !declared.contains(key) && earlier.contains(&key.fingerprint())) {
+            self.notes.push(format!(
+                "applying it takes the key {} from fleet `{name}`, and no rollback brings it back",
+                key.fingerprint()
+            ));
+        }
         for key in keys.iter().filter(|key| !declared.is_empty() && !declared.contains(key)) {
             self.notes
                 .push(format!("fleet `{name}` also has the key {}, which app.toml does not name", key.fingerprint()));
@@ -177,6 +183,22 @@ impl<'p> Setup<'p> {
         let Some(bytes_per_hour) = fleet.volume else { return Ok(()) };
         self.try_command(&path, Command::Fleet(FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour }))
     }
+}
+
+/// A declared sink as this site gets it. Dropping a bucket, or a shorter `keep`, would delete changes.
+pub(crate) fn sink_at(state: &State, name: &str, declared: &sink::Document) -> sink::Document {
+    let Ok(known) = state.sink(name) else { return declared.clone() };
+    let sink::Document { mut buckets, keep, .. } = known.document();
+    buckets.retain(|it| !declared.buckets.contains(it));
+    buckets.extend_from_slice(&declared.buckets);
+    let is_shorter = declared.parse().is_ok_and(|it| it.keep_ms < known.definition.keep_ms);
+    sink::Document { buckets, keep: if is_shorter { keep } else { declared.keep.clone() }, ..declared.clone() }
+}
+
+pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {
+    let of =
+        |fleet: &String| Ok((fleet.clone(), keys_of(package, fleet)?.iter().map(PublicKey::fingerprint).collect()));
+    package.manifest.fleets.keys().map(of).collect()
 }
 
 fn keys_of(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {

@@ -28,6 +28,7 @@ use ringfort_runtime::worker;
 const SWITCH_TIME: Duration = Duration::from_secs(3);
 /// A machine that has just joined needs a moment for the package.
 const START_DOUBT_MS: u64 = 10_000;
+const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AppStatus {
@@ -106,10 +107,8 @@ impl Host {
             name: Some(current.name.clone()),
             revision: app.revision,
             versions: app.versions.iter().rev().map(view).collect(),
-            on_trial_until: app
-                .is_on_trial_at(self.shared.cluster.time_ms())
-                .then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
-            rolled_back: app.rolled_back.as_ref().map(|(_, why)| why.clone()),
+            on_trial_until: app.is_on_trial_at(self.cluster.time_ms()).then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
+            rolled_back: app.rolled_back.as_ref().map(|it| it.why.clone()),
             differences: self.differences(&state, current),
             alarms: self.raised_alarms(app),
             machines,
@@ -122,7 +121,7 @@ impl Host {
         if self.control.state().sections.app.revision == 0 {
             return LogView::default();
         }
-        let cluster = &self.shared.cluster;
+        let cluster = &self.cluster;
         let own = async { self.shared.log.page(cluster.who.node.0, &cluster.who.name, &after) };
         let (pages, unanswered) =
             cluster.ask_all(Question::App(AppQuestion::Log(after.clone())), ASK_WITHIN, own).await;
@@ -130,12 +129,18 @@ impl Host {
     }
 
     pub async fn answer(&self, question: AppQuestion) -> DiagnosisResponse {
-        let who = &self.shared.cluster.who;
+        let who = &self.cluster.who;
         match question {
             AppQuestion::Status { revision } => answer(&self.machine_at(revision).await),
             AppQuestion::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
+            AppQuestion::Tally { revision } => {
+                let current = self.current.borrow().clone();
+                let version = current.version.filter(|_| current.revision == revision && current.problem.is_none());
+                answer(&version.map(|version| version.record.lock().total).unwrap_or_default())
+            }
             AppQuestion::Stage(id) => {
-                let staged = async { self.try_loading(&self.packages.open_stored(id).await.map_err(cause_of)?).await };
+                let staged =
+                    async { crate::host::try_loading(&self.packages.open_stored(id).await.map_err(cause_of)?).await };
                 answer(&staged.await.map_err(|why| format!("on {}: {why}", who.name)))
             }
         }
@@ -145,7 +150,7 @@ impl Host {
     pub(crate) async fn machines(&self, state: &State) -> (Vec<AppMachine>, Vec<Unanswered>) {
         let revision = state.sections.app.revision;
         let question = Question::App(AppQuestion::Status { revision });
-        self.shared.cluster.ask_all(question, SWITCH_TIME + ASK_WITHIN, self.machine_at(revision)).await
+        self.cluster.ask_all(question, SWITCH_TIME + ASK_WITHIN, self.machine_at(revision)).await
     }
 
     pub(crate) fn package(&self) -> Option<Arc<Package>> {
@@ -159,7 +164,7 @@ impl Host {
 
     fn machine(&self) -> AppMachine {
         let Current { version, problem, .. } = self.current.borrow().clone();
-        let machine = self.shared.cluster.who.name.clone();
+        let machine = self.cluster.who.name.clone();
         let problem = problem.map(|(why, _)| why);
         let Some(version) = version else { return AppMachine { machine, problem, ..AppMachine::default() } };
         let record = version.record.lock();
@@ -186,7 +191,7 @@ impl Host {
         let paused =
             paused.chain(package.manifest.sinks.keys().filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)));
         let mut differences: Vec<_> = paused.map(|name| format!("`{name}` is paused")).collect();
-        match Setup::plan(&package, None, state, self.shared.cluster.time_ms()) {
+        match Setup::plan(&package, state, self.cluster.time_ms()) {
             Ok(Setup { steps, notes, .. }) => {
                 differences.extend(steps.iter().map(|step| format!("applying it again {}", step.words)).chain(notes));
             }
@@ -241,7 +246,13 @@ impl Subsystem for Host {
             let cause = format!("App {}, alarm `{name}`: {}", package.manifest.name, alarm.text);
             Some(Finding::new(Code::AppAlarm, Subject::App(u32::from_be_bytes([a, b, c, d])), cause, &alarm.to_do))
         };
-        self.raised_alarms(&self.control.state().sections.app).iter().filter_map(finding).collect()
+        let app = &self.control.state().sections.app;
+        let is_recent = |at_ms: u64| at_ms.abs_diff(self.cluster.time_ms()) < ROLLBACK_ALARM_MS;
+        let rolled_back = app.rolled_back.iter().filter(|it| it.is_automatic && is_recent(it.at_ms)).map(|it| {
+            let to_do = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
+            Finding::new(Code::AppFailing, Subject::App(0), format!("The app was rolled back {}.", it.why), to_do)
+        });
+        self.raised_alarms(app).iter().filter_map(finding).chain(rolled_back).collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

@@ -1,6 +1,7 @@
 //! Keeps packages as files in an internal bucket. Each node also caches them in `app/` of its data directory, so that it can
 //! start the app without a quorum.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -180,7 +181,12 @@ impl AppPackages for PackageStore {
         Box::pin(async move { self.open(package).await.map(drop).map_err(cause_of).map_err(refused) })
     }
 
-    fn restore<'a>(&'a self, caller: &'a Caller, package: Bytes) -> BoxFuture<'a, Result<bool, NodeError>> {
+    fn restore<'a>(
+        &'a self,
+        caller: &'a Caller,
+        package: Bytes,
+        paused: BTreeSet<String>,
+    ) -> BoxFuture<'a, Result<bool, NodeError>> {
         Box::pin(async move {
             let package = self.open(package).await?;
             let app = self.control.state().sections.app.clone();
@@ -192,6 +198,8 @@ impl AppPackages for PackageStore {
                 revision: app.revision,
                 version: package.deployed(time::wall_ms()),
                 is_on_trial: false,
+                fleet_keys: crate::setup::fleet_keys(&package).map_err(unsuitable)?,
+                paused,
             };
             self.control.order(caller, Command::App(activate)).await.map(|_| true)
         })

@@ -2,24 +2,24 @@
 //! replaced. When the last sender of the queue is dropped, the processes finish their calls and end.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{self, BoxFuture};
-use http::{Method, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::failure::Failure;
-use crate::host::{CallError, Nested, Shared};
+use crate::host::{BARRED_TIME, CallError, Nested, Shared};
 use crate::messages;
 use crate::package::Package;
 use crate::process::Process;
 use ringfort_base::time;
-use ringfort_engine::wire::{self, TEXT_BYTES_MAX, ToEngine};
+use ringfort_engine::wire::{self, Cause, TEXT_BYTES_MAX, ToEngine};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::access::rights::{self, Area};
@@ -39,6 +39,8 @@ const START_EVERY: Duration = Duration::from_millis(200);
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// Distinct failures of a version that get a report. More would push the node's own reports out.
 pub(crate) const REPORTS_MAX: usize = 16;
+/// Has the version. It tells the app's own responses from the node's refusals.
+const FROM_APP: HeaderName = HeaderName::from_static("ringfort-app");
 
 pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 
@@ -75,6 +77,9 @@ pub(crate) struct Version {
     /// The app itself, as the sender of nested requests.
     caller: Caller,
     shared: Arc<Shared>,
+    queue: OnceLock<mpsc::WeakSender<Call>>,
+    /// Devices whose call has broken a limit, and when.
+    barred: Mutex<BTreeMap<u64, Instant>>,
 }
 
 #[derive(Default)]
@@ -103,7 +108,14 @@ impl Version {
             via: Via::Token,
             ..Caller::anonymous(None)
         };
-        Arc::new(Self { package, record: Mutex::default(), caller, shared })
+        Arc::new(Self {
+            package,
+            record: Mutex::default(),
+            caller,
+            shared,
+            queue: OnceLock::new(),
+            barred: Mutex::default(),
+        })
     }
 
     /// Returns when the first process is ready. `None` if the package has no code.
@@ -114,6 +126,7 @@ impl Version {
         let mut first = Some(Process::start(self).await?);
         self.record.lock().pids.extend(first.as_ref().map(Process::pid));
         let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
+        self.queue.get_or_init(|| calls.downgrade());
         let queue = Arc::new(Queue::new(queue));
         // Half of the cores stay free for the store, whatever the app does.
         for _ in 0..std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX)) {
@@ -173,11 +186,32 @@ impl Version {
         let Some((mut request, api)) = request.zip(self.shared.api.read().clone()) else {
             return Box::pin(future::ready(messages::invalid_request()));
         };
-        request.extensions_mut().insert(Nested { caller: self.caller.clone(), share });
+        request.extensions_mut().insert(Nested(Caller { share, ..self.caller.clone() }));
         api(request)
     }
 
-    pub(crate) fn finish(&self, call: Call, outcome: Result<Response<Bytes>, CallError>) {
+    /// Gives a call that has had no effect to another process.
+    pub(crate) fn requeue(&self, call: Call) {
+        match self.queue.get().and_then(|queue| queue.upgrade()?.try_reserve_owned().ok()) {
+            Some(place) => drop(place.send(call)),
+            None => call.refuse(CallError::Interrupted),
+        }
+    }
+
+    pub(crate) fn bar(&self, device: u64) {
+        let mut barred = self.barred.lock();
+        barred.retain(|_, since| since.elapsed() < BARRED_TIME);
+        barred.insert(device, time::mono());
+    }
+
+    pub(crate) fn is_barred(&self, device: u64, now: Instant) -> bool {
+        self.barred.lock().get(&device).is_some_and(|since| now < *since + BARRED_TIME)
+    }
+
+    pub(crate) fn finish(&self, call: Call, mut outcome: Result<Response<Bytes>, CallError>) {
+        if let (Ok(response), Ok(version)) = (&mut outcome, HeaderValue::from_str(&self.package.manifest.version)) {
+            response.headers_mut().insert(FROM_APP, version);
+        }
         let has_failed = match &outcome {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::Failed),
@@ -200,7 +234,13 @@ impl Version {
 
     /// Logs each failure, and reports the first of its kind.
     pub(crate) fn note_failure(self: &Arc<Self>, failure: Failure) {
-        let text = format!("the app failed: {}", wire::cut(&failure.in_full(&self.package), 2 * TEXT_BYTES_MAX));
+        let text = match failure {
+            // The app has just logged the error itself.
+            Failure::Call(Cause::Status500, _) => "the app failed: it answered 500".to_owned(),
+            Failure::Call(..) | Failure::Process(_) => {
+                format!("the app failed: {}", wire::cut(&failure.in_full(&self.package), 2 * TEXT_BYTES_MAX))
+            }
+        };
         let identity = failure.identity();
         let failures = &mut self.record.lock().failures;
         if let Some((count, _)) = failures.get_mut(&identity) {
@@ -221,7 +261,7 @@ impl Version {
 
     pub(crate) fn set_alarm(&self, name: &str, is_on: bool) {
         if self.package.manifest.alarms.contains_key(name) {
-            let at_ms = self.shared.cluster.time_ms();
+            let at_ms = (self.shared.time_ms)();
             self.shared.alarms.lock().insert(name.to_owned(), Switch { is_on, at_ms });
         }
     }

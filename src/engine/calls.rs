@@ -4,6 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -18,6 +19,8 @@ const KILL_AFTER_CPU: Duration = Duration::from_millis(1500);
 const REARM_AFTER_CPU: Duration = Duration::from_millis(50);
 /// A turn that takes longer no longer holds back the responses before it.
 const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
+/// A longer wait for the store, or for the processor, is not the app's fault.
+const HINDRANCE: Duration = Duration::from_secs(1);
 /// Log lines and unhandled errors of one call. A loop must not flood the node.
 const NOTES_MAX: u32 = 200;
 
@@ -31,6 +34,7 @@ pub(crate) struct Exception {
 #[derive(Default)]
 pub(crate) struct Call {
     number: u64,
+    sender: Option<u64>,
     deadline: Duration,
     cpu: Cell<Duration>,
     notes: Cell<u32>,
@@ -46,9 +50,12 @@ pub(crate) struct Calls {
     pub(crate) overflowed: Rc<Cell<bool>>,
     /// Later calls have later deadlines.
     open: BTreeMap<u64, Rc<Call>>,
-    /// The last call that ran out of time. The time of all earlier ones is over too.
-    last_late: u64,
-    requests: BTreeMap<u64, Rc<Call>>,
+    /// Each with the time at which it was sent.
+    requests: BTreeMap<u64, (Rc<Call>, Duration)>,
+    /// When the store was last slow or unavailable.
+    hindered: Option<Duration>,
+    /// The process has broken a limit, and begins no more calls.
+    is_draining: bool,
     /// By the microsecond at which they are due, which is also their id.
     timers: BTreeMap<u64, Rc<Call>>,
     current: Rc<Call>,
@@ -69,13 +76,19 @@ impl Call {
 }
 
 impl Calls {
-    pub(crate) fn open(&mut self, number: u64) -> Rc<Call> {
-        let call = Rc::new(Call { number, deadline: read(ClockId::Monotonic) + CALL_TIME, ..Call::default() });
+    /// `None` if the call goes back to the node.
+    pub(crate) fn open(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
+        if self.is_draining {
+            self.output.send(&ToNode::Returned { call: number });
+            return None;
+        }
+        let call = Rc::new(Call { number, sender, deadline: read(ClockId::Monotonic) + CALL_TIME, ..Call::default() });
         self.open.insert(number, Rc::clone(&call));
-        call
+        Some(call)
     }
 
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
+        sandbox::RUNNING.store(call.number, Ordering::Relaxed);
         self.current = call;
         if self.armed.is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU) {
             self.armed = Some(self.turn_began);
@@ -110,6 +123,13 @@ impl Calls {
             self.current.is_stopped.set(true);
             self.open.remove(&self.current.number);
             self.output.send(&ToNode::Failed { call: self.current.number, cause, thrown });
+            self.is_draining = true;
+            // Each further call of that device could hold all others up again.
+            let sender = self.current.sender;
+            for (call, sibling) in self.open.extract_if(.., |_, it| sender.is_some() && it.sender == sender) {
+                sibling.is_stopped.set(true);
+                self.output.send(&ToNode::Refused { call, status: 429 });
+            }
         }
     }
 
@@ -177,7 +197,7 @@ impl Calls {
         }
     }
 
-    /// Returns false if the call's time is over, so that no forgotten loop uses the store for ever.
+    /// Returns false if the call has ended. Its device's limits would no longer apply.
     pub(crate) fn request(
         &mut self,
         request: u64,
@@ -185,24 +205,29 @@ impl Calls {
         (method, path): (&str, &str),
         content: Content<'_>,
     ) -> bool {
-        let call = self.open.get(&number).unwrap_or(&self.current);
-        if number <= self.last_late || call.deadline <= read(ClockId::Monotonic) {
-            return false;
-        }
-        self.requests.insert(request, Rc::clone(call));
+        let Some(call) = self.open.get(&number) else { return false };
+        self.requests.insert(request, (Rc::clone(call), read(ClockId::Monotonic)));
         self.output.send(&ToNode::Request { request, call: number, method, path, content });
         true
     }
 
-    pub(crate) fn take_request(&mut self, request: u64) -> Option<Rc<Call>> {
-        self.requests.remove(&request)
+    pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
+        let (call, sent) = self.requests.remove(&request)?;
+        let now = read(ClockId::Monotonic);
+        if matches!(status, 503 | 504) || now - sent >= HINDRANCE {
+            self.hindered = Some(now);
+        }
+        Some(call)
     }
 
-    /// `None` if it would be due after its call's deadline. Such a timer never fires.
+    /// `None` if no call lasts that long. Such a timer never fires.
     pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
-        let due = read(ClockId::Monotonic).checked_add(after).filter(|due| *due < self.current.deadline)?;
+        let now = read(ClockId::Monotonic);
+        let due = now + Some(after).filter(|after| *after < CALL_TIME)?;
         let id = (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
-        self.timers.insert(id, Rc::clone(&self.current));
+        // A chain of promises that calls share, such as a lock, outlives the call that began it.
+        let heir = self.open.values().next().filter(|_| self.current.deadline <= now);
+        self.timers.insert(id, Rc::clone(heir.unwrap_or(&self.current)));
         Some(id)
     }
 
@@ -214,11 +239,14 @@ impl Calls {
     pub(crate) fn take_due(&mut self) -> Vec<(u64, Rc<Call>)> {
         let now = read(ClockId::Monotonic);
         while let Some(late) = self.open.first_entry().filter(|first| first.get().deadline <= now) {
-            self.last_late = late.remove().number;
-            self.output.send(&ToNode::Failed {
-                call: self.last_late,
-                cause: Cause::OutOfTime,
-                thrown: Thrown::default(),
+            let (call, late) = late.remove_entry();
+            let is_excused = now - late.deadline >= HINDRANCE
+                || self.hindered.is_some_and(|at| at + CALL_TIME >= late.deadline)
+                || self.requests.values().any(|(_, sent)| now - *sent >= HINDRANCE);
+            self.is_draining |= !is_excused;
+            self.output.send(&match is_excused {
+                true => ToNode::Refused { call, status: 504 },
+                false => ToNode::Failed { call, cause: Cause::OutOfTime, thrown: Thrown::default() },
             });
         }
         let next = || {

@@ -98,21 +98,20 @@ impl<'js> EventLoop<'js> {
     }
 
     fn handle(&self, message: ToEngine<'_>) {
-        let open = |call| self.calls.borrow_mut().open(call);
         match message {
-            ToEngine::Load { code, about } => self.turn(open(wire::LOAD), || {
+            ToEngine::Load { code, about } => self.first_turn(wire::LOAD, None, || {
                 if let Err(error) = self.load(code, about) {
                     let exception = natives::exception_of(&self.ctx, error);
                     self.calls.borrow_mut().fail(wire::LOAD, exception);
                 }
                 Ok(())
             }),
-            ToEngine::Fetch { call, method, url, device, content } => self.turn(open(call), || {
+            ToEngine::Fetch { call, sender, method, url, device, content } => self.first_turn(call, sender, || {
                 let (fleet, id) = device.unzip();
                 self.fetch.call((call, method, url, content.headers, self.body(content.body)?, fleet, id))
             }),
             ToEngine::Reply { request, status, content } => {
-                let Some(call) = self.calls.borrow_mut().take_request(request) else { return };
+                let Some(call) = self.calls.borrow_mut().take_request(request, status) else { return };
                 let status = (!call.is_stopped()).then_some(status);
                 self.turn(call, || {
                     self.export("reply")?.call((request, status, content.headers, self.body(content.body)?))
@@ -136,6 +135,11 @@ impl<'js> EventLoop<'js> {
             Ok(text) => text.into_js(&self.ctx),
             Err(_binary) => Ok(TypedArray::<u8>::new_copy(self.ctx.clone(), bytes)?.into_value()),
         }
+    }
+
+    fn first_turn(&self, number: u64, sender: Option<u64>, begin: impl FnOnce() -> Result<()>) {
+        let Some(call) = self.calls.borrow_mut().open(number, sender) else { return };
+        self.turn(call, begin);
     }
 
     fn turn(&self, call: Rc<Call>, begin: impl FnOnce() -> Result<()>) {

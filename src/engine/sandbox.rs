@@ -4,12 +4,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::UnixDatagram;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use seccompiler::{
     BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
     SeccompRule,
 };
+
+use crate::wire;
 
 /// A worker inherits a few descriptors that stay open across `exec`, all with low numbers.
 const INHERITED_MAX: i32 = 256;
@@ -31,6 +34,9 @@ const ALWAYS: &[libc::c_long] = &[
     libc::SYS_setitimer,
 ];
 
+/// The call whose JavaScript runs.
+pub(crate) static RUNNING: AtomicU64 = AtomicU64::new(0);
+
 /// Fails unless files and sockets are refused afterwards.
 pub(crate) fn enter() -> io::Result<()> {
     // When memory runs out, the kernel should end this process and not the node.
@@ -38,8 +44,8 @@ pub(crate) fn enter() -> io::Result<()> {
     let program = filter().map_err(io::Error::other)?;
     let len = program.len().try_into().map_err(io::Error::other)?;
     let filter = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
-    // SAFETY: the process has one thread and owns no descriptor yet. No signal gets a handler. The kernel only reads the
-    // filter, whose instructions have its layout.
+    // SAFETY: the process has one thread and owns no descriptor yet. The only handler is async-signal-safe. The kernel only
+    // reads the filter, whose instructions have its layout.
     let is_installed = unsafe {
         for descriptor in 3..INHERITED_MAX {
             libc::close(descriptor);
@@ -49,9 +55,10 @@ pub(crate) fn enter() -> io::Result<()> {
             libc::signal(signal, libc::SIG_IGN);
         }
         // Rust's handler for faults makes a call that the filter refuses, and would then loop.
-        for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGPROF] {
+        for signal in [libc::SIGSEGV, libc::SIGBUS] {
             libc::signal(signal, libc::SIG_DFL);
         }
+        libc::signal(libc::SIGPROF, name_the_call_and_exit as *const () as libc::sighandler_t);
         // The unit forbids the system call `seccomp`, which the library would use.
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) == 0
             && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER as usize, &raw const filter) == 0
@@ -81,8 +88,17 @@ fn filter() -> Result<BpfProgram, BackendError> {
     SeccompFilter::new(rules, refuse, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?.try_into()
 }
 
-/// Lets the kernel kill this process with SIGPROF after so much more processor time, unless this is called again. Nothing
-/// else stops a built-in function that ignores the interrupt.
+extern "C" fn name_the_call_and_exit(_signal: i32) {
+    let frame = wire::stuck_frame(RUNNING.load(Ordering::Relaxed));
+    // SAFETY: both calls are async-signal-safe, and the kernel only reads the frame.
+    unsafe {
+        libc::write(libc::STDIN_FILENO, frame.as_ptr().cast(), frame.len());
+        libc::_exit(1);
+    }
+}
+
+/// Ends this process after so much more processor time, unless this is called again. Nothing else stops a built-in
+/// function that ignores the interrupt.
 pub(crate) fn die_after_cpu(time: Duration) {
     let timer = libc::itimerval {
         it_interval: libc::timeval { tv_sec: 0, tv_usec: 0 },

@@ -48,9 +48,10 @@ pub enum ToEngine<'m> {
         code: &'m str,
         about: &'m str,
     },
-    /// Calls have rising numbers. `device` is a fleet and an id.
+    /// Calls have rising numbers. `device` is a fleet and an id, and `sender` is its number.
     Fetch {
         call: u64,
+        sender: Option<u64>,
         method: &'m str,
         url: &'m str,
         device: Option<(&'m str, &'m str)>,
@@ -84,6 +85,14 @@ pub enum ToNode<'m> {
     Refused {
         call: u64,
         status: u16,
+    },
+    /// The process has broken a limit, and leaves this call to its successor.
+    Returned {
+        call: u64,
+    },
+    /// The last message of a process whose call ignored the interrupt.
+    Stuck {
+        call: u64,
     },
     Request {
         request: u64,
@@ -128,6 +137,14 @@ pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
     assert!(postcard::to_io(message, &mut *to).is_ok(), "every message can be written to memory");
     let length = u32::try_from(to.len() - start - 4).unwrap_or(u32::MAX);
     to.iter_mut().skip(start).zip(length.to_le_bytes()).for_each(|(byte, value)| *byte = value);
+}
+
+/// The frame of [`ToNode::Stuck`], with padding. A signal handler needs it, so it allocates nothing.
+pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
+    let mut frame = [0; 16];
+    frame[0] = 12;
+    let _always_fits = postcard::to_slice(&ToNode::Stuck { call }, &mut frame[4..]);
+    frame
 }
 
 /// Takes the first message off `from`. `None` if it has not arrived in full.

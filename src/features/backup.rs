@@ -299,7 +299,9 @@ fn access_of(state: &State) -> Access {
         layout_commit: state.layout_commit,
         sinks: saved::documents(state),
         settings: shared::for_backup(state),
-        tasks: tasks.map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
+        tasks: tasks
+            .map(|(name, task)| (name.clone(), SavedTask::of(task, state.sections.app.paused.contains(name))))
+            .collect(),
         sources: state
             .sources()
             .map(|(name, source, task)| {

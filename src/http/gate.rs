@@ -218,11 +218,12 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
 /// Checks a request of the app. It takes no slot, because the engine limits those, and its writes count for the device that
 /// has called the app.
 fn admit_nested(request: &mut Request, route: &Route) -> Result<(), Problem> {
-    let Nested { caller, share } =
-        request.extensions_mut().remove().ok_or_else(|| unauthorized("this needs a token"))?;
+    let Nested(caller) = request.extensions_mut().remove().ok_or_else(|| unauthorized("this needs a token"))?;
     caller.check(route.need)?;
     reach::check(&caller, route.need, route.touches, request.uri())?;
-    if let Some(share) = share.filter(|_| route.stores || route.path == "/v1/batch") {
+    // Only an app lets a device reach the routes of programs. Batches and files count their own bytes.
+    let stores = route.stores || (route.need == Need::Data && route.method != "GET");
+    if let Some(share) = caller.share.as_ref().filter(|_| stores && !route.takes_file) {
         share.admit_write(
             request.uri().path().len() + usize::try_from(request.body().size_hint().lower()).unwrap_or(0),
         )?;

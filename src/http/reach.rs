@@ -67,6 +67,8 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
         Touches::Bucket => (caller.reaches(need, &bucket()?, Target::Prefix(b"")), "this needs the whole bucket"),
         Touches::Definition => (caller.reaches_into(&bucket()?), "this bucket is outside"),
     };
+    let why =
+        if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) { "this bucket is outside" } else { why };
     if reaches { Ok(()) } else { Err(caller.out_of_reach(why).into()) }
 }
 

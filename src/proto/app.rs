@@ -21,6 +21,8 @@ pub const TRIAL_MS: u64 = 10 * 60_000;
 const CLOCK_SKEW_MS: u64 = 5_000;
 
 pub type PackageId = [u8; 32];
+/// Fingerprints by fleet.
+pub type FleetKeys = BTreeMap<String, BTreeSet<String>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct App {
@@ -29,11 +31,20 @@ pub struct App {
     /// The last one is in force.
     pub versions: Vec<Deployed>,
     pub is_on_trial: bool,
-    /// The version that was rolled back since the last deployment, and why.
-    pub rolled_back: Option<(String, String)>,
+    /// The last rollback since the last deployment.
+    pub rolled_back: Option<Rollback>,
     /// Tasks and sources that are paused because the version in force lacks them.
     pub paused: BTreeSet<String>,
     pub alarms: BTreeMap<String, Switch>,
+    /// The keys that came from a manifest, and not from an admin. A rollback changes neither them nor this.
+    pub fleet_keys: FleetKeys,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    pub why: String,
+    pub at_ms: u64,
+    pub is_automatic: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,11 +74,13 @@ pub enum AppCommand {
         revision: u64,
         version: Box<Deployed>,
         is_on_trial: bool,
+        fleet_keys: FleetKeys,
+        /// From a backup; see [`App::paused`].
+        paused: BTreeSet<String>,
     },
     RollBack {
         revision: u64,
-        why: String,
-        at_ms: u64,
+        rollback: Rollback,
     },
     /// Stops the app. All that it has set up stays.
     Remove {
@@ -85,6 +98,8 @@ pub enum AppQuestion {
     Status { revision: u64 },
     /// The lines after these numbers, by node.
     Log(BTreeMap<u64, u64>),
+    /// The counts of this revision.
+    Tally { revision: u64 },
 }
 
 impl App {
@@ -119,7 +134,7 @@ impl AppCommand {
         match self {
             Self::Prepare => "makes room for the packages of an app".to_owned(),
             Self::Activate { version, .. } => format!("deploys app `{}` {}", version.name, version.version),
-            Self::RollBack { why, .. } => format!("rolls the app back {why}"),
+            Self::RollBack { rollback, .. } => format!("rolls the app back {}", rollback.why),
             Self::Remove { .. } => "removes the app; its data stays".to_owned(),
             Self::SetAlarms(_) => "sets alarms of the app".to_owned(),
         }

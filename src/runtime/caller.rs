@@ -100,6 +100,11 @@ impl Caller {
         }))
     }
 
+    #[must_use]
+    pub fn is_app(&self) -> bool {
+        self.name.starts_with(APP_PREFIX)
+    }
+
     /// Whether this caller may access only a part of the data.
     #[must_use]
     pub fn is_limited(&self) -> bool {
@@ -146,7 +151,7 @@ impl Caller {
     /// The error for a request outside this caller's areas.
     #[must_use]
     pub fn out_of_reach(&self, why: &str) -> NodeError {
-        if self.name.starts_with(APP_PREFIX) {
+        if self.is_app() {
             return NodeError::Forbidden(format!(
                 "an app reaches only the buckets and documents in its app.toml; {why}"
             ));

@@ -10,7 +10,7 @@ use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form};
-use ringfort_apps::host::CallError;
+use ringfort_apps::host::{BARRED_TIME, CallError};
 use ringfort_http::path::APP;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
@@ -105,6 +105,13 @@ fn problem_of(error: CallError) -> Problem {
         }
         CallError::NotRunning => unavailable("the app does not run on this machine yet"),
         CallError::Busy => unavailable("the app has too many calls"),
+        CallError::Barred => {
+            let why = "an earlier call of this device broke a limit of the app; nothing was changed";
+            Problem {
+                retry_after_s: BARRED_TIME.as_secs().try_into().ok(),
+                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "share_used_up", why)
+            }
+        }
         CallError::Interrupted => unavailable("the app's process ended"),
         CallError::Failed => unfinished(
             StatusCode::INTERNAL_SERVER_ERROR,
@@ -115,7 +122,7 @@ fn problem_of(error: CallError) -> Problem {
         CallError::Store { status: 429 } => again(unfinished(
             StatusCode::TOO_MANY_REQUESTS,
             "app_unfinished",
-            "a write of the app met a limit, such as this device's volume",
+            "the call met a limit, such as this device's volume",
         )),
         CallError::Store { status: 507 } => {
             unfinished(StatusCode::INSUFFICIENT_STORAGE, "app_unfinished", "the app met a full disk")

@@ -25,7 +25,8 @@ function sendWaiting() {
     if (sent.size >= native.requestsMax) return;
     waiting.delete(number);
     try {
-      if (nested.send()) sent.set(number, nested);
+      if (!nested.send()) throw new TypeError("the call of this ctx has ended; await its work before you answer");
+      sent.set(number, nested);
     } catch (error) {
       nested.reject(error);
     }
@@ -72,8 +73,11 @@ async function valueOf(response) {
  * @returns {Response}
  */
 function contentOf(body, headers) {
-  if (body === undefined || typeof body === "string" || body instanceof ArrayBuffer || ArrayBuffer.isView(body)) {
-    return new Response(body, { headers });
+  if (body === undefined || typeof body === "string") return new Response(body, { headers });
+  if (body instanceof ArrayBuffer || ArrayBuffer.isView(body)) {
+    const content = new Response(body, { headers });
+    if (!content.headers.has("content-type")) content.headers.set("content-type", "application/octet-stream");
+    return content;
   }
   // A promise, a Map or a request's `body` would be stored as {}.
   if (body instanceof Object && body.constructor !== Object && JSON.stringify(body) === "{}") {
@@ -177,12 +181,14 @@ export class Context {
    * @param {WriteOptions} options
    * @returns {Promise<Response | null>}
    */
-  #write(method, bucket, key, value, { ttl, ifMatch, ifAbsent, contentType, idempotencyKey, ...unknown }) {
+  #write(method, bucket, key, value, options) {
+    const { ttl, ifMatch, ifAbsent, contentType, idempotencyKey, ...unknown } = options;
     // A mistyped condition must not become a write without one.
     if (Object.keys(unknown).length > 0) throw new TypeError("the options are ttl, ifMatch, ifAbsent, contentType and idempotencyKey");
+    if ("ifMatch" in options && !ifMatch && !ifAbsent) throw new TypeError("ifMatch needs an ETag; a new key needs ifAbsent");
     /** @type {Record<string, string>} */
     const headers = {};
-    if (ifMatch !== undefined) headers["if-match"] = ifMatch;
+    if (ifMatch) headers["if-match"] = ifMatch;
     if (ifAbsent) headers["if-none-match"] = "*";
     if (contentType !== undefined) headers["content-type"] = contentType;
     if (idempotencyKey !== undefined) headers["idempotency-key"] = idempotencyKey;

@@ -7,7 +7,7 @@ type Bytes = string | Uint8Array;
 interface Native {
   readonly requestsMax: number;
   respond(call: number, status: number, headers: string, body: Bytes): void;
-  /** False if the call's time is over. */
+  /** False if the call has ended. */
   request(request: number, call: number, method: string, path: string, headers: string, body: Bytes): boolean;
   fail(call: number, error: unknown): void;
   noteUnhandled(error: unknown): void;

@@ -1,4 +1,4 @@
-// `setTimeout` and `clearTimeout`. A timer ends with the time limit of the call that set it.
+// `setTimeout` and `clearTimeout`. A timer that is longer than a call's time limit never fires.
 
 import { native } from "./native.js";
 

@@ -1,5 +1,6 @@
 //! The app in a backup is its package. What the app has set up is saved like anything else.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
@@ -20,7 +21,12 @@ pub trait AppPackages: Send + Sync {
     /// Fails unless this machine may run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
     /// Puts it in force, and returns true. A cluster that has another package keeps that one.
-    fn restore<'a>(&'a self, caller: &'a Caller, package: Bytes) -> BoxFuture<'a, Result<bool, NodeError>>;
+    fn restore<'a>(
+        &'a self,
+        caller: &'a Caller,
+        package: Bytes,
+        paused: BTreeSet<String>,
+    ) -> BoxFuture<'a, Result<bool, NodeError>>;
 }
 
 pub(super) fn save(mut writer: Writer, package: &[u8]) -> io::Result<Writer> {

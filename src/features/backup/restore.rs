@@ -289,6 +289,7 @@ impl Restore {
         if let Some(access) = access {
             backups.restore_access(&caller, access, &mut report).await?;
         }
+        let paused = tasks.iter().filter(|(_, task)| task.paused_by_app).map(|(name, _)| name.clone()).collect();
         // After the values, so that jobs do not fail for as long as the restore takes.
         for (name, task) in if is_whole { tasks } else { Default::default() } {
             if backups.control.state().tasks.all.contains_key(&name) {
@@ -306,7 +307,7 @@ impl Restore {
             backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
             report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
         }
-        if !contents.app.is_empty() && !backups.packages.restore(&caller, contents.app.into()).await? {
+        if !contents.app.is_empty() && !backups.packages.restore(&caller, contents.app.into(), paused).await? {
             report.kept.push("the app".to_owned());
         }
         claim.open(&buckets).await?;

@@ -1,12 +1,14 @@
 //! Decides from one node's counts whether a version of the app fails.
 
+use serde::{Deserialize, Serialize};
+
 const DEATHS_MAX: u64 = 5;
 const FAILURES_MAX: u64 = 10;
 /// One failure in so many calls is tolerated.
 const CALLS_PER_FAILURE: u64 = 50;
 
 /// The senders of some calls. A number stands for a device.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Senders {
     #[default]
     Nobody,
@@ -16,12 +18,17 @@ enum Senders {
 
 impl Senders {
     fn add(&mut self, device: Option<u64>) {
-        let new = device.map_or(Self::Others, Self::Device);
-        *self = if [Self::Nobody, new].contains(self) { new } else { Self::Others };
+        self.join(device.map_or(Self::Others, Self::Device));
+    }
+
+    fn join(&mut self, new: Self) {
+        if new != Self::Nobody {
+            *self = if [Self::Nobody, new].contains(self) { new } else { Self::Others };
+        }
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     pub calls: u64,
     pub failures: u64,
@@ -47,19 +54,37 @@ impl Tally {
         self.blamed.add(device);
     }
 
+    /// Learns whom another node has served and blamed.
+    pub fn add_senders_of(&mut self, other: &Self) {
+        self.senders.join(other.senders);
+        self.blamed.join(other.blamed);
+    }
+
+    #[must_use]
+    pub fn blames_one_device(&self) -> bool {
+        matches!(self.blamed, Senders::Device(_))
+    }
+
+    fn works_for_all_but_one(&self) -> bool {
+        self.blames_one_device() && self.senders != self.blamed
+    }
+
     /// Why this version is worse than the one `before`, if it is.
     #[must_use]
     pub fn verdict(&self, before: &Self) -> Option<String> {
         let Self { calls, failures, deaths, .. } = *self;
         // Otherwise one device could undo an update, such as the one that shuts it out.
-        if matches!(self.blamed, Senders::Device(_)) && self.senders != self.blamed {
+        if self.works_for_all_but_one() {
             return None;
         }
         if deaths >= DEATHS_MAX {
             return Some(format!("{deaths} of its processes died or broke a limit"));
         }
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
-        let is_worse = product(failures, before.calls.max(1)) > 2 * product(before.failures, calls);
+        let is_worse = before.failures < FAILURES_MAX
+            || before.works_for_all_but_one()
+            || product(failures, before.calls) > 2 * product(before.failures, calls)
+            || 2 * product(calls - failures, before.calls) < product(before.calls - before.failures, calls);
         let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
         (is_failing && is_worse).then(|| format!("{failures} of its {calls} calls failed"))
     }

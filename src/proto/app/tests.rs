@@ -1,7 +1,7 @@
 //! The rules of deployments, rollbacks and alarms, and their stored bytes.
 
 use super::tally::Tally;
-use super::{App, AppCommand, Deployed, Switch, TRIAL_MS, VERSIONS_MAX};
+use super::{App, AppCommand, Deployed, Rollback, Switch, TRIAL_MS, VERSIONS_MAX};
 use crate::control::format::Level;
 use crate::control::{Applied, Command, Refused, State};
 use crate::tasks::definition::Document;
@@ -18,11 +18,12 @@ fn activate(revision: u64, number: u8, names: &[&str]) -> AppCommand {
         jobs: names(),
         alarms: names(),
     };
-    AppCommand::Activate { revision, version: Box::new(version), is_on_trial: true }
+    let fleet_keys = [("f".into(), names())].into();
+    AppCommand::Activate { revision, version: Box::new(version), is_on_trial: true, fleet_keys, paused: [].into() }
 }
 
 fn roll_back(revision: u64) -> AppCommand {
-    AppCommand::RollBack { revision, why: "w".into(), at_ms: 9 }
+    AppCommand::RollBack { revision, rollback: Rollback { why: "w".into(), at_ms: 9, is_automatic: true } }
 }
 
 fn raise(name: &str) -> AppCommand {
@@ -96,6 +97,13 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
     };
     assert!(fails(10, 499, 0) && fails(21, 100, 10));
     assert!(!fails(9, 9, 0) && !fails(10, 500, 0) && !fails(20, 100, 10));
+    assert!(fails(100, 100, 60) && !fails(70, 100, 60) && !fails(100, 100, 100));
+    assert!(tally(10, 10, |call| call).verdict(&tally(1, 1, |_| 1)).is_some());
+    for (elsewhere, fails) in [(tally(0, 1, |_| 2), false), (tally(1, 1, |_| 2), true), (Tally::default(), true)] {
+        let mut here = tally(10, 10, |_| 1);
+        here.add_senders_of(&elsewhere);
+        assert_eq!(here.verdict(&Tally::default()).is_some(), fails);
+    }
     assert!(tally(10, 10, |_| 1).verdict(&Tally::default()).is_some());
     assert!(tally(10, 11, |call| call / 10).verdict(&Tally::default()).is_none());
 }

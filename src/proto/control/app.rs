@@ -12,27 +12,35 @@ impl State {
         let mut app = App::clone(&self.sections.app);
         match command {
             AppCommand::Prepare => Ok(self.add_packages_bucket()),
-            AppCommand::Activate { version, .. } if app.current().is_some_and(|it| it.package == version.package) => {
-                Ok(Applied::Unchanged)
-            }
-            AppCommand::Activate { revision, version, is_on_trial } => {
+            AppCommand::Activate { revision, version, is_on_trial, fleet_keys, paused } => {
                 self.check_app_name(&version.name)?;
+                app.fleet_keys.retain(|fleet, _| self.sections.fleets.contains_key(fleet));
+                app.fleet_keys.extend(fleet_keys);
+                app.paused.extend(paused);
+                app.rolled_back = None;
+                if app.current().is_some_and(|it| it.package == version.package) {
+                    app.is_on_trial &= is_on_trial;
+                    let applied = if app == *self.sections.app { Applied::Unchanged } else { Applied::Changed };
+                    self.sections.app = app.into();
+                    return Ok(applied);
+                }
                 let at_ms = version.at_ms;
                 app.is_on_trial = is_on_trial && app.current().is_some();
-                app.rolled_back = None;
                 app.versions.push(*version);
                 app.versions.drain(..app.versions.len().saturating_sub(VERSIONS_MAX));
                 self.switch_app(app, revision, at_ms)
             }
-            AppCommand::RollBack { revision, why, at_ms } => {
+            AppCommand::RollBack { revision, rollback } => {
                 self.previous_app()?;
                 app.is_on_trial = false;
-                app.rolled_back = app.versions.pop().map(|failed| (failed.version, why));
+                app.versions.pop();
+                let at_ms = app.rolled_back.insert(rollback).at_ms;
                 self.switch_app(app, revision, at_ms)
             }
             AppCommand::Remove { revision } => {
                 self.current_app()?;
-                self.switch_app(App { paused: app.paused, ..App::default() }, revision, 0).map(|_| Applied::Removed)
+                let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
+                self.switch_app(rest, revision, 0).map(|_| Applied::Removed)
             }
             AppCommand::SetAlarms(mut alarms) => {
                 alarms.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
