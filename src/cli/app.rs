@@ -88,7 +88,7 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
     match command {
         AppCommand::New { dir } => scaffold::write(dir),
         AppCommand::Keygen { private, public } => pack::keygen(private, public),
-        AppCommand::Pack { dir, key, output, .. } => pack::write(dir, key.as_deref(), output.as_deref(), as_json),
+        AppCommand::Pack { dir, key, output, .. } => pack::write(dir, key.as_deref(), output.as_deref(), as_json).await,
         AppCommand::Apply { file, plan, yes, no_rollback } => {
             let client = client()?;
             let package = read_package(file)?;

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
+use ringfort_apps::host;
 use serde_json::json;
 use zipsign_api::SigningKey;
 use zipsign_api::keys::{encode_signing_key, encode_verifying_key, parse_signing_key};
@@ -60,8 +62,9 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
     key.ok_or_else(|| bad(format!("{} is no private key of `ringfort app keygen`", file.display())))
 }
 
-pub(super) fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_json: bool) -> Done {
-    let package = build(dir, key.map(read_key).transpose()?)?;
+pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_json: bool) -> Done {
+    let package = Arc::new(build(dir, key.map(read_key).transpose()?)?);
+    host::try_loading(&package).await.map_err(bad)?;
     let Manifest { name, version, .. } = &package.manifest;
     let file_name = PathBuf::from(format!("app-{name}-{version}.tar.gz"));
     let to = to.map_or(file_name.clone(), |to| if to.is_dir() { to.join(file_name) } else { to.to_owned() });

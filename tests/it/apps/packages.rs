@@ -86,6 +86,7 @@ fn a_mistake_in_the_manifest_names_its_line() {
     let vendor = Vendor::new();
     for (mistake, words) in [
         ("ttl = 30d", ""),
+        ("ttl =\u{a0}'30d'", "no-break space"),
         ("tll = '30d'", "unknown field `tll`"),
         ("ttl = 'soon'", "ttl"),
         ("kind = 'table'", "`strong`"),
@@ -174,6 +175,7 @@ async fn the_manuals_manifest_is_planned_applied_and_repeated_and_nothing_is_eve
 #[tokio::test]
 async fn code_that_does_not_load_never_replaces_code_that_does() {
     let (vendor, node, device) = probe().await;
+    set(&node.owner(), "app_unsigned", "true").await;
     for (code, words) in [
         ("\nlet = = 1", "app.js:2"),
         ("export default 1", "needs a method fetch"),
@@ -181,8 +183,44 @@ async fn code_that_does_not_load_never_replaces_code_that_does() {
         ("throw new Error('at once')", "at once"),
         ("for (;;);", "processor time"),
     ] {
-        let reply = call(&node.owner(), "PUT", "/v1/app", &[], vendor.pack("2", code)).await;
+        vendor.write("app.js", code);
+        let packed = vendor.run(&["app", "pack", "--unsigned"]);
+        assert!(packed.code == 65 && packed.err.contains(words), "{code}: {packed:?}");
+        let entries = [("app.toml", "name = 'metering'\nversion = '2'"), ("app.js", code)];
+        let package =
+            ringfort_apps::package::pack(&entries.map(|(name, text)| (name.into(), text.into())).into(), None);
+        let reply = call(&node.owner(), "PUT", "/v1/app", &[], package.unwrap()).await;
         assert!(reply.status == 422 && reply.text().contains(words), "{code}: {}", reply.text());
     }
     assert_eq!(get(&device, "/app/version").await.json(), "1");
+}
+
+#[tokio::test]
+async fn the_site_remembers_what_came_from_a_manifest_across_a_rollback_and_a_restore() {
+    let vendor = Vendor::new();
+    vendor.write("second.pem", super::keys::write_public(&crate::fleets::factory().public));
+    let setup = |key: &str, keep: &str| {
+        format!(
+            "buckets.b = {{}}\nfleets.f.keys = ['{key}.pem']\nsinks.s = {{ buckets = ['b'], to = 'pull', keep = '{keep}' }}\n"
+        )
+    };
+    let first = vendor.pack_setup("1", &(setup("factory", "7d") + "tasks.t.every = '1h'"));
+    let node = vendor.site("data").await;
+    let owner = node.owner();
+    apply(&owner, first.clone()).await;
+    let keys = get(&owner, "/v1/fleets/f").await.json()["keys"].clone();
+    let plan = apply(&owner, vendor.pack_setup("2", &setup("second", "1h"))).await;
+    assert!(plan["notes"].to_string().contains("no rollback brings it back"), "{plan}");
+    assert!(!plan["changes"].to_string().contains("sink"), "{plan}");
+    let backup = get(&owner, "/v1/backup").await.body;
+    assert_eq!(call(&owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+    apply(&owner, first.clone()).await;
+    assert_eq!(get(&owner, "/v1/fleets/f").await.json()["keys"], keys);
+
+    let new = vendor.site("new").await;
+    assert_eq!(call(&new.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
+    assert!(apply(&new.owner(), first.clone()).await["changes"].to_string().contains("resumes `t`"));
+    assert_eq!(get(&new.owner(), "/v1/fleets/f").await.json()["keys"], keys);
+    assert_eq!(call(&new.owner(), "PUT", "/v1/app?no_rollback=true", &[], first).await.status, 200);
+    assert_eq!(get(&new.owner(), "/v1/app").await.json()["on_trial_until"], Value::Null);
 }
