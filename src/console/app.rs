@@ -118,14 +118,15 @@ pub async fn order(State(node): State<Node>, visit: Visit, headers: HeaderMap, b
 
 async fn carry_out(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Plan>, NodeError> {
     let deployments = &node.deployments;
-    let revision = form.text("revision").parse().ok();
+    let stale = |_unreadable| NodeError::Unsuitable("load the page again; nothing was changed".to_owned());
+    let revision = form.text("revision").parse().map(Some).map_err(stale);
     let is_confirmed = node.control.state().current_app().is_ok_and(|app| app.name == form.text("confirm").trim());
     match form.text("do") {
         "apply" => {
-            let options = ApplyOptions { revision, rolls_back: form.text("no_rollback").is_empty() };
+            let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };
             deployments.apply(&visit.caller, deployments.planned(form.text("sha256"))?, options).await.map(Some)
         }
-        "rollback" => deployments.roll_back(&visit.caller, revision).await.map(|_| None),
+        "rollback" => deployments.roll_back(&visit.caller, revision?).await.map(|_| None),
         "remove" if is_confirmed => deployments.remove(&visit.caller).await.map(|()| None),
         _ => Err(NodeError::Unsuitable("type the app's name to remove it; nothing was changed".to_owned())),
     }
