@@ -23,11 +23,11 @@ export function noContent({ status }: Response): Promise<void> {
 }
 
 /**
- * A node sets this policy on each response of the app, and on no refusal. The body cannot tell, because a handler may pass on a refusal
+ * A node sets this header on each response of the app, and on no refusal. The body cannot tell, because a handler may pass on a refusal
  * that it got after a write. A browser hides all of a redirect, so the handler may have run.
  */
 export function isFromApp({ headers, type }: Response): boolean {
-  return type === "opaqueredirect" || (headers.get("Content-Security-Policy") ?? "").includes("default-src 'none'; sandbox");
+  return type === "opaqueredirect" || headers.has("Ringfort-App");
 }
 
 export async function appBytes(response: Response): Promise<ArrayBuffer> {

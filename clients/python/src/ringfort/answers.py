@@ -38,9 +38,9 @@ def is_packed(response: httpx.Response) -> bool:
 
 
 def is_from_app(response: httpx.Response) -> bool:
-    """A node sets this policy on each response of the app, and on no refusal. The body cannot tell, because a handler
+    """A node sets this header on each response of the app, and on no refusal. The body cannot tell, because a handler
     may pass on a refusal that it got after a write."""
-    return "default-src 'none'; sandbox" in response.headers.get("Content-Security-Policy", "")
+    return "Ringfort-App" in response.headers
 
 
 def sent_at(response: httpx.Response) -> float:
