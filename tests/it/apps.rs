@@ -204,6 +204,7 @@ async fn a_handler_gets_the_verified_device_and_no_credential() {
     );
     assert_eq!((echo.header("set-cookie"), echo.header("x-own")), (None, Some("1")));
     assert_eq!(echo.header("content-security-policy"), Some("default-src 'none'; sandbox"));
+    assert_eq!(echo.header("ringfort-app"), Some("1"));
     assert_eq!(call(&device, "POST", "/app/echo", &[], vec![0; 65_537]).await.status, 413);
     assert_eq!(call(&device, "HEAD", "/app/version", &[], "").await.status, 200);
 
@@ -267,6 +268,25 @@ async fn one_device_stays_within_its_calls_and_its_volume() {
     assert_eq!(get(&device, "/app/fill").await.problem(), (429, "app_unfinished".to_owned()));
     assert!(ctx(&other, json!(["put", "readings", "a", 1])).await["etag"].is_string());
     assert_eq!(get(&node.owner(), "/v1/app").await.json()["machines"][0]["failures"], 0);
+    assert_eq!(
+        get(&node.owner(), "/v1/kv/readings/large").await.header("content-type"),
+        Some("application/octet-stream")
+    );
+    assert_eq!(get(&other, "/app/publish").await.json(), "limited");
+}
+
+#[tokio::test]
+async fn no_write_is_lost_to_another_devices_key_a_missing_etag_or_an_ended_call() {
+    let (vendor, node, device) = probe().await;
+    let other = vendor.device(&node.url().await, "m-2");
+    for (sender, value) in [(&device, 1), (&other, 2), (&device, 1)] {
+        ctx(sender, json!(["put", "readings", "a", value, { "idempotencyKey": "1" }])).await;
+    }
+    assert_eq!(get(&node.owner(), "/v1/kv/readings/a").await.json(), 2);
+    assert_eq!(get(&device, "/app/careless").await.status, 500);
+    assert_eq!(get(&device, "/app/late").await.status, 200);
+    reports(&node.owner(), 2).await;
+    assert_eq!(get(&node.owner(), "/v1/kv/readings/late").await.status, 404);
 }
 
 #[tokio::test]

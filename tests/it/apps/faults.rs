@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -19,7 +20,7 @@ async fn engine(owner: &Client) -> Pid {
 
 #[tokio::test]
 async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
-    let (_vendor, node, device) = probe().await;
+    let (vendor, node, device) = probe().await;
     let owner = node.owner();
     let office = node.client("office", &["data"]).await;
     let keys = async {
@@ -33,21 +34,22 @@ async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
         ("regex", 500, "1 s of processor time"),
         ("hog", 500, "128 MiB"),
         ("recursion", 500, "Maximum call stack"),
-        ("search", 503, "a built-in function"),
+        ("search", 500, "a built-in function"),
         ("kill", 0, "SIGKILL"),
     ];
     let faults = async {
         for (before, (name, status, words)) in cases.into_iter().enumerate() {
+            let culprit = vendor.device(&node.url().await, name);
             let began = Instant::now();
             match name {
                 "kill" => kill_process(engine(&owner).await, Signal::KILL).unwrap(),
-                _ => assert_eq!(get(&device, &format!("/app/{name}")).await.status, status, "{name}"),
+                _ => assert_eq!(get(&culprit, &format!("/app/{name}")).await.status, status, "{name}"),
             }
             let reason = reports(&owner, before + 1).await[0]["reason"].to_string();
             assert_eq!(get(&device, "/app/version").await.status, 200);
             assert_within(3, began.elapsed(), name);
-            // An interrupt between two promise jobs finds no stack.
-            let has_place = status == 500 && name != "promises";
+            // An interrupt between two promise jobs finds no stack, and a built-in function allows none.
+            let has_place = status == 500 && !["promises", "search"].contains(&name);
             let line = PROBE.lines().position(|line| line.trim().trim_start_matches("async ").starts_with(name));
             assert!(
                 reason.contains(words) && (!has_place || reason.contains(&format!("app.js:{}:", line.unwrap() + 1))),
@@ -66,10 +68,36 @@ async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
 }
 
 #[tokio::test]
+async fn a_device_breaks_one_limit_however_many_calls_it_sends() {
+    let (vendor, node, device) = probe().await;
+    for name in ["loop", "loopLater", "search"] {
+        let culprit = vendor.device(&node.url().await, name);
+        let path = format!("/app/{name}");
+        let (bad, good) = tokio::join!(join_all((0..16).map(|_| get(&culprit, &path))), get(&device, "/app/slow"));
+        let count = |status| bad.iter().filter(|reply| reply.status == status).count();
+        assert_eq!((count(500), count(429)), (1, 15), "{name}");
+        // On a busy machine, the one broken limit can outlast its time in the queue.
+        assert!(good.status == 200 || good.text().contains("too many calls"), "{name}: {good:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_lock_that_calls_share_outlives_the_first_of_them() {
+    let (_vendor, _node, device) = probe().await;
+    let lane = async |_| {
+        for _ in 0..8 {
+            assert_eq!(get(&device, "/app/locked").await.status, 200);
+        }
+    };
+    join_all((0..2).map(lane)).await;
+}
+
+#[tokio::test]
 async fn a_call_that_never_ends_and_a_frozen_process_are_given_up() {
     let (_vendor, node, device) = probe().await;
     let owner = node.owner();
     assert_eq!(get(&device, "/app/never").await.status, 500);
+    assert_eq!(get(&device, "/app/version").await.status, 200);
     kill_process(engine(&owner).await, Signal::STOP).unwrap();
     eventually("a call meets it", async || (get(&device, "/app/version").await.status > 500).then_some(())).await;
     let all = json!(reports(&owner, 2).await).to_string();

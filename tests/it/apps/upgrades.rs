@@ -64,6 +64,34 @@ async fn twenty_deployments_fail_no_request_and_a_throwing_version_goes_by_itsel
     };
     eventually("the timeline", async || says_why(get(&admin, "/v1/timeline").await.text()).then_some(())).await;
     assert_eq!(get(&admin, "/v1/app").await.json()["versions"][0]["version"], "20");
+    eventually("the alarm", async || get(&admin, "/v1/alarms").await.text().contains("was rolled back").then_some(()))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_device_at_a_quiet_machine_causes_no_rollback_but_two_do() {
+    let (vendor, cluster, devices) = start().await;
+    apply(&cluster.client(0), vendor.pack("1", PROBE)).await;
+    let other = vendor.device(&cluster.urls()[1], "m-2");
+    for _ in 0..40 {
+        assert_eq!(get(&other, "/app/version").await.json(), "1");
+        assert_eq!(get(&devices[0], "/app/throw").await.status, 500);
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    assert_eq!(get(&other, "/app/throw").await.status, 500);
+    until_all_run(&devices, "0").await;
+}
+
+#[tokio::test]
+async fn no_automatic_rollback_leads_to_a_package_without_code() {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    apply(&node.owner(), vendor.pack_setup("0", SETUP)).await;
+    apply(&node.owner(), vendor.pack("1", PROBE)).await;
+    for _ in 0..40 {
+        assert_eq!(get(&node.owner(), "/app/throw").await.status, 500);
+        tokio::time::sleep(Duration::from_millis(80)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,4 +151,5 @@ async fn alarms_hold_for_the_cluster_and_a_machine_without_a_quorum_runs_its_cac
     cluster.start_again(2);
     eventually("it answers", async || devices[2].get::<String>("/app/version").await.ok()).await;
     assert_eq!(get(&devices[2], "/app/slow").await.problem(), (504, "app_unfinished".to_owned()));
+    assert_eq!(get(&devices[2], "/app/stubborn").await.problem(), (504, "app_unfinished".to_owned()));
 }

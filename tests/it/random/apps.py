@@ -15,7 +15,7 @@ CODE = """export default {
   async fetch(request, ctx) {
     const key = new URL(request.url).searchParams.get("key");
     if (!key) return new Response("%(version)s");
-    if (request.method === "PUT") await ctx.put("%(bucket)s", key, await request.bytes(), { contentType: "%(type)s" });
+    if (request.method === "PUT") await ctx.put("%(bucket)s", key, await request.bytes());
     return new Response((await ctx.get("%(bucket)s", key))?.value);
   },
 };
@@ -53,7 +53,7 @@ def deploy_app(world, site):
     node, version, source = world.via(site), f"1.{world.number}", Path(world.directory, "app")
     source.mkdir(exist_ok=True)
     (source / "app.toml").write_text(f'name = "trees"\nversion = "{version}"\nbuckets.{BUCKET}.kind = "strong"\n')
-    (source / "app.js").write_text(CODE % {"version": version, "bucket": BUCKET, "type": BINARY})
+    (source / "app.js").write_text(CODE % {"version": version, "bucket": BUCKET})
     if not versions(site):
         trust_vendor(world, node)
     node.command("app", "pack", str(source), "--key", f"{world.directory}/vendor.key", "--output", f"{source}.tar.gz")

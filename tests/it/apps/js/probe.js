@@ -46,6 +46,16 @@ const routes = {
   search: () => "a".repeat(2_000_000).indexOf(`${"a".repeat(1_000_000)}b`),
   recursion: () => routes.recursion() + 1,
   never: () => new Promise(() => undefined),
+  async loopLater(request, ctx) { await ctx.get("readings", "a"); routes.loop(); },
+  locked: () => (routes.lock = Promise.resolve(routes.lock).then(() => new Promise((resolve) => setTimeout(resolve, 700)))),
+  async stubborn(request, ctx) { for (;;) await routes.slow(request, ctx).catch(() => undefined); },
+  late(request, ctx) { setTimeout(() => ctx.put("readings", "late", 1)); },
+  careless: (request, ctx) => ctx.put("readings", "late", 1, { ifMatch: undefined }),
+  async publish(request, ctx) {
+    for (let turn = 0; turn < 40; turn++) {
+      if ((await ctx.request("PUT", "/v1/documents/tariff", "x".repeat(60_000), { "if-match": '"0"' })).status === 429) return "limited";
+    }
+  },
   modules: () => Promise.all(["node:fs", "qjs:os", "os", "/etc/hostname"].map((name) => import(name).then(() => true, () => false))),
 };
 
