@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+pub mod row;
 pub mod tally;
 #[cfg(test)]
 mod tests;
+pub mod turn;
 
 /// The internal file bucket of packages. A key is a SHA-256 in hex.
 pub const BUCKET: &str = "~app";

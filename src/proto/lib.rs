@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod control;
 pub mod diagnostics;
 pub mod documents;
+pub mod due;
 pub mod files;
 pub mod kv;
 pub mod log;

@@ -89,6 +89,16 @@ pub enum Mutant {
     CommitADroppedUpload,
     /// An uploader deletes its chunks although its commit may have taken effect.
     DeleteAfterAnUnknownCommit,
+    /// An object's row is written whatever it has become since the read.
+    CommitWithoutTheETag,
+    /// A call of an object is answered before its row is written.
+    AnswerBeforeTheCommit,
+    /// An object's puts leave its row although they are not delivered.
+    ClearPutsEarly,
+    /// A `wake` that throws uses the timer up.
+    LoseAFailedTimer,
+    /// A repeated call runs again in spite of its `once` key.
+    ForgetAOnceKey,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -1,0 +1,107 @@
+//! An object is one value of a strong bucket. It is JSON, so queries, exports and backups need nothing special.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+/// The index that finds objects by their alarms.
+pub const ALARMS_INDEX: &str = "alarms";
+/// The alarm of an object whose timer keeps failing. No alarm of a manifest begins so.
+pub const STUCK: &str = "_stuck";
+const STUCK_AFTER_TRIES: u32 = 4;
+pub(super) const DONE_MAX: usize = 16;
+/// How long a removed object remembers its calls.
+const DONE_KEPT_MS: u64 = 24 * 3_600_000;
+/// The node that has committed puts gets this time to deliver them.
+const DELIVERY_MS: u64 = 5_000;
+const FIRST_PAUSE_MS: u64 = 1_000;
+const PAUSE_MS_MAX: u64 = 10 * 60_000;
+
+pub type Json = Box<RawValue>;
+
+/// Times are milliseconds since 1970. An unknown field is an error, because writing the row back would drop it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Row {
+    /// When a node must next look at this row; see [`crate::due`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<u64>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub alarms: BTreeSet<String>,
+    /// The vendor's number for the shape of the state.
+    pub format: u32,
+    /// `None` if the object does not exist.
+    pub state: Option<Json>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wake_at: Option<u64>,
+    /// Committed, and perhaps not delivered.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub out: Vec<Put>,
+    /// The last calls with a `once` key, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub done: Vec<Done>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<TimerFailure>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Put {
+    pub bucket: String,
+    pub key: String,
+    pub value: Value,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Value {
+    Json(Json),
+    Text(String),
+    Base64(String),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Done {
+    pub once: String,
+    pub at: u64,
+    pub result: Json,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TimerFailure {
+    pub at: u64,
+    /// In a row.
+    pub tries: u32,
+    pub error: String,
+}
+
+impl Row {
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        // serde would take a list too.
+        serde_json::from_slice(bytes).ok().filter(|_| bytes.trim_ascii_start().starts_with(b"{"))
+    }
+
+    /// `None` if the key can be deleted.
+    pub(super) fn encode(&self) -> Option<Vec<u8>> {
+        let is_needed = self.state.is_some() || !self.out.is_empty() || !self.done.is_empty();
+        is_needed.then(|| serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Sets the fields that follow from the others.
+    pub(super) fn settle(&mut self, now_ms: u64) {
+        self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DONE_KEPT_MS) > now_ms);
+        let forget = self.done.last().filter(|_| self.state.is_none()).map(|last| last.at.saturating_add(DONE_KEPT_MS));
+        let deliver = (!self.out.is_empty()).then_some(now_ms + DELIVERY_MS);
+        let retry = self.failure.as_ref().map_or(0, |failure| {
+            failure.at.min(now_ms) + (FIRST_PAUSE_MS << failure.tries.saturating_sub(1).min(10)).min(PAUSE_MS_MAX)
+        });
+        // Never in the past, where only a sweep would find it.
+        self.due = [self.wake_at, deliver, forget].into_iter().flatten().min().map(|due| due.max(retry).max(now_ms));
+        self.alarms.remove(STUCK);
+        self.alarms.extend(self.failure.iter().filter(|it| it.tries >= STUCK_AFTER_TRIES).map(|_| STUCK.to_owned()));
+    }
+}

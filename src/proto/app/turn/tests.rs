@@ -1,0 +1,72 @@
+//! The stored form of an object, and the rules that take longer than a simulation.
+
+use super::{Change, Json, Refusal, Row, Step, Trigger, Turn};
+use crate::app::row::STUCK;
+use crate::kv::object::Action;
+
+fn call(once: Option<u64>) -> Trigger {
+    Trigger::Call { method: "m".into(), argument: None, once: once.map(|it| it.to_string()) }
+}
+
+/// Returns whether the method ran, and the refusal.
+fn turn(
+    stored: &mut Option<Vec<u8>>,
+    trigger: Trigger,
+    outcome: Result<Change, String>,
+    now_ms: u64,
+) -> (bool, Option<Refusal>) {
+    let mut turn = Turn::new(trigger, 1);
+    let mut step = turn.read(stored.as_deref().map(|bytes| (bytes, String::new())), now_ms);
+    let runs = matches!(step, Step::Run { .. });
+    if runs {
+        step = turn.ran(outcome, now_ms);
+    }
+    if let Step::Write(action, _) = step {
+        *stored = if let Action::Put { body, .. } = action { Some(body.0.to_vec()) } else { None };
+        turn.written(String::new(), now_ms);
+    }
+    (runs, turn.take_answer().unwrap().err())
+}
+
+#[test]
+fn the_stored_bytes_stay_as_they_are() {
+    let golden = include_bytes!("golden_v1.json").trim_ascii();
+    let mut row = Row::decode(golden).unwrap();
+    row.settle(9);
+    assert_eq!(row.encode().unwrap(), golden);
+}
+
+#[test]
+fn a_foreign_value_or_a_later_format_is_never_overwritten() {
+    for value in ["", "{}", "[null,[],1,1]", r#"{"format":1,"more":1}"#, r#"{"format":2,"state":1}"#] {
+        let mut stored = Some(value.into());
+        assert!(matches!(turn(&mut stored, call(Some(1)), Ok(Change::default()), 0), (false, Some(_))), "{value}");
+        assert_eq!(stored, Some(value.into()));
+    }
+}
+
+#[test]
+fn a_removed_object_remembers_sixteen_calls_for_a_day() {
+    let mut stored = None;
+    let mut runs = |once| turn(&mut stored, call(Some(once)), Ok(Change::default()), 0).0;
+    assert!((0..17).all(&mut runs) && !runs(1) && runs(0));
+    for (now_ms, is_kept) in [(86_399_999, true), (86_400_000, false)] {
+        assert_eq!(turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms), (false, None));
+        assert_eq!(stored.is_some(), is_kept);
+    }
+}
+
+#[test]
+fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
+    let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
+    let mut now_ms = 0;
+    for tries in 0..100 {
+        assert!(turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
+        let row = Row::decode(stored.as_ref().unwrap()).unwrap();
+        now_ms += if tries < 10 { 1000 << tries } else { 600_000 };
+        assert_eq!((row.due, row.alarms.contains(STUCK)), (Some(now_ms), tries >= 3));
+    }
+    let state = serde_json::from_str::<Json>("1").ok();
+    turn(&mut stored, Trigger::Wake, Ok(Change { state, alarms: [STUCK.into()].into(), ..Change::default() }), 0);
+    assert_eq!(stored.unwrap(), br#"{"format":1,"state":1}"#);
+}

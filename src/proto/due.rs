@@ -1,0 +1,60 @@
+//! Decides where a node looks for due rows, and which of them it takes. A row of a strong bucket is due from the time in
+//! its field `due`. Each node searches its own index of that field, so a find is only advice: a quorum must confirm it.
+
+use std::ops::RangeInclusive;
+
+use crate::kv::index::{Definition, Type};
+
+/// The name of the field, and of its index.
+pub const FIELD: &str = "due";
+/// Then the first owner may be frozen, or may have missed the write.
+const TAKE_OVER_AFTER_MS: u64 = 5_000;
+/// A row reaches the index some time after its `due` was chosen.
+const LOOK_BACK_MS: u64 = 5_000;
+/// Repair, handoff and imports bring rows that were due long ago.
+const SWEEP_EVERY_MS: u64 = 60_000;
+
+#[must_use]
+pub fn index() -> Definition {
+    Definition { field: format!("/{FIELD}"), of_type: Type::Number }
+}
+
+#[must_use]
+pub fn takes(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
+    now_ms.checked_sub(due_ms).is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
+}
+
+/// Keeps most searches away from the removed entries at the start of the index, which are slow to skip.
+#[derive(Debug, Default)]
+pub struct Cursor {
+    from_ms: u64,
+    swept_ms: u64,
+}
+
+impl Cursor {
+    /// The times that the next search covers.
+    pub fn advance(&mut self, now_ms: u64) -> RangeInclusive<u64> {
+        if now_ms.abs_diff(self.swept_ms) >= SWEEP_EVERY_MS {
+            *self = Self { from_ms: 0, swept_ms: now_ms };
+        }
+        let recent_ms = now_ms.saturating_sub(LOOK_BACK_MS);
+        std::mem::replace(&mut self.from_ms, recent_ms).min(recent_ms)..=now_ms
+    }
+
+    /// The next search must cover this time again.
+    pub fn hold(&mut self, due_ms: u64) {
+        self.from_ms = self.from_ms.min(due_ms);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn searches_leave_no_gap_whatever_the_clock_does() {
+        let mut cursor = super::Cursor::default();
+        let starts = [100, 101, 130, 110, 160, 9_000, 161, 162].map(|now| cursor.advance(now * 1000).start() / 1000);
+        assert_eq!(starts, [0, 95, 96, 105, 0, 0, 0, 156]);
+        cursor.hold(7);
+        assert_eq!(cursor.advance(163_000), 7..=163_000);
+    }
+}
