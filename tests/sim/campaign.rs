@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::check::Promise;
 use crate::faults::Fault;
 use crate::world::files::FileCounts;
+use crate::world::objects::ObjectCounts;
 use crate::world::{Plan, Report, run};
 use ringfort_proto::mutant::Mutant;
 
@@ -42,6 +43,8 @@ pub struct Campaign {
     pub refused_payments: u64,
     pub files: FileCounts,
     has_files: bool,
+    pub objects: ObjectCounts,
+    has_objects: bool,
     is_strong: bool,
     has_maps: bool,
 }
@@ -73,8 +76,13 @@ impl Campaign {
 
     /// Runs of one plan, from its seed on.
     pub fn like(plan: &Plan, count: u64) -> Self {
-        let mut campaign =
-            Self { is_strong: plan.strong, has_maps: plan.maps, has_files: plan.files, ..Self::default() };
+        let mut campaign = Self {
+            is_strong: plan.strong,
+            has_maps: plan.maps,
+            has_files: plan.files,
+            has_objects: plan.objects,
+            ..Self::default()
+        };
         let from = plan.seed;
         let began = processor_time();
         let seeds = from..from + count + count * REJECTED_PERCENT_MAX / 100 + 5;
@@ -89,6 +97,7 @@ impl Campaign {
             campaign.announced += report.announced;
             campaign.cached += report.cached;
             campaign.files.add(report.files);
+            campaign.objects.add(report.objects);
             campaign.delivered += report.delivered;
             campaign.outlived_a_removal += report.outlived_a_removal;
             campaign.refused_payments += report.refused_payments;
@@ -146,9 +155,14 @@ impl Campaign {
         if self.has_files {
             text += &format!("; {:?}", self.files);
         }
+        if self.has_objects {
+            text += &format!("; {:?}", self.objects);
+        }
         if let Some((seed, report)) = &self.violation {
             let watched = if self.is_strong {
                 " --strong"
+            } else if self.has_objects {
+                " --objects"
             } else if self.has_files {
                 " --files"
             } else if self.has_maps {
@@ -212,6 +226,7 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .chain(MAP_MUTANTS)
         .chain(SITE_MUTANTS)
         .chain(FILE_MUTANTS)
+        .chain(OBJECT_MUTANTS.map(|(mutant, _)| mutant))
         .find(|mutant| format!("{mutant:?}") == name)
 }
 
@@ -225,7 +240,7 @@ pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
     [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance, Linearizable]
         .into_iter()
-        .chain([Merged, Bounded, Whole])
+        .chain([Merged, Bounded, Whole, Promise::Woken])
         .find(|promise| format!("{promise:?}") == name)
 }
 
@@ -280,3 +295,12 @@ pub const SITE_MUTANTS: [Mutant; 3] =
 /// Those that only a world with files can catch.
 pub const FILE_MUTANTS: [Mutant; 3] =
     [Mutant::SweepReadsTheRowFirst, Mutant::CommitADroppedUpload, Mutant::DeleteAfterAnUnknownCommit];
+
+/// Those that only a world with objects can catch, each with the promise that it breaks.
+pub const OBJECT_MUTANTS: [(Mutant, Promise); 5] = [
+    (Mutant::CommitWithoutTheETag, Promise::Linearizable),
+    (Mutant::AnswerBeforeTheCommit, Promise::Linearizable),
+    (Mutant::ForgetAOnceKey, Promise::Linearizable),
+    (Mutant::ClearPutsEarly, Promise::Delivered),
+    (Mutant::LoseAFailedTimer, Promise::Woken),
+];

@@ -56,6 +56,8 @@ pub enum Promise {
     Bounded,
     /// No current file loses a chunk.
     Whole,
+    /// An object's timer fires, and not before its time.
+    Woken,
 }
 
 /// A promise that was broken, and how, in words.

@@ -26,7 +26,7 @@ mod words;
 mod world;
 
 pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
-pub use campaign::{FILE_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS};
+pub use campaign::{FILE_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS};
 pub use check::Promise;
 pub use faults::Fault;
 pub use ringfort_proto::mutant::Mutant;

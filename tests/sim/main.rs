@@ -1,4 +1,4 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --duels | --sites] [--trace]`:
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --objects | --duels | --sites] [--trace]`:
 //! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
 //! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`;
 //! `--maps` has records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`.
@@ -21,6 +21,7 @@ fn main() -> ExitCode {
     let mut strong = false;
     let mut maps = false;
     let mut files = false;
+    let mut objects = false;
     let mut duels = false;
     let mut sites = false;
     let mut arguments = std::env::args().skip(1);
@@ -32,6 +33,7 @@ fn main() -> ExitCode {
             ("--strong", &mut strong),
             ("--maps", &mut maps),
             ("--files", &mut files),
+            ("--objects", &mut objects),
             ("--duels", &mut duels),
             ("--sites", &mut sites),
             ("--calm", &mut calm),
@@ -53,7 +55,7 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --duels, --sites, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --objects, --duels, --sites, --trace"
             );
             return ExitCode::from(64);
         }
@@ -77,14 +79,25 @@ fn main() -> ExitCode {
     }
     let faults = (calm || !faults.is_empty()).then_some(faults);
     if let Some(seed) = seed {
-        let report =
-            ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files });
+        let report = ringfort_sim::run(&Plan {
+            seed,
+            faults,
+            traced,
+            mutant,
+            looks_for,
+            watched,
+            sinks,
+            strong,
+            maps,
+            files,
+            objects,
+        });
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
     let campaign = Campaign::like(
-        &Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files },
+        &Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files, objects },
         count,
     );
     println!("{}", campaign.in_words());

@@ -5,7 +5,7 @@ use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
 };
-use ringfort_sim::{FILE_MUTANTS, MAP_MUTANTS, SITE_MUTANTS, Stall, sites};
+use ringfort_sim::{FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, SITE_MUTANTS, Stall, sites};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
@@ -110,6 +110,11 @@ fn every_mutant_is_caught() {
         | Mutant::SweepReadsTheRowFirst
         | Mutant::CommitADroppedUpload
         | Mutant::DeleteAfterAnUnknownCommit
+        | Mutant::CommitWithoutTheETag
+        | Mutant::AnswerBeforeTheCommit
+        | Mutant::ForgetAOnceKey
+        | Mutant::ClearPutsEarly
+        | Mutant::LoseAFailedTimer
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| RARE.iter().all(|(rare, _)| rare != mutant)) {
@@ -329,6 +334,23 @@ fn no_current_file_loses_a_chunk_and_all_other_chunks_go() {
 fn every_mutant_of_files_is_caught() {
     for mutant in FILE_MUTANTS {
         let plan = Plan { files: true, mutant: Some(mutant), looks_for: Some(Promise::Whole), ..Plan::default() };
+        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn calls_of_objects_have_one_order_and_no_put_or_timer_is_lost() {
+    let campaign = Campaign::like(&Plan { objects: true, ..Plan::default() }, 40);
+    assert!(campaign.violation.is_none() && campaign.accepted == 40, "{}", campaign.in_words());
+    let counts = campaign.objects;
+    let all = [counts.calls, counts.conflicts, counts.repeats, counts.wakes, counts.late_puts];
+    assert!(all.iter().all(|count| *count >= 10), "{counts:?}");
+}
+
+#[test]
+fn every_mutant_of_objects_is_caught() {
+    for (mutant, promise) in OBJECT_MUTANTS {
+        let plan = Plan { objects: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
         assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
     }
 }

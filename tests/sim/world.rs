@@ -68,6 +68,8 @@ pub struct Plan {
     pub maps: bool,
     /// Whether the buckets hold the rows and chunks of files. Such a world also loses disks.
     pub files: bool,
+    /// Whether a strong bucket holds the objects of an app. Such a world also loses disks.
+    pub objects: bool,
 }
 
 /// How a run ended.
@@ -110,6 +112,7 @@ pub struct Report {
     /// Payments that the bound of a strong field refused.
     pub refused_payments: u64,
     pub files: files::FileCounts,
+    pub objects: objects::ObjectCounts,
     /// The last lines, where the run was traced.
     pub trace: Vec<String>,
 }
@@ -136,6 +139,8 @@ pub struct World {
     has_maps: bool,
     has_files: bool,
     files: files::Files,
+    has_objects: bool,
+    objects: objects::Objects,
     /// Takes the place of all drawn faults.
     stall: Option<stalls::Stall>,
     balances: balances::Balances,
@@ -150,6 +155,7 @@ mod caches;
 mod devices;
 pub mod files;
 mod nemesis;
+pub mod objects;
 mod rest;
 mod sinks;
 pub mod stalls;
@@ -192,6 +198,7 @@ fn run_world(mut world: World, plan: &Plan) -> Report {
         outlived_a_removal: world.io.reference.records.outlived_a_removal,
         refused_payments: world.balances.refused,
         files: world.files.counts,
+        objects: world.objects.counts,
         delivered: world.io.changes.receivers.values().map(|receiver| receiver.table.len() as u64).sum(),
         trace: world.io.take_trace(),
     }
@@ -212,7 +219,8 @@ fn map_buckets() -> Vec<Bucket> {
 impl World {
     fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed);
-        let draw = if plan.strong || plan.files {
+        let is_strong = plan.strong || plan.objects;
+        let draw = if is_strong || plan.files {
             Faults::draw_for_strong_keys
         } else if plan.sinks {
             Faults::draw_for_sinks
@@ -223,7 +231,7 @@ impl World {
         let moves = faults.enabled().contains(&Fault::Layout);
         let hosts = if moves { 6 } else { *rng.pick(&[3, 3, 5]) };
         let mut buckets = if plan.maps { map_buckets() } else { buckets() };
-        buckets.iter_mut().filter(|_| plan.strong).for_each(|bucket| bucket.kind = Kind::Strong);
+        buckets.iter_mut().filter(|_| is_strong).for_each(|bucket| bucket.kind = Kind::Strong);
         let mut counts = vec![KEYS; buckets.len()];
         if plan.files {
             buckets = [Kind::File, Kind::Lww].map(|kind| Bucket { kind, ..buckets[0] }).into();
@@ -242,7 +250,7 @@ impl World {
         let (clients, pause) =
             if faults.enabled().is_empty() { CROWD } else { (CLIENTS, if plan.maps { PAUSE / 3 } else { PAUSE }) };
         let clients = (0..clients).map(|_| Client::new(bucket_of.len(), pause)).collect();
-        let last_reads = vec![plan.files; bucket_of.len()];
+        let last_reads = vec![plan.files || plan.objects; bucket_of.len()];
         let tombstones = rng.chance(500_000) && !plan.sinks;
         let memory = if tombstones { MEMORY_MS * 1000 } else { Us::MAX };
         let reference = Reference::new(&kinds, memory);
@@ -265,7 +273,9 @@ impl World {
             gone: BTreeSet::new(),
             first_machines,
             has_sinks: plan.sinks,
-            is_strong: plan.strong,
+            is_strong,
+            has_objects: plan.objects,
+            objects: objects::Objects::default(),
             has_maps: plan.maps,
             has_files: plan.files,
             files: files::Files::default(),
@@ -446,6 +456,9 @@ impl World {
             }
             if self.has_files {
                 self.io.check(self.check_files());
+            }
+            if self.has_objects {
+                self.io.check(self.check_objects());
             }
             let checked = self.is_at_rest();
             self.io.check(checked);

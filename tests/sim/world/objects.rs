@@ -1,0 +1,301 @@
+//! Rival turns of objects. Each actor drives a [`Turn`] as a node does, one request at a time, and may die between any two.
+//! No actor queues behind another, so all is left to the ETag. Rows are real strong keys; puts go to a set.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ROUGH, World};
+use crate::check::{Promise, Violation};
+use crate::history;
+use crate::io::host_of;
+use ringfort_base::id::OpId;
+use ringfort_proto::app::row::{Json, Put, Row, Value};
+use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use ringfort_proto::due::{self, Cursor};
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
+use ringfort_proto::kv::strong::proposer::End;
+
+const OBJECTS: usize = 3;
+/// So that timers back off, and sweeps come, within a run.
+const CLOCK_SPEED: u64 = 10;
+/// Later `once` calls while one may still be repeated. Together with those in flight they stay below the sixteen of a row.
+const ONCE_AHEAD_MAX: u32 = 8;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ObjectCounts {
+    pub calls: u64,
+    pub conflicts: u64,
+    /// Calls that were sent again under their `once` key.
+    pub repeats: u64,
+    pub wakes: u64,
+    /// Deliveries that a timer made for a turn that had died.
+    pub late_puts: u64,
+}
+
+impl ObjectCounts {
+    pub fn add(&mut self, more: Self) {
+        self.calls += more.calls;
+        self.conflicts += more.conflicts;
+        self.repeats += more.repeats;
+        self.wakes += more.wakes;
+        self.late_puts += more.late_puts;
+    }
+}
+
+/// The call that last changed it, its last put or 0, and when it expects `wake`.
+type State = (u128, u128, Option<u64>);
+
+#[derive(Debug)]
+struct Actor {
+    key: usize,
+    trigger: Trigger,
+    turn: Turn,
+    /// `None` while a request is in flight.
+    next: Option<Step>,
+    /// Until it is answered. Each call returns the value that it found.
+    call: Option<history::Step>,
+    /// A write of an earlier try may have taken effect, and one of this try.
+    was_doubtful: bool,
+    is_doubtful: bool,
+    once_ahead: u32,
+}
+
+#[derive(Debug, Default)]
+pub struct Objects {
+    actors: BTreeMap<usize, Actor>,
+    cursors: BTreeMap<usize, Cursor>,
+    /// Puts whose state was seen in a row. Each run of a method has a put of its own.
+    committed: BTreeSet<u128>,
+    delivered: BTreeSet<u128>,
+    pub counts: ObjectCounts,
+}
+
+fn state_of(row: &Row) -> Option<State> {
+    row.state.as_ref().map(|it| serde_json::from_str(it.get()).unwrap_or_else(|error| unreachable!("{error}")))
+}
+
+fn row_of(cell: Option<&Object>) -> Row {
+    let body = cell.and_then(|cell| cell.live(0).next()?.live(0));
+    body.map(|(_, body)| Row::decode(&body.0).unwrap_or_else(|| unreachable!("no row"))).unwrap_or_default()
+}
+
+impl Actor {
+    fn new(key: usize, trigger: Trigger, call: Option<history::Step>) -> Self {
+        let turn = Turn::new(trigger.clone(), 1);
+        Self {
+            key,
+            trigger,
+            turn,
+            next: Some(Step::Read),
+            call,
+            was_doubtful: false,
+            is_doubtful: false,
+            once_ahead: 0,
+        }
+    }
+
+    fn may_repeat(&self) -> bool {
+        self.call.is_some() && matches!(self.trigger, Trigger::Call { once: Some(_), .. })
+    }
+}
+
+impl World {
+    pub(super) fn object_turn(&mut self, client: usize) {
+        let Some(mut actor) = self.objects.actors.remove(&client).or_else(|| self.next_actor()) else {
+            return self.done(client);
+        };
+        self.disturbed_at = self.disturbed_at.max(self.io.queue.now().min(4 * ROUGH));
+        loop {
+            if self.goes_wrong(30_000) {
+                return self.give_up(client, actor);
+            }
+            if let Some(answer) = actor.turn.take_answer() {
+                self.hear_answer(&mut actor, answer);
+            }
+            let now_ms = self.object_time_ms();
+            self.io.trace(|| format!("c{client}, object {}, {:?}: {:?}", actor.key, actor.trigger, actor.next));
+            match actor.next.take() {
+                None | Some(Step::End) => return self.give_up(client, actor),
+                Some(Step::Read) => break self.send_strong(client, actor.key, Operation::Read),
+                Some(Step::Write(action, condition)) => {
+                    actor.is_doubtful = true;
+                    break self.send_strong(client, actor.key, Operation::Write { action, condition, name: None });
+                }
+                Some(Step::Deliver) => actor.next = Some(actor.turn.delivered(self.deliver(&actor), now_ms)),
+                Some(Step::Run { wake_at }) => {
+                    actor.next = Some(actor.turn.ran(self.method(&actor, wake_at, now_ms), now_ms))
+                }
+            }
+        }
+        self.objects.actors.insert(client, actor);
+    }
+
+    fn goes_wrong(&mut self, per_million: u32) -> bool {
+        !self.calm && self.io.rng.chance(per_million)
+    }
+
+    /// Clocks differ by up to four seconds.
+    fn object_time_ms(&mut self) -> u64 {
+        (self.io.now_ms() * CLOCK_SPEED).saturating_add_signed(self.io.rng.pick(&self.nodes).clock_ms % 2000)
+    }
+
+    fn next_actor(&mut self) -> Option<Actor> {
+        if let Some(key) = self.find_due() {
+            return Some(Actor::new(key, Trigger::Timer, None));
+        }
+        if self.calm {
+            if self.check_objects().is_err() {
+                self.disturbed_at = self.disturbed_at.max(self.io.queue.now().min(4 * ROUGH));
+            }
+            return None;
+        }
+        // The last object is quiet, so that only a timer finds what a turn has left.
+        let key = [0, 0, 0, 0, 1, 1, 1, 2][self.io.rng.below(8) as usize];
+        self.next_op += 1;
+        let open = self.objects.actors.values_mut().filter(|it| it.key == key && it.may_repeat());
+        let mut open: Vec<_> = open.collect();
+        let is_once = self.io.rng.chance(400_000) && open.iter().all(|it| it.once_ahead < ONCE_AHEAD_MAX);
+        open.iter_mut().for_each(|it| it.once_ahead += u32::from(is_once));
+        let writes = match self.io.rng.below(10) {
+            0 => Some(None),
+            1..3 => None,
+            _ => Some(Some(OpId(self.next_op))),
+        };
+        let trigger =
+            Trigger::Call { method: String::new(), argument: None, once: is_once.then(|| self.next_op.to_string()) };
+        Some(Actor::new(
+            key,
+            trigger,
+            Some(history::Step { began: self.io.queue.now(), ended: None, expects: None, writes }),
+        ))
+    }
+
+    /// One node searches its own disk.
+    fn find_due(&mut self) -> Option<usize> {
+        let host = self.io.rng.below(self.nodes.len() as u64) as usize;
+        let now_ms = self.object_time_ms();
+        let cursor = self.objects.cursors.entry(host).or_default();
+        let times = cursor.advance(now_ms);
+        let view = self.io.log.last();
+        let mut taken = Vec::new();
+        for key in 0..OBJECTS {
+            let owners = view.layout.assignment(self.io.partition_of[key]).write_owners(view.buckets[0].numbers);
+            let due =
+                row_of(self.nodes[host].disk.durable.objects[key].as_deref()).due.filter(|due| times.contains(due));
+            if let Some((due, place)) = due.zip(owners.map(host_of).position(|owner| owner == host)) {
+                cursor.hold(due);
+                taken.extend(due::takes(due, now_ms, place == 0).then_some(key));
+            }
+        }
+        (!taken.is_empty() && self.io.rng.chance(500_000)).then(|| *self.io.rng.pick(&taken))
+    }
+
+    fn method(&mut self, actor: &Actor, wake_at: Option<u64>, now_ms: u64) -> Result<Change, String> {
+        if self.goes_wrong(100_000) {
+            return Err(String::new());
+        }
+        let old = state_of(actor.turn.row());
+        let result = serde_json::value::to_raw_value(&old.map(|it| it.0)).unwrap_or_default();
+        let mut change = Change { wake_at, result, ..Change::default() };
+        let value = match actor.call.map(|call| call.writes) {
+            Some(None) => return Ok(Change { state: actor.turn.row().state.clone(), ..change }),
+            Some(Some(new)) => new.map(|op| op.0),
+            None => {
+                self.objects.counts.wakes += 1;
+                if old.and_then(|it| it.2).is_none_or(|at| at > now_ms + 4000) {
+                    self.io.check(Err(Violation(Promise::Woken, format!("{old:?} is woken at {now_ms}"))));
+                }
+                old.map(|it| it.0)
+            }
+        };
+        self.next_op += 1;
+        let put = value.filter(|_| self.io.rng.chance(400_000)).map(|_| self.next_op);
+        change.out.extend(put.map(|it| Put {
+            bucket: String::new(),
+            key: it.to_string(),
+            value: Value::Json(Json::default()),
+        }));
+        if self.goes_wrong(300_000) {
+            change.wake_at = Some((now_ms + self.io.rng.below(8000)).saturating_sub(2000));
+        }
+        let new: Option<State> = value.map(|value| (value, put.unwrap_or(0), change.wake_at));
+        Ok(Change { state: new.and_then(|new| serde_json::value::to_raw_value(&new).ok()), ..change })
+    }
+
+    fn deliver(&mut self, actor: &Actor) -> Result<(), String> {
+        if self.goes_wrong(150_000) {
+            return Err(String::new());
+        }
+        self.objects.counts.late_puts += u64::from(actor.trigger == Trigger::Timer && !actor.is_doubtful);
+        self.objects.delivered.extend(actor.turn.row().out.iter().filter_map(|put| put.key.parse::<u128>().ok()));
+        if self.goes_wrong(50_000) { Err(String::new()) } else { Ok(()) }
+    }
+
+    fn hear_answer(&mut self, actor: &mut Actor, answer: Result<Json, Refusal>) {
+        let Some(call) = actor.call.take() else { return };
+        let steps = self.io.strong.steps.entry(actor.key).or_default();
+        let Ok(found) = answer else { return steps.extend(actor.was_doubtful.then_some(call)) };
+        let expects = Some(found.get().parse().ok().map(OpId));
+        steps.push(history::Step { ended: Some(self.io.queue.now()), expects, ..call });
+        self.objects.counts.calls += 1;
+        self.io.reference.checked += 1;
+    }
+
+    fn give_up(&mut self, client: usize, actor: Actor) {
+        let was_doubtful = actor.was_doubtful || actor.is_doubtful;
+        if actor.may_repeat() {
+            self.objects.counts.repeats += u64::from(was_doubtful);
+            let again = Actor::new(actor.key, actor.trigger, actor.call);
+            self.objects.actors.insert(client, Actor { was_doubtful, once_ahead: actor.once_ahead, ..again });
+        } else {
+            self.io.strong.steps.entry(actor.key).or_default().extend(actor.call.filter(|_| was_doubtful));
+        }
+        self.done(client);
+    }
+
+    pub(super) fn object_end(&mut self, client: usize, end: End) {
+        let Some(mut actor) = self.objects.actors.remove(&client) else { return };
+        let now_ms = self.object_time_ms();
+        let is_chosen = matches!(end, End::Done(Outcome::Found(_) | Outcome::Written { .. }));
+        actor.is_doubtful &= is_chosen || end == End::Unknown;
+        actor.next = match end {
+            End::Done(Outcome::Found(value)) => {
+                let found = value.as_ref().and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
+                Some(actor.turn.read(found, now_ms))
+            }
+            End::Done(Outcome::Written { dot, .. }) => Some(actor.turn.written(etag(dot), now_ms)),
+            End::Done(Outcome::Refused(..)) => {
+                self.objects.counts.conflicts += 1;
+                Some(actor.turn.conflicted())
+            }
+            End::Failed | End::Unknown => None,
+        };
+        let row = actor.turn.row();
+        if let Some((_, put, expected)) = state_of(row).filter(|_| is_chosen) {
+            self.objects.committed.extend((put > 0).then_some(put));
+            if expected.is_some() && (row.wake_at != expected || row.due.is_none()) {
+                self.io.check(Err(Violation(Promise::Woken, format!("{row:?} has lost its timer"))));
+            }
+        }
+        self.objects.actors.insert(client, actor);
+        self.done(client);
+    }
+
+    /// In the end each timer has fired, and exactly the committed puts are delivered.
+    pub(super) fn check_objects(&self) -> Result<(), Violation> {
+        let Objects { committed, delivered, .. } = &self.objects;
+        if let Some(put) = committed.symmetric_difference(delivered).next() {
+            return Err(Violation(Promise::Delivered, format!("put {put} is committed or delivered, but not both")));
+        }
+        let view = self.io.log.last();
+        for key in 0..OBJECTS {
+            for owner in view.layout.assignment(self.io.partition_of[key]).write_owners(view.buckets[0].numbers) {
+                let row = row_of(self.nodes[host_of(owner)].disk.durable.objects[key].as_deref());
+                if !row.out.is_empty() || state_of(&row).is_some_and(|it| it.2.is_some()) {
+                    return Err(Violation(Promise::Woken, format!("{row:?} still waits")));
+                }
+            }
+        }
+        Ok(())
+    }
+}
