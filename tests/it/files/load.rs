@@ -32,6 +32,16 @@ impl Memory {
         Self { pid, before_mib, peak_mib: before_mib }
     }
 
+    /// A node that starts scans its data, which fills its block cache whether or not anybody downloads.
+    async fn after_start(client: &Client) -> Self {
+        eventually("steady memory", async || {
+            let mut memory = Self::of(client).await;
+            sleep(Duration::from_secs(3)).await;
+            (memory.growth_mib() == 0).then_some(memory)
+        })
+        .await
+    }
+
     /// `None` once the process is dead.
     fn read(pid: u64) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -69,13 +79,13 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
         let is_in_tables = async || metric(&cluster.client(node), "ringfort_index_bytes").await >= mib * MIB as u64;
         eventually("the index has the file", async || is_in_tables().await.then_some(())).await;
     }
-    // New processes have empty caches, and no memory left from the upload to use again.
+    // New processes have no cached downloads, and no memory left from the upload to use again.
     for node in 0..3 {
         cluster.signal(node, Signal::KILL);
         cluster.start_again(node);
         cluster.ready(node).await;
     }
-    let mut memory = join_all((0..3).map(async |node| Memory::of(&cluster.client(node)).await)).await;
+    let mut memory = join_all((0..3).map(async |node| Memory::after_start(&cluster.client(node)).await)).await;
     // `held` passes 1 MiB on, and the rest after the kill.
     let script = format!(
         r#"held() {{ head -c 1M; until [ -e killed ]; do sleep 0.1; done; cat; }}
@@ -103,7 +113,8 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     .await;
     cluster.start_again(0);
     cluster.ready(0).await;
-    memory.push(Memory::of(&first).await);
+    // It is compared with what it had before the downloads.
+    memory.push(Memory { pid: Memory::of(&first).await.pid, ..memory[0] });
     while downloads.try_wait().unwrap().is_none() {
         memory.iter_mut().for_each(|node| _ = node.growth_mib());
         sleep(Duration::from_millis(10)).await;
