@@ -10,7 +10,11 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// The alarm of an object whose timer keeps failing. No alarm of a manifest begins so.
 pub const STUCK: &str = "_stuck";
 const STUCK_AFTER_TRIES: u32 = 4;
-pub(super) const DONE_MAX: usize = 16;
+/// An object remembers so many calls with a `once` key, and further recent ones as long as they fit.
+const DONE_MIN: usize = 16;
+const DONE_RECENT_MS: u64 = 10 * 60_000;
+const DONE_BYTES: usize = 64 << 10;
+const DONE_WEIGHT: usize = 40;
 /// How long a removed object remembers its calls.
 const DONE_KEPT_MS: u64 = 24 * 3_600_000;
 /// The node that has committed puts gets this time to deliver them.
@@ -94,6 +98,12 @@ impl Row {
     /// Sets the fields that follow from the others.
     pub(super) fn settle(&mut self, now_ms: u64) {
         self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DONE_KEPT_MS) > now_ms);
+        let mut bytes = 0;
+        let kept = self.done.iter().rev().take_while(|done| {
+            bytes += DONE_WEIGHT + done.once.len() + done.result.get().len();
+            bytes <= DONE_BYTES && done.at.saturating_add(DONE_RECENT_MS) > now_ms
+        });
+        self.done.drain(..self.done.len().saturating_sub(kept.count().max(DONE_MIN)));
         let forget = self.done.last().filter(|_| self.state.is_none()).map(|last| last.at.saturating_add(DONE_KEPT_MS));
         let deliver = (!self.out.is_empty()).then_some(now_ms + DELIVERY_MS);
         let retry = self.failure.as_ref().map_or(0, |failure| {

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::row::{DONE_MAX, Done, Json, Put, Row, TimerFailure};
+use super::row::{Done, Json, Put, Row, TimerFailure};
 use crate::kv::object::{Action, Condition};
 use crate::mutant::Mutant;
 use ringfort_base::codec::Blob;
@@ -196,7 +196,7 @@ impl Turn {
         }
         let mut done = std::mem::take(&mut old.done);
         done.extend(once.map(|once| Done { once, at: now_ms, result: result.clone() }));
-        done.drain(..done.len().saturating_sub(DONE_MAX));
+
         let failure = old.failure.take().filter(|_| is_call && wake_at == old.wake_at);
         self.row = Row { due: None, alarms, format: self.format, state, wake_at, out, done, failure };
         self.answer = Mutant::AnswerBeforeTheCommit.is_on().then(|| Ok(result.clone()));

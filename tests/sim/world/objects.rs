@@ -18,8 +18,6 @@ use ringfort_proto::kv::strong::proposer::End;
 const OBJECTS: usize = 3;
 /// So that timers back off, and sweeps come, within a run.
 const CLOCK_SPEED: u64 = 10;
-/// Later `once` calls while one may still be repeated. Together with those in flight they stay below the sixteen of a row.
-const ONCE_AHEAD_MAX: u32 = 8;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ObjectCounts {
@@ -57,7 +55,6 @@ struct Actor {
     /// A write of an earlier try may have taken effect, and one of this try.
     was_doubtful: bool,
     is_doubtful: bool,
-    once_ahead: u32,
 }
 
 #[derive(Debug, Default)]
@@ -82,16 +79,7 @@ fn row_of(cell: Option<&Object>) -> Row {
 impl Actor {
     fn new(key: usize, trigger: Trigger, call: Option<history::Step>) -> Self {
         let turn = Turn::new(trigger.clone(), 1);
-        Self {
-            key,
-            trigger,
-            turn,
-            next: Some(Step::Read),
-            call,
-            was_doubtful: false,
-            is_doubtful: false,
-            once_ahead: 0,
-        }
+        Self { key, trigger, turn, next: Some(Step::Read), call, was_doubtful: false, is_doubtful: false }
     }
 
     fn may_repeat(&self) -> bool {
@@ -152,10 +140,7 @@ impl World {
         // The last object is quiet, so that only a timer finds what a turn has left.
         let key = [0, 0, 0, 0, 1, 1, 1, 2][self.io.rng.below(8) as usize];
         self.next_op += 1;
-        let open = self.objects.actors.values_mut().filter(|it| it.key == key && it.may_repeat());
-        let mut open: Vec<_> = open.collect();
-        let is_once = self.io.rng.chance(400_000) && open.iter().all(|it| it.once_ahead < ONCE_AHEAD_MAX);
-        open.iter_mut().for_each(|it| it.once_ahead += u32::from(is_once));
+        let is_once = self.io.rng.chance(400_000);
         let writes = match self.io.rng.below(10) {
             0 => Some(None),
             1..3 => None,
@@ -246,7 +231,7 @@ impl World {
         if actor.may_repeat() {
             self.objects.counts.repeats += u64::from(was_doubtful);
             let again = Actor::new(actor.key, actor.trigger, actor.call);
-            self.objects.actors.insert(client, Actor { was_doubtful, once_ahead: actor.once_ahead, ..again });
+            self.objects.actors.insert(client, Actor { was_doubtful, ..again });
         } else {
             self.io.strong.steps.entry(actor.key).or_default().extend(actor.call.filter(|_| was_doubtful));
         }

@@ -46,11 +46,12 @@ fn a_foreign_value_or_a_later_format_is_never_overwritten() {
 }
 
 #[test]
-fn a_removed_object_remembers_sixteen_calls_for_a_day() {
+fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_after_its_removal() {
     let mut stored = None;
-    let mut runs = |once| turn(&mut stored, call(Some(once)), Ok(Change::default()), 0).0;
-    assert!((0..17).all(&mut runs) && !runs(1) && runs(0));
-    for (now_ms, is_kept) in [(86_399_999, true), (86_400_000, false)] {
+    let mut runs = |once, now_ms| turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
+    assert!((0..100).all(|once| runs(once, 0)) && !runs(0, 0));
+    assert!(runs(100, 600_000) && !runs(85, 600_000) && runs(84, 600_000));
+    for (now_ms, is_kept) in [(86_999_999, true), (87_000_000, false)] {
         assert_eq!(turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms), (false, None));
         assert_eq!(stored.is_some(), is_kept);
     }
