@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::schemas::Schema;
 use ringfort_proto::control::{Bucket, Command, State};
 use schemars::JsonSchema;
@@ -163,7 +164,7 @@ impl Backups {
         worker::feed("backup", to.clone(), async move {
             let output = Output { to: &to, permits: &permits };
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
-            for (name, bucket) in state.visible_buckets() {
+            for (name, bucket) in in_order_of_saving(&state) {
                 // Skip a bucket that is being restored, because a partial one would later look complete.
                 if view.check_open(name).is_err() {
                     continue;
@@ -194,6 +195,15 @@ impl Backups {
         });
         Ok(pieces)
     }
+}
+
+/// Objects come first. Otherwise a put could be delivered after its bucket was saved, and cleared before its object is.
+fn in_order_of_saving(state: &State) -> Vec<(&String, &Bucket)> {
+    let mut buckets: Vec<_> = state.visible_buckets().collect();
+    buckets.sort_by_key(|(_, bucket)| {
+        !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || bucket.definition.kind != Kind::Strong
+    });
+    buckets
 }
 
 fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
