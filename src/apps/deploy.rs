@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::host::{self, Host};
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, ObjectClass};
 use crate::package::{Package, Trust};
 use crate::setup::{self, Setup, Step};
 use crate::status::AppStatus;
@@ -21,7 +21,7 @@ use ringfort_features::backup::app::AppPackages;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
-use ringfort_proto::app::{AppCommand, AppQuestion, Rollback};
+use ringfort_proto::app::{AppCommand, AppQuestion, Rollback, export_of};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
@@ -54,6 +54,8 @@ pub struct Plan {
     /// What the code may do that the version before may not.
     pub new_rights: Vec<String>,
     pub notes: Vec<String>,
+    /// The version before could not read all objects of this one, so there is no automatic rollback.
+    pub raises_format: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -120,7 +122,7 @@ impl Deployments {
         let activate = Command::App(AppCommand::Activate {
             revision: plan.revision,
             version,
-            is_on_trial: options.rolls_back,
+            is_on_trial: options.rolls_back && !plan.raises_format,
             fleet_keys: setup::fleet_keys(&package).map_err(unsuitable)?,
             paused: BTreeSet::new(),
         });
@@ -192,7 +194,9 @@ impl Deployments {
         notes.extend(
             (!package.is_signed).then(|| "no trusted key has signed this package; `app_unsigned` allows it".to_owned()),
         );
+        let raises_format = known.is_some_and(|known| compare_classes(&known.manifest, manifest, &mut notes));
         let plan = Plan {
+            raises_format,
             name: manifest.name.clone(),
             version: manifest.version.clone(),
             sha256: codec::hex(&package.id),
@@ -218,7 +222,11 @@ impl Deployments {
     /// A signed manifest may call and read no more than the machine's owner allows.
     fn check_guards(&self, manifest: &Manifest, command: &Command) -> Result<(), String> {
         let check_url = |path: [&str; 3], url: &Option<String>| {
-            let allowed = url.as_ref().map(|url| Endpoint::new(url, &self.configuration.now().may_call)).transpose();
+            let allowed = url
+                .as_ref()
+                .filter(|url| export_of(url).is_none())
+                .map(|url| Endpoint::new(url, &self.configuration.now().may_call))
+                .transpose();
             allowed.map(drop).map_err(|why| manifest.wrong(&path, why))
         };
         if let Command::Source(SourceCommand::Put { name, put }) = command {
@@ -255,6 +263,22 @@ impl Deployments {
     }
 }
 
+/// Returns whether a format rises.
+fn compare_classes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
+    let mut rises = false;
+    for (name, ObjectClass { bucket, format }) in &old.objects {
+        let next = new.objects.values().find(|class| class.bucket == *bucket).map(|class| class.format);
+        rises |= next > Some(*format);
+        notes.push(match next {
+Some(next) if next == *format => continue,
+Some(next) if next > *format => format!("class `{name}` gets format {next}; earlier versions refuse its migrated objects, so there is no automatic rollback"),
+Some(_) => format!("this version refuses the objects of class `{name}` that have format {format}"),
+None => format!("the objects in bucket `{bucket}` stay, but get no calls and their timers wait"),
+});
+    }
+    rises
+}
+
 fn activation_in_words(package: &Package, state: &State) -> Vec<String> {
     let version = &package.manifest.version;
     let current = match state.sections.app.current() {
@@ -271,9 +295,10 @@ fn activation_in_words(package: &Package, state: &State) -> Vec<String> {
 }
 
 fn rights_of(package: &Package) -> BTreeSet<String> {
-    let Manifest { buckets, documents, fleets, .. } = &package.manifest;
+    let Manifest { buckets, documents, fleets, servers, .. } = &package.manifest;
     let buckets = buckets.keys().map(|name| format!("read and write bucket `{name}`"));
     let documents = documents.keys().map(|name| format!("read and write document `{name}`"));
     let fleets = fleets.keys().map(|name| format!("answer the devices of fleet `{name}`"));
-    buckets.chain(documents).chain(fleets).filter(|_| package.source.is_some()).collect()
+    let servers = servers.keys().map(|name| format!("call server `{name}`"));
+    buckets.chain(documents).chain(fleets).chain(servers).filter(|_| package.source.is_some()).collect()
 }

@@ -3,7 +3,7 @@
 use crate::log::Entry;
 use crate::package::Package;
 use crate::source::Frame;
-use ringfort_engine::wire::{CALL_CPU, CALL_TIME, Cause, HEAP_BYTES, Thrown};
+use ringfort_engine::wire::{CALL_CPU, CALL_TIME, Cause, HEAP_BYTES, JOB_CPU, Thrown};
 
 /// Failures are the same if so many of their innermost frames are.
 const FRAMES_COMPARED: usize = 3;
@@ -45,7 +45,11 @@ impl Failure {
                 format!("a timer or a promise without `await` threw {}", error(thrown))
             }
             Self::Call(Cause::OutOfCpu, _) => {
-                format!("a call used more than {} s of processor time", CALL_CPU.as_secs())
+                format!(
+                    "a call used more than {} s of processor time, or a job {} s without a pause",
+                    CALL_CPU.as_secs(),
+                    JOB_CPU.as_secs()
+                )
             }
             Self::Call(Cause::OutOfMemory, _) => format!("it used more than {} MiB of memory", HEAP_BYTES >> 20),
             Self::Call(Cause::OutOfTime, _) => format!("a call did not end within {} s", CALL_TIME.as_secs()),
@@ -62,6 +66,14 @@ impl Failure {
         };
         let text = format!("{}\n{}", self.in_words(error), self.stack());
         package.source.as_ref().map(|source| source.translate(text.trim_end())).unwrap_or(text)
+    }
+
+    /// The error and its innermost place, for those who may see data.
+    pub(crate) fn in_one_line(&self, package: &Package) -> String {
+        let text = self.in_full(package);
+        let place = text.lines().map(str::trim).find(|line| line.starts_with("at ") && !line.contains("ringfort/"));
+        let parts = text.lines().take(1).chain(place).map(|part| ringfort_engine::wire::cut(part, 300));
+        parts.collect::<Vec<_>>().join(", ")
     }
 
     /// Searches the whole code for each text, so it blocks.

@@ -14,12 +14,15 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::call::{Call, Outcome, QUEUE_TIME, Role, Work};
 use crate::failure::{Failure, PublicFailure};
 use crate::log::{Entry, Log};
+use crate::objects::records::Records;
 use crate::package::Package;
 use crate::process::Process;
+use crate::servers::Servers;
 use crate::store::PackageStore;
-use crate::version::{Call, QUEUE_CALLS_MAX, QUEUE_TIME, REPORTS_MAX, Version};
+use crate::version::{QUEUE_CALLS_MAX, Queues, REPORTS_MAX, Version};
 use crate::{cause_of, messages};
 use ringfort_base::{tick, time};
 use ringfort_control::consensus::Consensus as _;
@@ -69,8 +72,8 @@ pub enum CallError {
     /// An earlier call of this device has broken a limit.
     Barred,
     Refused(Box<NodeError>),
-    /// The handler threw or broke a limit.
-    Failed,
+    /// The code threw or broke a limit. The text may quote a device.
+    Failed(String),
     /// The handler did not catch this refusal of the store.
     Store {
         status: u16,
@@ -87,6 +90,8 @@ type Unreported = (Arc<Version>, Failure, Vec<Entry>);
 pub(crate) struct Shared {
     pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
+    /// `None` while a package is only tried.
+    pub(crate) servers: Option<Arc<Servers>>,
     pub(crate) log: Log,
     /// The app's last word on this node about each of its alarms.
     pub(crate) alarms: Mutex<BTreeMap<String, Switch>>,
@@ -99,7 +104,7 @@ pub(crate) struct Current {
     /// The revision of the control state that this reflects.
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
-    calls: Option<mpsc::Sender<Call>>,
+    calls: Arc<Queues>,
     /// The counts of the version that ran before.
     before: Tally,
     /// The counts of the last whole period.
@@ -114,6 +119,7 @@ pub struct Host {
     pub(crate) packages: Arc<PackageStore>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) current: watch::Sender<Current>,
+    pub(crate) objects: Records,
     closing: Stopping,
     places: Arc<Semaphore>,
     unreported: tokio::sync::Mutex<mpsc::Receiver<Unreported>>,
@@ -126,9 +132,14 @@ impl From<NodeError> for CallError {
 }
 
 impl Shared {
-    fn new(time_ms: impl Fn() -> u64 + Send + Sync + 'static, failures: mpsc::Sender<Unreported>) -> Arc<Self> {
+    fn new(
+        time_ms: impl Fn() -> u64 + Send + Sync + 'static,
+        servers: Option<Arc<Servers>>,
+        failures: mpsc::Sender<Unreported>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             time_ms: Box::new(time_ms),
+            servers,
             api: RwLock::default(),
             log: Log::default(),
             alarms: Mutex::default(),
@@ -138,10 +149,22 @@ impl Shared {
 }
 
 impl Current {
-    /// Returns the queue and the largest body, if the app takes calls of this caller.
-    fn admit(&self, caller: &Caller) -> Result<(&mpsc::Sender<Call>, usize), CallError> {
+    /// Queues a call. The future does not keep the version's processes.
+    pub(crate) fn queue(
+        &self,
+        work: Work,
+        sender: Option<u64>,
+    ) -> Result<impl Future<Output = Outcome> + use<>, CallError> {
+        let queue = self.calls.get(&work.role()).ok_or(CallError::NoApp)?;
+        let (reply, replied) = oneshot::channel();
+        queue.try_send(Call { work, sender, began: time::mono(), reply }).map_err(|_full| CallError::Busy)?;
+        Ok(async { replied.await.unwrap_or(Err(CallError::Unknown)) })
+    }
+
+    /// Returns the largest body, if the app takes calls of this caller.
+    fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
         let manifest = &self.version.as_ref().ok_or(CallError::NotRunning)?.package.manifest;
-        let calls = self.calls.as_ref().ok_or(CallError::NoApp)?;
+        self.calls.get(&Role::Handlers).ok_or(CallError::NoApp)?;
         // With a session, any page that an admin opens could call the app.
         let is_program = || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
         if !caller.device.as_ref().map_or_else(is_program, |device| manifest.fleets.contains_key(&device.fleet)) {
@@ -149,19 +172,20 @@ impl Current {
                 "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
             return Err(NodeError::Forbidden(why.to_owned()).into());
         }
-        Ok((calls, manifest.body_bytes_max))
+        Ok(manifest.body_bytes_max)
     }
 }
 
 impl Host {
-    pub fn new(runtime: &Runtime, packages: Arc<PackageStore>) -> Self {
+    pub fn new(runtime: &Runtime, packages: Arc<PackageStore>, servers: Arc<Servers>) -> Self {
         let (failures, unreported) = mpsc::channel(REPORTS_MAX);
         let cluster = runtime.cluster.clone();
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             packages,
-            shared: Shared::new(move || cluster.time_ms(), failures),
+            shared: Shared::new(move || cluster.time_ms(), Some(servers), failures),
+            objects: Records::default(),
             current: watch::Sender::default(),
             closing: runtime.closing.clone(),
             places: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
@@ -176,7 +200,7 @@ impl Host {
 
     /// Checks a caller before its body is read, and returns the largest body.
     pub fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
-        self.current.borrow().admit(caller).map(|(_, body_bytes_max)| body_bytes_max)
+        self.current.borrow().admit(caller)
     }
 
     /// Waits a moment for an app that is still loading, as after a start of the node.
@@ -211,22 +235,19 @@ impl Host {
         let of_share = caller.share.as_ref().map(|share| share.take(Pool::AppCalls, 1)).transpose()?;
         let places = u32::try_from((url.len() + headers.len() + body.len()).div_ceil(PLACE_BYTES)).unwrap_or(u32::MAX);
         let places = Arc::clone(&self.places).try_acquire_many_owned(places).map_err(|_full| CallError::Busy)?;
-        let (reply, replied) = oneshot::channel();
-        let call = Call {
+        let work = Work::Fetch {
             method: head.method.clone(),
             url,
             headers,
             body,
             device: caller.device.clone(),
             share: caller.share.clone(),
-            began: time::mono(),
-            reply,
             _permits: (places, of_share),
         };
-        self.current.borrow().admit(caller)?.0.try_send(call).map_err(|_full| CallError::Busy)?;
-        Ok(async {
-            timeout(QUEUE_TIME + CALL_TIME, replied).await.ok().and_then(Result::ok).unwrap_or(Err(CallError::Unknown))
-        })
+        let current = self.current.borrow();
+        current.admit(caller)?;
+        let outcome = current.queue(work, caller.share.as_ref().map(|share| share.number().get()))?;
+        Ok(async { timeout(QUEUE_TIME + CALL_TIME, outcome).await.unwrap_or(Err(CallError::Unknown)) })
     }
 
     /// The next failure that needs a crash report. `None` when the node stops.
@@ -296,16 +317,16 @@ impl Host {
         self.packages.prune_cache().await;
     }
 
-    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Option<mpsc::Sender<Call>>), String> {
+    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<Queues>), String> {
         let version = Version::new(self.packages.open_stored(id).await.map_err(cause_of)?, Arc::clone(&self.shared));
         let calls = version.start().await.map_err(|failure| does_not_load(&failure, &version.package))?;
-        Ok((version, calls))
+        Ok((version, Arc::new(calls)))
     }
 
     async fn keep_watching(&self) {
         let mut changes = self.current.subscribe();
         let mut period_began = time::mono();
-        while changes.wait_for(|current| current.calls.is_some()).await.is_ok() {
+        while changes.wait_for(|current| !current.calls.is_empty()).await.is_ok() {
             tick::next(TICK).await;
             if period_began.elapsed() >= PERIOD {
                 period_began = time::mono();
@@ -384,8 +405,8 @@ pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
     if package.source.is_none() {
         return Ok(());
     }
-    let apart = Shared::new(time::wall_ms, mpsc::channel(1).0);
-    let started = Process::start(&Version::new(Arc::clone(package), apart)).await;
+    let apart = Shared::new(time::wall_ms, None, mpsc::channel(1).0);
+    let started = Process::start(&Version::new(Arc::clone(package), apart), Role::Handlers).await;
     started.map_err(|failure| does_not_load(&failure, package))?.drain().await;
     Ok(())
 }

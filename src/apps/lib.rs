@@ -3,14 +3,18 @@
 
 use ringfort_runtime::error::NodeError;
 
+mod call;
 pub mod deploy;
 pub mod failure;
 pub mod host;
+mod jobs;
 pub mod log;
 pub mod manifest;
 mod messages;
+pub mod objects;
 pub mod package;
 mod process;
+pub mod servers;
 pub mod setup;
 mod source;
 pub mod status;

@@ -12,11 +12,14 @@ use toml_edit::{Document, Item};
 use ringfort_base::size;
 use ringfort_features::fleets::manage;
 use ringfort_features::import::text::Text;
-use ringfort_proto::app::ALARMS_MAX;
+use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::app::{ALARMS_MAX, CONSUMER, SERVERS_MAX, export_of, is_export};
+use ringfort_proto::due;
 use ringfort_proto::kv::bucket::{Class, Kind};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
+use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::{sources, tasks};
 
 pub const FILE: &str = "app.toml";
@@ -25,7 +28,8 @@ const BODY_BYTES_DEFAULT: usize = 64 << 10;
 const BODY_BYTES_MAX: usize = 1 << 20;
 const VERSION_BYTES_MAX: usize = 64;
 const ALARM_TEXT_BYTES_MAX: usize = 500;
-const NAME_RULE: &str = "a name has 1 to 63 of a-z 0-9 . _ - and begins with a letter or digit";
+const CLASSES_MAX: usize = 16;
+pub(crate) const NAME_RULE: &str = "a name has 1 to 63 of a-z 0-9 . _ - and begins with a letter or digit";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -45,6 +49,8 @@ pub struct Manifest {
     pub(crate) tasks: BTreeMap<String, tasks::definition::Document>,
     pub(crate) sinks: BTreeMap<String, sink::Document>,
     pub(crate) alarms: BTreeMap<String, Alarm>,
+    pub(crate) objects: BTreeMap<String, ObjectClass>,
+    pub(crate) servers: BTreeMap<String, Server>,
     #[serde(skip)]
     pub(crate) body_bytes_max: usize,
     #[serde(skip)]
@@ -84,6 +90,25 @@ pub(crate) struct Alarm {
     pub(crate) to_do: String,
 }
 
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct ObjectClass {
+    pub(crate) bucket: String,
+    #[serde(default = "first_format")]
+    pub(crate) format: u32,
+}
+
+fn first_format() -> u32 {
+    1
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Server {
+    /// Tells the admin which address to give it.
+    pub(crate) about: String,
+}
+
 /// A text file as any editor saves it, with plain line ends.
 pub fn text_of(name: &str, bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
@@ -114,6 +139,8 @@ impl Manifest {
         })?;
         let mut manifest = Self { text, ..read };
         manifest.body_bytes_max = manifest.body_limit()?;
+        manifest.check_classes()?;
+        manifest.add_buckets_of_classes();
         manifest.check().map(|()| manifest)
     }
 
@@ -139,7 +166,59 @@ impl Manifest {
     }
 
     pub(crate) fn jobs(&self) -> BTreeSet<String> {
-        self.tasks.keys().chain(self.sources.keys()).cloned().collect()
+        let consumers = self.sinks.iter().filter(|(_, sink)| export_of(&sink.to).is_some());
+        let consumers = consumers.map(|(name, _)| format!("{CONSUMER}{name}"));
+        self.tasks.keys().chain(self.sources.keys()).cloned().chain(consumers).collect()
+    }
+
+    pub(crate) fn job_exports(&self) -> impl Iterator<Item = &str> {
+        let of_tasks = self.tasks.values().filter_map(|task| task.call.as_deref());
+        of_tasks.chain(self.sinks.values().map(|sink| sink.to.as_str())).filter_map(export_of)
+    }
+
+    /// Whether `me.put` may name this bucket. One that can refuse a value for good would block the object.
+    pub(crate) fn takes_puts(&self, bucket: &str) -> bool {
+        self.buckets
+            .get(bucket)
+            .is_some_and(|it| matches!(it.kind, None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)))
+            && self.objects.values().all(|class| class.bucket != bucket)
+            && self.sources.values().all(|source| source.bucket != bucket || source.mode != Some(Mode::Mirror))
+    }
+
+    fn check_classes(&self) -> Result<(), String> {
+        for (number, (name, ObjectClass { bucket, format })) in self.objects.iter().enumerate() {
+            let is_shared = self.objects.values().take(number).any(|other| other.bucket == *bucket)
+                || self.sources.values().any(|source| source.bucket == *bucket);
+            let has_index = |index| self.indexes.get(bucket).is_some_and(|all| all.contains_key(index));
+            let mistakes = [
+                (number >= CLASSES_MAX, "an app has at most 16 classes"),
+                (!is_export(name), "a class is named like its export, with letters, digits and _"),
+                (check_bucket_name(bucket).is_err(), "bucket: a name has 1 to 63 of a-z 0-9 . _ -"),
+                (is_shared, "bucket: a class needs a bucket of its own"),
+                (
+                    self.buckets.get(bucket).and_then(|it| it.kind).is_some_and(|kind| kind != Kind::Strong),
+                    "bucket: its kind must be `strong`",
+                ),
+                (
+                    has_index(due::FIELD) || has_index(ALARMS_INDEX),
+                    "bucket: the indexes `due` and `alarms` belong to the class",
+                ),
+                (*format == 0, "format: the first is 1"),
+            ];
+            if let Some((_, why)) = mistakes.iter().find(|(is_made, _)| *is_made) {
+                return Err(self.wrong(&["objects", name], why));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_buckets_of_classes(&mut self) {
+        let alarms = index::Definition { field: format!("/{ALARMS_INDEX}"), of_type: index::Type::Text };
+        for ObjectClass { bucket, .. } in self.objects.values() {
+            self.buckets.entry(bucket.clone()).or_default().kind = Some(Kind::Strong);
+            let indexes = [(due::FIELD.to_owned(), due::index()), (ALARMS_INDEX.to_owned(), alarms.clone())];
+            self.indexes.entry(bucket.clone()).or_default().extend(indexes);
+        }
     }
 
     fn body_limit(&self) -> Result<usize, String> {
@@ -180,6 +259,10 @@ impl Manifest {
         self.documents
             .keys()
             .try_for_each(|name| require(check_bucket_name(name).is_ok(), &["documents", name], NAME_RULE))?;
+        require(self.servers.len() <= SERVERS_MAX, &["servers"], &format!("an app has at most {SERVERS_MAX}"))?;
+        self.servers
+            .keys()
+            .try_for_each(|name| require(check_bucket_name(name).is_ok(), &["servers", name], NAME_RULE))?;
         require(self.alarms.len() <= ALARMS_MAX, &["alarms"], &format!("an app has at most {ALARMS_MAX}"))?;
         for (name, Alarm { text, to_do }) in &self.alarms {
             require(check_bucket_name(name).is_ok(), &["alarms", name], NAME_RULE)?;

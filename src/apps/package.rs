@@ -84,6 +84,9 @@ impl Package {
         }
         let name = manifest.main.as_deref().unwrap_or(CODE);
         let source = files.remove(CODE).map(|code| Source::new(name, code, files.remove(SOURCE_MAP))).transpose()?;
+        if source.is_none() && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some()) {
+            return Err(manifest.wrong(&["main"], "objects and `app:` need code"));
+        }
         Ok(Self { id: checksum::sha256(&[&bytes]), bytes, manifest, is_signed, source, files })
     }
 

@@ -18,10 +18,11 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
+use crate::call::{Call, Outcome, Role};
 use crate::failure::Failure;
 use crate::host::CallError;
 use crate::messages;
-use crate::version::{Call, Queue, Version};
+use crate::version::{Queue, Version};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
     self, CALL_TIME, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
@@ -35,10 +36,13 @@ const BUFFER_BYTES_KEPT: usize = 256 << 10;
 const TICK: Duration = Duration::from_secs(2);
 /// The engine ends each call in time by itself. Ticks are counted, so that a frozen machine is not blamed on the app.
 const SILENT_TICKS_MAX: u64 = CALL_TIME.as_secs() / TICK.as_secs() + 1;
+/// On a busy machine, the processor time of a job takes far longer.
+const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU.as_secs() / TICK.as_secs();
 const DRAIN_TIME: Duration = CALL_TIME.saturating_add(TICK);
 
 pub(crate) struct Process {
     version: Arc<Version>,
+    role: Role,
     child: Child,
     socket: UnixStream,
     input: Vec<u8>,
@@ -72,17 +76,18 @@ enum Phase {
 
 impl Process {
     /// Returns once the code is loaded.
-    pub(crate) async fn start(version: &Arc<Version>) -> Result<Self, Failure> {
+    pub(crate) async fn start(version: &Arc<Version>, role: Role) -> Result<Self, Failure> {
         let (child, socket) =
             spawn().map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
         let mut ticks = tokio::time::interval_at((time::mono() + TICK).into(), TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut process = Self {
             version: Arc::clone(version),
+            role,
             child,
             socket,
             input: Vec::new(),
-            output: version.load_message(),
+            output: version.load_message(role),
             written: 0,
             calls: BTreeMap::new(),
             last_call: wire::LOAD,
@@ -115,7 +120,9 @@ impl Process {
     /// Lets the open calls finish, and ends the process.
     pub(crate) async fn drain(mut self) {
         let began = time::mono();
-        while !self.calls.is_empty() && began.elapsed() < DRAIN_TIME {
+        while !self.calls.is_empty()
+            && (began.elapsed() < DRAIN_TIME || (self.role, self.phase) == (Role::Jobs, Phase::Retired))
+        {
             if let Err(failure) = self.step(None).await {
                 self.end(failure);
             }
@@ -132,7 +139,7 @@ impl Process {
 
     fn note_broken(&mut self, failure: Failure, device: Option<u64>) {
         if std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken {
-            self.version.note_death(failure, device);
+            self.version.note_death(self.role, failure, device);
         }
     }
 
@@ -178,7 +185,14 @@ impl Process {
         self.input.shrink_to(BUFFER_BYTES_KEPT);
         self.output.shrink_to(BUFFER_BYTES_KEPT);
         self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
-        if self.silent_ticks > SILENT_TICKS_MAX {
+        let has_jobs = self.role == Role::Jobs && !self.calls.is_empty();
+        if has_jobs {
+            let over = self.calls.iter().filter(|(_, open)| open.call.reply.is_closed());
+            over.map(|(&call, _)| ToEngine::Cancel { call })
+                .chain([ToEngine::Ping])
+                .for_each(|it| wire::write(&mut self.output, &it));
+        }
+        if self.silent_ticks > if has_jobs { JOB_SILENT_TICKS_MAX } else { SILENT_TICKS_MAX } {
             return Err(Failure::Process("its process stopped answering, and was killed".to_owned()));
         }
         Ok(())
@@ -197,19 +211,11 @@ impl Process {
         if call.is_stale(now) {
             return call.refuse(CallError::Busy);
         }
-        if call.sender().is_some_and(|device| self.version.is_barred(device, now)) {
+        if call.sender.is_some_and(|device| self.version.is_barred(device, now)) {
             return call.refuse(CallError::Barred);
         }
         self.last_call += 1;
-        let fetch = ToEngine::Fetch {
-            call: self.last_call,
-            sender: call.sender(),
-            method: call.method.as_str(),
-            url: &call.url,
-            device: call.device.as_ref().map(|device| (&*device.fleet, &*device.id)),
-            content: Content { headers: &call.headers, body: &call.body },
-        };
-        wire::write(&mut self.output, &fetch);
+        wire::write(&mut self.output, &call.message(self.last_call));
         self.calls.insert(self.last_call, Open { call, may_have_written: false });
     }
 
@@ -238,7 +244,12 @@ impl Process {
             ToNode::Unconfined { why } if is_loading => {
                 return Err(Failure::Process(format!("this machine cannot confine its process with seccomp: {why}")));
             }
-            ToNode::Responded { .. } if is_loading => self.phase = Phase::Serving,
+            ToNode::Pong => {}
+            ToNode::Responded { content, .. } if is_loading => {
+                let methods = serde_json::from_slice(content.body).map_err(|_garbage| broke_protocol())?;
+                self.version.methods.get_or_init(|| methods);
+                self.phase = Phase::Serving;
+            }
             ToNode::Failed { cause, thrown, .. } if is_loading => return Err(Failure::Call(cause, thrown)),
             ToNode::Stuck { call } => return Err(self.give_up(call)),
             ToNode::Returned { call } => {
@@ -249,19 +260,18 @@ impl Process {
                 None => {
                     self.version
                         .note_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
-                    self.finish(call, Err(CallError::Failed));
+                    self.finish(call, Err(CallError::Failed(String::new())));
                 }
             },
             ToNode::Failed { call, cause, thrown } => self.fail(call, cause, thrown),
             ToNode::Refused { call, status } => self.finish(call, Err(CallError::Store { status })),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
             ToNode::Request { request, call, method, path, content }
-                if !is_loading && self.requests.len() + self.reply_ends.len() < REQUESTS_MAX =>
+                if !is_loading && self.requests.len() + self.reply_ends.len() < REQUESTS_MAX.iter().sum() =>
             {
                 let open = self.calls.get_mut(&call).ok_or_else(broke_protocol)?;
                 open.may_have_written |= method != "GET";
-                let response =
-                    self.version.request(messages::request_of(method, path, content), open.call.share.clone());
+                let response = self.version.request(&open.call, method, path, content);
                 self.requests.push(Box::pin(async move { (request, response.await) }));
             }
             ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(broke_protocol()),
@@ -271,17 +281,18 @@ impl Process {
 
     fn fail(&mut self, call: u64, cause: Cause, thrown: Thrown) {
         let failure = Failure::Call(cause, thrown);
+        let error = CallError::Failed(failure.in_one_line(&self.version.package));
         match cause {
             Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
             Cause::Threw => self.version.note_failure(failure),
             // After a call that never ended, a promise that later calls need may be stuck too.
             Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.blame(call, failure),
         }
-        self.finish(call, Err(CallError::Failed));
+        self.finish(call, Err(error));
     }
 
     fn blame(&mut self, call: u64, failure: Failure) {
-        let device = self.calls.get(&call).and_then(|open| open.call.sender());
+        let device = self.calls.get(&call).and_then(|open| open.call.sender);
         if let Some(device) = device.filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _))) {
             self.version.bar(device);
         }
@@ -295,12 +306,12 @@ impl Process {
         if self.phase != Phase::Loading {
             self.blame(call, failure.clone());
         }
-        self.finish(call, Err(CallError::Failed));
+        self.finish(call, Err(CallError::Failed(why.to_owned())));
         self.calls.extract_if(.., |_, it| !it.may_have_written).for_each(|(_, it)| self.version.requeue(it.call));
         failure
     }
 
-    fn finish(&mut self, call: u64, outcome: Result<Response<Bytes>, CallError>) {
+    fn finish(&mut self, call: u64, outcome: Outcome) {
         if let Some(open) = self.calls.remove(&call) {
             self.version.finish(open.call, outcome);
         }

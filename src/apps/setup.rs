@@ -97,6 +97,10 @@ impl<'p> Setup<'p> {
             };
             setup.add(&["tasks", name], task.parse().map(put).map(Command::Task))?;
         }
+        let unset = manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name));
+        setup.notes.extend(unset.map(|name| {
+            format!("server `{name}` has no address; an admin sets it with `ringfort app server {name} URL`")
+        }));
         Ok(setup)
     }
 

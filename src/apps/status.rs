@@ -1,5 +1,6 @@
 //! What operators see of the app: its status and log from all nodes, metrics, alarms, and the part of a bundle.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::package::Package;
 use crate::setup::Setup;
 use ringfort_base::{checksum, codec, schema, time};
 use ringfort_proto::app::tally::Tally;
-use ringfort_proto::app::{App, AppQuestion, Deployed, TRIAL_MS};
+use ringfort_proto::app::{App, AppQuestion, Deployed, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
@@ -47,6 +48,8 @@ pub struct AppStatus {
     pub differences: Vec<String>,
     /// The names of the app's alarms that are on.
     pub alarms: Vec<String>,
+    pub classes: Vec<AppClass>,
+    pub servers: Vec<AppServer>,
     pub machines: Vec<AppMachine>,
     pub unanswered: Vec<Unanswered>,
 }
@@ -75,6 +78,93 @@ pub struct AppMachine {
     /// The time of all calls together, including their waits.
     pub time_us: u64,
     pub causes: Vec<AppFailure>,
+    pub exports: Vec<AppExport>,
+    pub timers: AppTimers,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppExport {
+    /// `fetch`, `Class.method`, or the function of a task or consumer.
+    pub name: String,
+    pub calls: u64,
+    pub failures: u64,
+    pub time_us: u64,
+    pub longest_us: u64,
+}
+
+/// The counts begin when the machine starts.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppTimers {
+    pub fired: u64,
+    /// By more than 2 s.
+    pub late: u64,
+    /// How long the oldest due object has waited.
+    pub lag_ms: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppClass {
+    pub name: String,
+    pub bucket: String,
+    pub format: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppServer {
+    pub name: String,
+    /// From the manifest; null if that does not declare it.
+    pub about: Option<String>,
+    /// Its URL without the path; null until an admin sets it.
+    pub origin: Option<String>,
+    pub has_secret: bool,
+}
+
+impl AppExport {
+    pub(crate) fn count(&mut self, has_failed: bool, took: Duration) {
+        let time_us = took.as_micros().try_into().unwrap_or(0);
+        self.add(&Self { name: String::new(), calls: 1, failures: has_failed.into(), time_us, longest_us: time_us });
+    }
+
+    fn add(&mut self, more: &Self) {
+        self.calls += more.calls;
+        self.failures += more.failures;
+        self.time_us += more.time_us;
+        self.longest_us = self.longest_us.max(more.longest_us);
+    }
+
+    #[must_use]
+    pub fn mean_us(&self) -> u64 {
+        self.time_us / self.calls.max(1)
+    }
+}
+
+impl AppStatus {
+    /// Of all machines together.
+    #[must_use]
+    pub fn exports(&self) -> Vec<AppExport> {
+        let mut all = BTreeMap::<_, AppExport>::new();
+        for export in self.machines.iter().flat_map(|machine| &machine.exports) {
+            all.entry(&export.name).and_modify(|sum| sum.add(export)).or_insert_with(|| export.clone());
+        }
+        all.into_values().collect()
+    }
+}
+
+pub(crate) fn subject_of(alarm: &str) -> Subject {
+    let [a, b, c, d, ..] = checksum::sha256(&[alarm.as_bytes()]);
+    Subject::App(u32::from_be_bytes([a, b, c, d]))
+}
+
+fn servers_of(app: &App, package: Option<&Package>) -> Vec<AppServer> {
+    let declared = package.map(|package| &package.manifest.servers);
+    let names: BTreeSet<_> = declared.into_iter().flat_map(BTreeMap::keys).chain(app.servers.keys()).collect();
+    let view = |name: &String| AppServer {
+        name: name.clone(),
+        about: declared.and_then(|all| all.get(name)).map(|server| server.about.clone()),
+        origin: app.servers.get(name).map(Server::origin),
+        has_secret: app.servers.get(name).is_some_and(|server| server.secret.is_some()),
+    };
+    names.into_iter().map(view).collect()
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -103,7 +193,13 @@ impl Host {
             sha256: codec::hex(&it.package),
             at: time::rfc3339(it.at_ms),
         };
+        let package = self.package();
+        let classes = package.iter().flat_map(|package| &package.manifest.objects);
         AppStatus {
+            classes: classes
+                .map(|(name, it)| AppClass { name: name.clone(), bucket: it.bucket.clone(), format: it.format })
+                .collect(),
+            servers: servers_of(app, package.as_deref()),
             name: Some(current.name.clone()),
             revision: app.revision,
             versions: app.versions.iter().rev().map(view).collect(),
@@ -138,6 +234,7 @@ impl Host {
                 let version = current.version.filter(|_| current.revision == revision && current.problem.is_none());
                 answer(&version.map(|version| version.record.lock().total).unwrap_or_default())
             }
+            AppQuestion::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
             AppQuestion::Stage(id) => {
                 let staged =
                     async { crate::host::try_loading(&self.packages.open_stored(id).await.map_err(cause_of)?).await };
@@ -168,6 +265,8 @@ impl Host {
         let problem = problem.map(|(why, _)| why);
         let Some(version) = version else { return AppMachine { machine, problem, ..AppMachine::default() } };
         let record = version.record.lock();
+        let mut total = AppExport::default();
+        record.exports.values().for_each(|export| total.add(export));
         let described = record.failures.values().filter(|(_, reason)| !reason.is_empty());
         AppMachine {
             machine,
@@ -175,10 +274,12 @@ impl Host {
             sha256: Some(codec::hex(&version.package.id)),
             problem,
             pids: record.pids.iter().copied().collect(),
-            calls: record.total.calls,
-            failures: record.total.failures,
-            restarts: record.total.deaths,
-            time_us: record.time.as_micros().try_into().unwrap_or(u64::MAX),
+            calls: total.calls,
+            failures: total.failures,
+            restarts: record.restarts,
+            time_us: total.time_us,
+            exports: record.exports.iter().map(|(name, it)| AppExport { name: name.clone(), ..*it }).collect(),
+            timers: self.objects.timers(),
             causes: described.map(|(count, reason)| AppFailure { count: *count, reason: reason.clone() }).collect(),
         }
     }
@@ -242,9 +343,9 @@ impl Subsystem for Host {
         let Some(package) = self.package() else { return Vec::new() };
         let finding = |name: &String| {
             let alarm = package.manifest.alarms.get(name)?;
-            let [a, b, c, d, ..] = checksum::sha256(&[name.as_bytes()]);
+
             let cause = format!("App {}, alarm `{name}`: {}", package.manifest.name, alarm.text);
-            Some(Finding::new(Code::AppAlarm, Subject::App(u32::from_be_bytes([a, b, c, d])), cause, &alarm.to_do))
+            Some(Finding::new(Code::AppAlarm, subject_of(name), cause, &alarm.to_do))
         };
         let app = &self.control.state().sections.app;
         let is_recent = |at_ms: u64| at_ms.abs_diff(self.cluster.time_ms()) < ROLLBACK_ALARM_MS;

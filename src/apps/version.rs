@@ -1,4 +1,4 @@
-//! One version of the app on this node. Its processes take calls from one queue, so calls simply wait while a process is
+//! One version of the app on this node. The processes of a role take calls from one queue, so calls simply wait while one is
 //! replaced. When the last sender of the queue is dropped, the processes finish their calls and end.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,31 +7,30 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{self, BoxFuture};
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::call::{Call, Outcome, Role, Work};
 use crate::failure::Failure;
 use crate::host::{BARRED_TIME, CallError, Nested, Shared};
 use crate::messages;
 use crate::package::Package;
 use crate::process::Process;
+use crate::servers;
+use crate::status::AppExport;
 use ringfort_base::time;
-use ringfort_engine::wire::{self, Cause, TEXT_BYTES_MAX, ToEngine};
+use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
 use ringfort_proto::access::audit::Via;
-use ringfort_proto::access::fleet::Device;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::Switch;
 use ringfort_proto::app::tally::Tally;
-use ringfort_runtime::admission::share::{Part, Share};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::worker;
 
-/// How long a call waits for a process.
-pub(crate) const QUEUE_TIME: Duration = Duration::from_secs(5);
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
 /// The least time between two starts in one place, and the pause after one that failed.
@@ -44,32 +43,8 @@ const FROM_APP: HeaderName = HeaderName::from_static("ringfort-app");
 
 pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 
-pub(crate) struct Call {
-    pub(crate) method: Method,
-    pub(crate) url: String,
-    pub(crate) headers: String,
-    pub(crate) body: Bytes,
-    pub(crate) device: Option<Arc<Device>>,
-    pub(crate) share: Option<Arc<Share>>,
-    pub(crate) began: Instant,
-    pub(crate) reply: oneshot::Sender<Result<Response<Bytes>, CallError>>,
-    pub(crate) _permits: (OwnedSemaphorePermit, Option<Part>),
-}
-
-impl Call {
-    pub(crate) fn is_stale(&self, now: Instant) -> bool {
-        self.reply.is_closed() || now > self.began + QUEUE_TIME
-    }
-
-    /// The number of its device.
-    pub(crate) fn sender(&self) -> Option<u64> {
-        self.share.as_ref().map(|share| share.number().get())
-    }
-
-    pub(crate) fn refuse(self, error: CallError) {
-        let _client_left = self.reply.send(Err(error));
-    }
-}
+/// Empty for a package without code.
+pub(crate) type Queues = BTreeMap<Role, mpsc::Sender<Call>>;
 
 pub(crate) struct Version {
     pub(crate) package: Arc<Package>,
@@ -77,7 +52,9 @@ pub(crate) struct Version {
     /// The app itself, as the sender of nested requests.
     caller: Caller,
     shared: Arc<Shared>,
-    queue: OnceLock<mpsc::WeakSender<Call>>,
+    queues: Mutex<BTreeMap<Role, mpsc::WeakSender<Call>>>,
+    /// `Class.method`, as the code has told when it loaded.
+    pub(crate) methods: OnceLock<BTreeSet<String>>,
     /// Devices whose call has broken a limit, and when.
     barred: Mutex<BTreeMap<u64, Instant>>,
 }
@@ -87,7 +64,8 @@ pub(crate) struct Record {
     pub(crate) total: Tally,
     /// Since the host last looked, for the alarm.
     pub(crate) recent: Tally,
-    pub(crate) time: Duration,
+    pub(crate) exports: BTreeMap<String, AppExport>,
+    pub(crate) restarts: u64,
     pub(crate) pids: BTreeSet<u32>,
     /// The count and the public reason of each distinct failure.
     pub(crate) failures: BTreeMap<String, (u64, String)>,
@@ -113,37 +91,49 @@ impl Version {
             record: Mutex::default(),
             caller,
             shared,
-            queue: OnceLock::new(),
+            queues: Mutex::default(),
+            methods: OnceLock::new(),
             barred: Mutex::default(),
         })
     }
 
-    /// Returns when the first process is ready. `None` if the package has no code.
-    pub(crate) async fn start(self: &Arc<Self>) -> Result<Option<mpsc::Sender<Call>>, Failure> {
-        if self.package.source.is_none() {
-            return Ok(None);
+    /// Returns when the first process of each role is ready.
+    pub(crate) async fn start(self: &Arc<Self>) -> Result<Queues, Failure> {
+        let manifest = &self.package.manifest;
+        // Half of the cores stay free for the store, whatever one role does.
+        let many = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
+        let roles = [
+            (Role::Handlers, many, self.package.source.is_some()),
+            (Role::Methods, many, !manifest.objects.is_empty()),
+            (Role::Jobs, 1, manifest.job_exports().next().is_some()),
+        ];
+        let mut queues = Queues::new();
+        for (role, processes, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
+            let mut first = Some(Process::start(self, role).await?);
+            self.record.lock().pids.extend(first.as_ref().map(Process::pid));
+            let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
+            self.queues.lock().insert(role, calls.downgrade());
+            queues.insert(role, calls);
+            let queue = Arc::new(Queue::new(queue));
+            for _ in 0..processes {
+                worker::spawn_for_request(
+                    "app-engine",
+                    Arc::clone(self).keep_process(role, Arc::clone(&queue), first.take()),
+                );
+            }
         }
-        let mut first = Some(Process::start(self).await?);
-        self.record.lock().pids.extend(first.as_ref().map(Process::pid));
-        let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
-        self.queue.get_or_init(|| calls.downgrade());
-        let queue = Arc::new(Queue::new(queue));
-        // Half of the cores stay free for the store, whatever the app does.
-        for _ in 0..std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX)) {
-            worker::spawn_for_request("app-engine", Arc::clone(self).keep_process(Arc::clone(&queue), first.take()));
-        }
-        Ok(Some(calls))
+        Ok(queues)
     }
 
-    async fn keep_process(self: Arc<Self>, queue: Arc<Queue>, mut ready: Option<Process>) {
+    async fn keep_process(self: Arc<Self>, role: Role, queue: Arc<Queue>, mut ready: Option<Process>) {
         let mut draining = None;
         loop {
             let began = time::mono();
-            let started = if let Some(ready) = ready.take() { Ok(ready) } else { Process::start(&self).await };
+            let started = if let Some(ready) = ready.take() { Ok(ready) } else { Process::start(&self, role).await };
             let mut process = match started {
                 Ok(process) => process,
                 Err(failure) => {
-                    self.note_death(failure, None);
+                    self.note_death(role, failure, None);
                     if timeout(RETRY_AFTER, refuse_all(&queue)).await.is_ok() {
                         return;
                     }
@@ -165,34 +155,72 @@ impl Version {
         }
     }
 
-    pub(crate) fn load_message(&self) -> Vec<u8> {
+    pub(crate) fn load_message(&self, role: Role) -> Vec<u8> {
         let manifest = &self.package.manifest;
         let alarms: Vec<_> = manifest.alarms.keys().collect();
-        let about = json!({ "name": manifest.name, "version": manifest.version, "alarms": alarms }).to_string();
+        let classes: BTreeMap<_, _> = manifest.objects.iter().map(|(name, class)| (name, class.format)).collect();
+        let about = json!({
+            "name": manifest.name,
+            "version": manifest.version,
+            "alarms": alarms,
+            "classes": classes,
+            "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.takes_puts(bucket))),
+            "jobs": Vec::from_iter(manifest.job_exports()),
+        })
+        .to_string();
         let mut message = Vec::new();
         wire::write(
             &mut message,
-            &ToEngine::Load { code: self.package.source.as_ref().map_or("", |it| &it.code), about: &about },
+            &ToEngine::Load {
+                runs_jobs: role == Role::Jobs,
+                code: self.package.source.as_ref().map_or("", |it| &it.code),
+                about: &about,
+            },
         );
         message
     }
 
-    /// `share` is that of the device whose call sends the request.
+    /// Answers a nested request of this call.
     pub(crate) fn request(
         &self,
-        request: Option<Request<Bytes>>,
-        share: Option<Arc<Share>>,
+        call: &Call,
+        method: &str,
+        path: &str,
+        content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let Some((mut request, api)) = request.zip(self.shared.api.read().clone()) else {
-            return Box::pin(future::ready(messages::invalid_request()));
+        let over = || messages::refusal(504, "job_over", "this try has lost its turn or its time");
+        let Work::Job { lease, .. } = &call.work else { return self.send(&call.work, method, path, content) };
+        if call.reply.is_closed() {
+            return Box::pin(future::ready(over()));
+        }
+        let response = self.send(&call.work, method, path, content);
+        let Some(mut lease) = lease.clone() else { return response };
+        Box::pin(async move { if lease.check().await.is_ok() { response.await } else { over() } })
+    }
+
+    /// Nothing happens until the future is polled.
+    fn send(&self, work: &Work, method: &str, path: &str, content: Content<'_>) -> BoxFuture<'static, Response<Bytes>> {
+        let invalid = || Box::pin(future::ready(messages::invalid_request()));
+        let of_server = path.strip_prefix(servers::PATH_PREFIX);
+        // A run of a method that loses to a rival must leave no trace.
+        if work.role() == Role::Methods && (method != "GET" || of_server.is_some()) {
+            return invalid();
+        }
+        if let Some((target, servers)) = of_server.zip(self.shared.servers.as_ref()) {
+            return servers.fetch(&self.package.manifest, work.role(), (method, target), content);
+        }
+        let Some((mut request, api)) = messages::request_of(method, path, content).zip(self.shared.api.read().clone())
+        else {
+            return invalid();
         };
+        let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
         request.extensions_mut().insert(Nested(Caller { share, ..self.caller.clone() }));
         api(request)
     }
 
     /// Gives a call that has had no effect to another process.
     pub(crate) fn requeue(&self, call: Call) {
-        match self.queue.get().and_then(|queue| queue.upgrade()?.try_reserve_owned().ok()) {
+        match self.queues.lock().get(&call.work.role()).and_then(|queue| queue.upgrade()?.try_reserve_owned().ok()) {
             Some(place) => drop(place.send(call)),
             None => call.refuse(CallError::Interrupted),
         }
@@ -208,28 +236,34 @@ impl Version {
         self.barred.lock().get(&device).is_some_and(|since| now < *since + BARRED_TIME)
     }
 
-    pub(crate) fn finish(&self, call: Call, mut outcome: Result<Response<Bytes>, CallError>) {
+    pub(crate) fn finish(&self, call: Call, mut outcome: Outcome) {
         if let (Ok(response), Ok(version)) = (&mut outcome, HeaderValue::from_str(&self.package.manifest.version)) {
             response.headers_mut().insert(FROM_APP, version);
         }
         let has_failed = match &outcome {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
-            Err(error) => matches!(error, CallError::Failed),
+            Err(error) => matches!(error, CallError::Failed(_)),
         };
         let mut record = self.record.lock();
-        record.total.count_call(call.sender(), has_failed);
-        record.recent.count_call(call.sender(), has_failed);
-        record.time += call.began.elapsed();
+        // A job mostly fails for a server or for one event, which no rollback mends. It has alarms of its own.
+        if call.work.role() != Role::Jobs {
+            record.total.count_call(call.sender, has_failed);
+            record.recent.count_call(call.sender, has_failed);
+        }
+        record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, call.began.elapsed());
         drop(record);
-        drop(call._permits);
+        drop(call.work);
         let _client_left = call.reply.send(outcome);
     }
 
-    pub(crate) fn note_death(self: &Arc<Self>, failure: Failure, device: Option<u64>) {
+    pub(crate) fn note_death(self: &Arc<Self>, role: Role, failure: Failure, device: Option<u64>) {
         self.note_failure(failure);
         let mut record = self.record.lock();
-        record.total.count_death(device);
-        record.recent.count_death(device);
+        record.restarts += 1;
+        if role != Role::Jobs {
+            record.total.count_death(device);
+            record.recent.count_death(device);
+        }
     }
 
     /// Logs each failure, and reports the first of its kind.

@@ -11,11 +11,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::link::Output;
 use crate::sandbox;
-use crate::wire::{self, CALL_CPU, CALL_TIME, Cause, Content, TEXT_BYTES_MAX, Thrown, ToNode};
+use crate::wire::{self, CALL_CPU, CALL_TIME, Cause, Content, JOB_CPU, TEXT_BYTES_MAX, Thrown, ToNode};
 
-/// A turn that ignores the interrupt ends the process.
-const KILL_AFTER_CPU: Duration = Duration::from_millis(1500);
-/// Setting that timer is a system call, so not every turn does it.
+/// Longer than the limit of any task.
+const JOB_TIME: Duration = Duration::from_secs(400 * 24 * 3600);
+/// Setting the timer that ends a stuck process is a system call, so not every turn does it.
 const REARM_AFTER_CPU: Duration = Duration::from_millis(50);
 /// A turn that takes longer no longer holds back the responses before it.
 const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
@@ -47,6 +47,7 @@ pub(crate) struct Call {
 #[derive(Default)]
 pub(crate) struct Calls {
     pub(crate) output: Output,
+    pub(crate) runs_jobs: bool,
     pub(crate) overflowed: Rc<Cell<bool>>,
     /// Later calls have later deadlines.
     open: BTreeMap<u64, Rc<Call>>,
@@ -76,23 +77,41 @@ impl Call {
 }
 
 impl Calls {
+    fn cpu_limit(&self) -> Duration {
+        if self.runs_jobs { JOB_CPU } else { CALL_CPU }
+    }
+
+    fn time_limit(&self) -> Duration {
+        if self.runs_jobs { JOB_TIME } else { CALL_TIME }
+    }
+
+    pub(crate) fn cancel(&mut self, call: u64) {
+        if self.open.remove(&call).is_some() {
+            self.output.send(&ToNode::Refused { call, status: 504 });
+        }
+    }
+
     /// `None` if the call goes back to the node.
     pub(crate) fn open(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
         if self.is_draining {
             self.output.send(&ToNode::Returned { call: number });
             return None;
         }
-        let call = Rc::new(Call { number, sender, deadline: read(ClockId::Monotonic) + CALL_TIME, ..Call::default() });
+        let call =
+            Rc::new(Call { number, sender, deadline: read(ClockId::Monotonic) + self.time_limit(), ..Call::default() });
         self.open.insert(number, Rc::clone(&call));
         Some(call)
     }
 
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
         sandbox::RUNNING.store(call.number, Ordering::Relaxed);
+        if self.runs_jobs && self.open.contains_key(&call.number) {
+            call.cpu.take();
+        }
         self.current = call;
-        if self.armed.is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU) {
+        if self.runs_jobs || self.armed.is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU) {
             self.armed = Some(self.turn_began);
-            sandbox::die_after_cpu(KILL_AFTER_CPU);
+            sandbox::die_after_cpu(self.cpu_limit() * 3 / 2);
         }
     }
 
@@ -102,7 +121,7 @@ impl Calls {
         if used >= FLUSH_AFTER_CPU {
             let _next_read_fails_too = self.output.flush();
         }
-        if self.current.cpu.get() + used >= CALL_CPU && !self.current.is_stopped() {
+        if self.current.cpu.get() + used >= self.cpu_limit() && !self.current.is_stopped() {
             self.broken.get_or_insert((Cause::OutOfCpu, Thrown::default()));
         }
         self.broken_limit().is_some()
@@ -223,7 +242,7 @@ impl Calls {
     /// `None` if no call lasts that long. Such a timer never fires.
     pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
         let now = read(ClockId::Monotonic);
-        let due = now + Some(after).filter(|after| *after < CALL_TIME)?;
+        let due = now + Some(after).filter(|after| *after < self.time_limit())?;
         let id = (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
         // A chain of promises that calls share, such as a lock, outlives the call that began it.
         let heir = self.open.values().next().filter(|_| self.current.deadline <= now);

@@ -12,7 +12,7 @@ use crate::wire::{self, ToEngine};
 use crate::{link, natives};
 
 /// Each module follows those that it imports.
-pub const PRELUDE: [(&str, &str); 13] = [
+pub const PRELUDE: [(&str, &str); 15] = [
     ("native.js", include_str!("prelude/native.js")),
     ("text.js", include_str!("prelude/text.js")),
     ("url.js", include_str!("prelude/url.js")),
@@ -25,6 +25,8 @@ pub const PRELUDE: [(&str, &str); 13] = [
     ("console.js", include_str!("prelude/console.js")),
     ("timers.js", include_str!("prelude/timers.js")),
     ("context.js", include_str!("prelude/context.js")),
+    ("object.js", include_str!("prelude/object.js")),
+    ("exports.js", include_str!("prelude/exports.js")),
     ("host.js", include_str!("prelude/host.js")),
 ];
 
@@ -99,7 +101,13 @@ impl<'js> EventLoop<'js> {
 
     fn handle(&self, message: ToEngine<'_>) {
         match message {
-            ToEngine::Load { code, about } => self.first_turn(wire::LOAD, None, || {
+            ToEngine::Invoke { call, sender, input } => {
+                self.first_turn(call, sender, || self.export("invoke")?.call((call, input)))
+            }
+            ToEngine::Cancel { call } => self.calls.borrow_mut().cancel(call),
+            ToEngine::Ping => self.calls.borrow_mut().output.send(&wire::ToNode::Pong),
+            ToEngine::Load { runs_jobs, code, about } => self.first_turn(wire::LOAD, None, || {
+                self.calls.borrow_mut().runs_jobs = runs_jobs;
                 if let Err(error) = self.load(code, about) {
                     let exception = natives::exception_of(&self.ctx, error);
                     self.calls.borrow_mut().fail(wire::LOAD, exception);

@@ -74,7 +74,9 @@ pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
     let message = text(member("message").or_else(|| Some(value.clone())));
     let thrown = Thrown { class: text(member("name")), message, stack: text(member("stack")) };
     let status = (thrown.class == "RingfortError").then(|| member("status")?.as_int()?.try_into().ok()).flatten();
-    Exception { thrown, passing_status: status.filter(|status| [429, 503, 504, 507].contains(status)) }
+    // The method's own process has reported its failure.
+    let may_pass = |status: &u16| [429, 503, 504, 507].contains(status) || text(member("code")) == "method_failed";
+    Exception { thrown, passing_status: status.filter(may_pass) }
 }
 
 fn content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c Bytes) -> Result<Content<'c>> {
@@ -86,7 +88,7 @@ fn content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c By
 
 pub(crate) fn all<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Object<'js>> {
     let native = web::all(ctx)?;
-    native.set("requestsMax", REQUESTS_MAX)?;
+    native.set("requestsMax", REQUESTS_MAX.to_vec())?;
     let calls = Rc::clone(shared);
     let respond = move |ctx: Ctx<'js>, call: u64, status: u16, headers: Text, body: Bytes| {
         content(&ctx, 0, &headers, &body).map(|content| calls.borrow_mut().respond(call, status, content))

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 /// Processor time of one call. Wall time would blame the app for a busy machine.
 pub const CALL_CPU: Duration = Duration::from_secs(1);
 pub const CALL_TIME: Duration = Duration::from_secs(10);
+/// Processor time of a task or consumer between two awaits. The node ends such a call when its time is over.
+pub const JOB_CPU: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES: usize = 128 << 20;
 /// A response of the app, and a nested request or its reply. The largest value fits, also in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
@@ -20,8 +22,9 @@ pub const BODY_BYTES_MAX: usize = 2 << 20;
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// Nested requests that await their reply. More wait in the app's own heap.
-pub const REQUESTS_MAX: usize = 64;
+/// Nested requests that await their reply: to the store, to objects and to servers. More wait in the app's own heap. Each
+/// kind has places of its own, so that a slow server does not keep the app from the store.
+pub const REQUESTS_MAX: [usize; 3] = [64, 256, 32];
 /// A message, a stack or a line of the log.
 pub const TEXT_BYTES_MAX: usize = 2048;
 /// The name of the app's code in stacks.
@@ -43,8 +46,9 @@ fn as_one_piece<S: serde::Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToEngine<'m> {
-    /// The first message. `about` is JSON with the app's name, version and alarms.
+    /// The first message. `about` is JSON with what the manifest declares.
     Load {
+        runs_jobs: bool,
         code: &'m str,
         about: &'m str,
     },
@@ -57,6 +61,18 @@ pub enum ToEngine<'m> {
         device: Option<(&'m str, &'m str)>,
         content: Content<'m>,
     },
+    /// A method, task or consumer. `input` and the response are JSON; see `prelude/exports.js`.
+    Invoke {
+        call: u64,
+        sender: Option<u64>,
+        input: &'m str,
+    },
+    /// Nobody waits for this job any more.
+    Cancel {
+        call: u64,
+    },
+    /// A job may be silent for long, so the node asks whether the process lives.
+    Ping,
     Reply {
         request: u64,
         status: u16,
@@ -90,6 +106,7 @@ pub enum ToNode<'m> {
     Returned {
         call: u64,
     },
+    Pong,
     /// The last message of a process whose call ignored the interrupt.
     Stuck {
         call: u64,

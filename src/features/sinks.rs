@@ -52,6 +52,8 @@ use ringfort_runtime::settings::Settings;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_store::partition::open::DiskStore;
 
+use crate::app_jobs::AppJobs;
+
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
 /// The timeout for a response from another node.
 const ASK_BUDGET: Duration = Duration::from_secs(5);
@@ -62,6 +64,7 @@ pub struct SinkService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     keys: Keys,
+    app: Arc<dyn AppJobs>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     settings: watch::Receiver<Arc<Settings>>,
@@ -126,11 +129,12 @@ pub fn check_name(name: &str) -> Result<(), NodeError> {
 }
 
 impl SinkService {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn new(runtime: &Runtime, keys: Keys, app: Arc<dyn AppJobs>) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             keys,
+            app,
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             settings: runtime.configuration.watch(),
@@ -156,7 +160,7 @@ impl SinkService {
         let mut made = None;
         document.buckets.iter().try_for_each(|bucket| view.named(bucket).map(drop))?;
         let known = view.state.sink(name).ok();
-        if let Some(url) = &definition.url {
+        if let Some(url) = definition.http_url() {
             Endpoint::new(url, &self.settings.borrow().may_call).map_err(|why| invalid("to", why))?;
             if document.secret.is_none() && known.is_none_or(|known| known.secret.is_none()) {
                 let key = rng::array::<32>().map_err(|source| NodeError::Io { doing: "making a secret", source })?;

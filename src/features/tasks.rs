@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::app_jobs::AppJobs;
 use crate::backup::format::SavedTask;
 use crate::sources::Sources;
 use crate::tasks::dispatcher::Dispatcher;
@@ -51,6 +52,7 @@ pub struct TaskService {
     keys: Keys,
     /// Runs the tasks that are sources.
     sources: Arc<Sources>,
+    app: Arc<dyn AppJobs>,
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
     /// Schedules the tasks that run once for the cluster.
@@ -87,7 +89,7 @@ fn no_scheduler() -> NodeError {
 }
 
 impl TaskService {
-    pub fn open(runtime: &Runtime, keys: Keys, sources: Arc<Sources>) -> Self {
+    pub fn open(runtime: &Runtime, keys: Keys, sources: Arc<Sources>, app: Arc<dyn AppJobs>) -> Self {
         Self {
             shared: Dispatcher::new(runtime.control.group.clone()),
             local: Dispatcher::open(runtime.disk.dir().to_owned()),
@@ -97,6 +99,7 @@ impl TaskService {
             cluster: runtime.cluster.clone(),
             keys,
             sources,
+            app,
             settings: runtime.configuration.watch(),
             stopping: runtime.stopping.clone(),
         }
@@ -117,7 +120,7 @@ impl TaskService {
     /// Makes or replaces a task. Returns whether it is new.
     pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
         let definition = Box::new(document.parse()?);
-        if let Some(url) = &definition.call {
+        if let Some(url) = definition.call.as_ref().filter(|_| definition.export().is_none()) {
             self.endpoint(url).map_err(|reason| TaskError::invalid("call", reason))?;
         }
         let command =

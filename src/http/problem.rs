@@ -3,6 +3,8 @@
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use ringfort_proto::app::call::ObjectError;
+use ringfort_proto::app::turn;
 use ringfort_proto::kv::map::patch::Fault;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,6 +21,7 @@ use ringfort_runtime::error::NodeError;
 
 /// The code with which the rescue console refuses devices.
 pub(crate) const IN_RESCUE: &str = "rescue";
+const METHOD_FAILED: &str = "method_failed";
 
 /// The code of [`NodeError::Busy`].
 pub const BUSY: &str = "busy";
@@ -131,13 +134,17 @@ pub(super) fn request_id() -> String {
 }
 
 impl IntoResponse for Problem {
-    fn into_response(self) -> Response {
+    fn into_response(mut self) -> Response {
         let request_id = request_id();
+        let body = Body::from(self.document(&request_id).to_string());
+        // The app's error may quote a device, so only the caller gets it.
+        if self.code == METHOD_FAILED {
+            "a method of the app failed".clone_into(&mut self.detail);
+        }
         // The rescue console refuses every device. A line for each would push the cause of the crash out of the log.
         if self.status.is_server_error() && self.code != IN_RESCUE {
             tracing::warn!(request_id, problem = self.code, detail = self.detail, "a request was not served");
         }
-        let body = Body::from(self.document(&request_id).to_string());
         let mut response = (self.status, body).into_response();
         response.extensions_mut().insert(ProblemNote { code: self.code, detail: self.detail });
         let headers = response.headers_mut();
@@ -149,6 +156,22 @@ impl IntoResponse for Problem {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
         response
+    }
+}
+
+fn of_object(error: &ObjectError, detail: String) -> Problem {
+    use turn::Refusal::{Absent, NewerFormat, Threw, Undelivered, Unreadable};
+    let new = |status, code| Problem::new(status, code, detail.clone()).outcome("failed");
+    match error {
+        ObjectError::Refused(Threw(_)) => new(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED),
+        ObjectError::Refused(NewerFormat(_) | Unreadable) => new(StatusCode::CONFLICT, "object_unreadable"),
+        ObjectError::Refused(Absent) | ObjectError::NotFound(_) => new(StatusCode::NOT_FOUND, "not_found"),
+        ObjectError::Refused(Undelivered(_)) | ObjectError::NotRunning | ObjectError::Unavailable(_) => {
+            new(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)
+        }
+        ObjectError::Barred => used_up("share_used_up", detail, ringfort_apps::host::BARRED_TIME.as_secs()),
+        ObjectError::DiskFull => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").retry_after(10),
+        ObjectError::Unknown => new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown"),
     }
 }
 
@@ -221,6 +244,7 @@ impl From<NodeError> for Problem {
             | NodeError::RestoreStopped(source)
             | NodeError::DeploymentStopped(source) => Self { detail, outcome: None, ..Self::from(*source) },
             NodeError::RestoreIncomplete { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete"),
+            NodeError::Object(error) => of_object(&error, detail),
             NodeError::OtherSite(_) => new(StatusCode::BAD_GATEWAY, "other_site"),
             NodeError::Unsuitable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
             NodeError::BadConfig(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_config"),

@@ -302,7 +302,7 @@ impl Strong {
         Response::Votes(self.acceptor.answer(questions).await)
     }
 
-    fn reaches(&self, node: NodeId) -> bool {
+    pub fn reaches(&self, node: NodeId) -> bool {
         node == self.cluster.who.node
             || self.cluster.wire().and_then(|wire| wire.heard_ago(node)).is_some_and(|ago| ago < HEARD_WITHIN)
     }
@@ -316,7 +316,7 @@ impl Strong {
     }
 
     /// The node that proposes for a contended key. `None` if this node does.
-    fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
+    pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let (rules, _) = rules_of(&self.control.view(), key)?;
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;

@@ -10,6 +10,8 @@ use ringfort_admin::access::{Access, departure};
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
 use ringfort_apps::host::Host;
+use ringfort_apps::objects::Objects;
+use ringfort_apps::servers::Servers;
 use ringfort_apps::store::PackageStore;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::redact::Redacted;
@@ -132,13 +134,14 @@ pub(crate) fn assemble(
 
     let imports = Imports::new(runtime, keys.clone());
     let sources = Arc::new(Sources::new(runtime, imports.clone()));
-    let tasks = Arc::new(TaskService::open(runtime, keys.clone(), sources.clone()));
-    let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
-    let watches = Arc::new(Watches::new(runtime, keys.clone()));
-    let sinks = Arc::new(SinkService::new(runtime, keys.clone()));
     let files = Arc::new(Files::new(runtime, keys.clone()));
     let packages = Arc::new(PackageStore::new(runtime, files.clone()));
-    let app = Arc::new(Host::new(runtime, packages.clone()));
+    let app_servers = Arc::new(Servers::new(runtime));
+    let app = Arc::new(Host::new(runtime, packages.clone(), app_servers.clone()));
+    let tasks = Arc::new(TaskService::open(runtime, keys.clone(), sources.clone(), app.clone()));
+    let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
+    let watches = Arc::new(Watches::new(runtime, keys.clone()));
+    let sinks = Arc::new(SinkService::new(runtime, keys.clone(), app.clone()));
     let backups = Arc::new(Backups::new(
         runtime,
         keys.clone(),
@@ -152,6 +155,7 @@ pub(crate) fn assemble(
     let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone(), files.clone()));
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
     let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
+    let objects = Arc::new(Objects::new(runtime, keys.clone(), indexes.clone(), app.clone()));
     let registers = Arc::new(Registers::new(runtime, keys.clone(), tasks.clone()));
     let cache = Arc::new(Cache::new(runtime, keys.clone()));
 
@@ -184,6 +188,7 @@ pub(crate) fn assemble(
         registers.clone(),
         files.clone(),
         app.clone(),
+        objects.clone(),
         fleets.clone(),
         indexes.clone(),
         keys.strong().clone(),
@@ -292,6 +297,8 @@ pub(crate) fn assemble(
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
         deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),
         app,
+        app_servers,
+        objects,
         keys,
         replica,
         imports,

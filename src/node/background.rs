@@ -5,6 +5,7 @@ use ringfort_admin::access::Access;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::update::Updates;
 use ringfort_apps::host::Host;
+use ringfort_apps::objects::Objects;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
@@ -52,6 +53,7 @@ pub fn keep_all(node: &Node) {
     kept("indexes", &node.indexes, Indexes::run);
     kept("files", &node.files, Files::run);
     kept("app", &node.app, Host::run);
+    kept("timers", &node.objects, Objects::run);
     kept("app failures", &(node.app.clone(), node.crash_reports.clone()), |(app, reports)| async move {
         while let Some(failure) = app.next_failure().await {
             reports.report_app(failure.reason, failure.backtrace, failure.log).await;

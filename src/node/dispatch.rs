@@ -22,6 +22,7 @@ fn spans_partitions(request: &Request) -> bool {
             | Request::HandOver { .. }
             | Request::Index(_)
             | Request::Contexts(_)
+            | Request::Call(..)
     )
 }
 
@@ -141,6 +142,7 @@ impl Node {
             }
             Request::DigestsOf { partition, keys } => self.repair.tell_digests_of(&view, partition, keys),
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
+            Request::Call(revision, call) => Box::pin(self.objects.answer(revision, *call)).await,
             Request::Votes(asked) => Box::pin(self.keys.strong().answer(asked, question.steady_ms)).await,
             Request::HandOver { key, request } => Box::pin(self.keys.strong().take_over(&key, *request)).await,
             Request::Remember

@@ -12,6 +12,8 @@ use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
 use ringfort_apps::host::Host;
+use ringfort_apps::objects::Objects;
+use ringfort_apps::servers::Servers;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::join::Joins;
@@ -124,6 +126,8 @@ pub struct Parts {
     pub files: Arc<Files>,
     pub cache: Arc<Cache>,
     pub app: Arc<Host>,
+    pub app_servers: Arc<Servers>,
+    pub objects: Arc<Objects>,
     pub deployments: Deployments,
 
     pub durability: Arc<Durability>,

@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::control::secret::Secret;
+
+pub mod call;
 pub mod row;
 pub mod tally;
 #[cfg(test)]
@@ -17,6 +20,9 @@ pub const BUCKET: &str = "~app";
 pub const VERSIONS_MAX: usize = 5;
 pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
 pub const ALARMS_MAX: usize = 32;
+pub const SERVERS_MAX: usize = 16;
+/// Begins the name of a sink among the jobs of a version.
+pub const CONSUMER: &str = "sink:";
 /// How long a new version is rolled back by itself.
 pub const TRIAL_MS: u64 = 10 * 60_000;
 /// A time further ahead than this came from a wrong clock.
@@ -35,11 +41,40 @@ pub struct App {
     pub is_on_trial: bool,
     /// The last rollback since the last deployment.
     pub rolled_back: Option<Rollback>,
-    /// Tasks and sources that are paused because the version in force lacks them.
+    /// Jobs that are paused because the version in force lacks them.
     pub paused: BTreeSet<String>,
     pub alarms: BTreeMap<String, Switch>,
     /// The keys that came from a manifest, and not from an admin. A rollback changes neither them nor this.
     pub fleet_keys: FleetKeys,
+    pub servers: BTreeMap<String, Server>,
+}
+
+/// Where `ctx.fetch` finds a server at this site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Server {
+    pub url: String,
+    /// The header that carries the secret.
+    pub header: String,
+    pub secret: Option<Secret>,
+}
+
+impl Server {
+    /// Without the path, which may hold a secret.
+    #[must_use]
+    pub fn origin(&self) -> String {
+        self.url.split('/').take(3).collect::<Vec<_>>().join("/")
+    }
+}
+
+/// The export that a task's `call` or a sink's `to` names, if that is no URL.
+#[must_use]
+pub fn export_of(target: &str) -> Option<&str> {
+    target.strip_prefix("app:").filter(|name| is_export(name))
+}
+
+#[must_use]
+pub fn is_export(name: &str) -> bool {
+    (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +90,7 @@ pub struct Deployed {
     pub version: String,
     pub package: PackageId,
     pub at_ms: u64,
-    /// The names of its tasks and sources.
+    /// The names of its tasks, sources and consumers.
     pub jobs: BTreeSet<String>,
     pub alarms: BTreeSet<String>,
 }
@@ -89,6 +124,11 @@ pub enum AppCommand {
         revision: u64,
     },
     SetAlarms(BTreeMap<String, Switch>),
+    /// Without a secret, a server keeps the one that it has while its URL stays. An empty one removes it.
+    SetServer {
+        name: String,
+        server: Option<Server>,
+    },
 }
 
 /// What nodes ask each other about the app. Variants are appended, never reordered.
@@ -102,6 +142,8 @@ pub enum AppQuestion {
     Log(BTreeMap<u64, u64>),
     /// The counts of this revision.
     Tally { revision: u64 },
+    /// The last failed call of this object.
+    Failure { class: String, id: String },
 }
 
 impl App {
@@ -138,6 +180,11 @@ impl AppCommand {
             Self::Activate { version, .. } => format!("deploys app `{}` {}", version.name, version.version),
             Self::RollBack { rollback, .. } => format!("rolls the app back {}", rollback.why),
             Self::Remove { .. } => "removes the app; its data stays".to_owned(),
+            Self::SetServer { name, server: None } => format!("removes the address of the app's server `{name}`"),
+            Self::SetServer { name, server: Some(server) } => {
+                let secret = if server.secret.is_some() { ", and its secret" } else { "" };
+                format!("sets the app's server `{name}` to {}{secret}", server.origin())
+            }
             Self::SetAlarms(_) => "sets alarms of the app".to_owned(),
         }
     }

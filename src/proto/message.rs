@@ -8,6 +8,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::app::call::{ObjectAnswer, ObjectCall};
 use crate::cache::{Ask, Job};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
@@ -269,6 +270,8 @@ pub enum Request {
     Index(Box<IndexRequest>),
     /// [`Request::Digest`] for keys of any partitions, each with the sender's epoch. Needs format level 2.
     Contexts(Vec<(WireKey, u64)>),
+    /// With the app's revision at the sender. Needs format level 2.
+    Call(u64, Box<ObjectCall>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -369,6 +372,7 @@ pub enum Response {
     Index(Box<IndexResponse>),
     /// In the order of [`Request::Contexts`].
     Contexts(Vec<Result<Option<Context>, Why>>),
+    Called(Box<ObjectAnswer>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -533,6 +537,7 @@ impl RequestFrame {
             | Request::HandOver { .. }
             | Request::Index(_)
             | Request::Contexts(_)
+            | Request::Call(..)
             | Request::Merges(_) => None,
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ringfort_base::id::NodeId;
 use ringfort_base::units::lasting;
 use ringfort_control::consensus::ProposeError;
+use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::control::Refused;
 use ringfort_proto::kv::causal::token::BadContext;
@@ -38,6 +39,8 @@ pub enum NodeError {
     RestoreStopped(Box<NodeError>),
     #[error("the deployment stopped halfway ({}); apply the same package again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
     DeploymentStopped(Box<NodeError>),
+    #[error(transparent)]
+    Object(#[from] ObjectError),
     /// `named` lists the first of those keys, each with its reason.
     #[error("the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}", named.join(". "))]
     RestoreIncomplete { count: u64, named: Vec<String> },

@@ -113,7 +113,7 @@ fn problem_of(error: CallError) -> Problem {
             }
         }
         CallError::Interrupted => unavailable("the app's process ended"),
-        CallError::Failed => unfinished(
+        CallError::Failed(_) | CallError::Store { status: 500 } => unfinished(
             StatusCode::INTERNAL_SERVER_ERROR,
             "app_failed",
             "the app failed, and `ringfort app logs` says why",
@@ -127,8 +127,10 @@ fn problem_of(error: CallError) -> Problem {
         CallError::Store { status: 507 } => {
             unfinished(StatusCode::INSUFFICIENT_STORAGE, "app_unfinished", "the app met a full disk")
         }
-        CallError::Store { .. } => {
-            again(unfinished(StatusCode::GATEWAY_TIMEOUT, "app_unfinished", "the app could not reach its data"))
-        }
+        CallError::Store { .. } => again(unfinished(
+            StatusCode::GATEWAY_TIMEOUT,
+            "app_unfinished",
+            "the app could not reach its data or a server",
+        )),
     }
 }

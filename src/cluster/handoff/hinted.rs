@@ -182,6 +182,7 @@ async fn digests_of(handoff: &Handoff, to: NodeId, partition: PartitionId) -> Op
             | Response::Votes(_)
             | Response::Decided(_)
             | Response::Contexts(_)
+            | Response::Called(_)
             | Response::Index(_)
             | Response::Task(_) => return None,
         }

@@ -198,6 +198,7 @@ impl Repair {
                 | Response::Votes(_)
                 | Response::Decided(_)
                 | Response::Contexts(_)
+                | Response::Called(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
                     // The next attempt needs a higher floor than any failed one.

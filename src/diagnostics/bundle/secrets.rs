@@ -49,6 +49,8 @@ impl Secrets {
             .values()
             .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
         let of_sources = of_sources.map(|secret| ("the secret of a source", secret));
+        let of_servers =
+            state.sections.app.servers.values().filter_map(|it| it.secret.as_ref()?.reveal().split_whitespace().last());
         let of_site =
             state.site_link().and_then(|link| Some(("the secret of the second site", link.dial()?.secret.reveal())));
         Self::new(
@@ -64,6 +66,7 @@ impl Secrets {
                         .map(|it| ("the password for the mail relay", it.reveal())),
                 )
                 .chain(of_sources)
+                .chain(of_servers.map(|secret| ("the secret of a server of the app", secret)))
                 .chain(of_site),
         )
     }

@@ -1,16 +1,18 @@
-// The `ctx` of a handler. All its methods but `alarm` are requests to the node's own API.
+// The `ctx` of a handler, task or consumer. All its methods but `alarm` are requests to the node.
 
 import { native } from "./native.js";
 import { Response, incomingResponse, responseParts } from "./response.js";
+import { URLSearchParams } from "./url.js";
 
-/** @typedef {{ name: string, version: string, alarms: string[] }} About */
-/** @typedef {{ resolve: (response: Response) => void, reject: (error: unknown) => void, send: () => boolean }} Nested */
+/** @typedef {{ name: string, version: string, alarms: string[], outputs: string[], classes: Record<string, number>, jobs: string[] }} About */
+/** @typedef {{ resolve: (response: Response) => void, reject: (error: unknown) => void, send: () => boolean, lane: Lane }} Nested */
+/** @typedef {{ room: number, waiting: Map<number, Nested> }} Lane */
 /** @typedef {{ ttl?: string, ifMatch?: string, ifAbsent?: boolean, contentType?: string, idempotencyKey?: string }} WriteOptions */
 
+const LANES = native.requestsMax.map((room) => ({ room, waiting: /** @type {Map<number, Nested>} */ (new Map()) }));
+const [STORE, OBJECTS, SERVERS] = /** @type {[Lane, Lane, Lane]} */ (LANES);
 /** @type {Map<number, Nested>} */
 const sent = new Map();
-/** @type {Map<number, Nested>} */
-const waiting = new Map();
 let lastNumber = 0;
 
 /** A refusal of the store. */
@@ -20,13 +22,15 @@ export class RingfortError extends Error {
   code = "";
 }
 
-function sendWaiting() {
-  for (const [number, nested] of waiting) {
-    if (sent.size >= native.requestsMax) return;
-    waiting.delete(number);
+/** @param {Lane} lane */
+function sendWaiting(lane) {
+  for (const [number, nested] of lane.waiting) {
+    if (lane.room === 0) return;
+    lane.waiting.delete(number);
     try {
       if (!nested.send()) throw new TypeError("the call of this ctx has ended; await its work before you answer");
       sent.set(number, nested);
+      lane.room--;
     } catch (error) {
       nested.reject(error);
     }
@@ -40,9 +44,12 @@ function sendWaiting() {
  * @param {Bytes} body
  */
 export function reply(number, status, headers, body) {
-  if (status !== undefined) sent.get(number)?.resolve(incomingResponse(status, headers, body));
+  const nested = sent.get(number);
+  if (!nested) return;
+  if (status !== undefined) nested.resolve(incomingResponse(status, headers, body));
   sent.delete(number);
-  sendWaiting();
+  nested.lane.room++;
+  sendWaiting(nested.lane);
 }
 
 /**
@@ -90,17 +97,37 @@ function contentOf(body, headers) {
  * Gives the response if it is a success, and null for the refusal `absent`.
  * @param {Promise<Response>} pending
  * @param {string} [absent]
+ * @param {(response: Response) => boolean} isAnswer
  * @returns {Promise<Response | null>}
  */
-async function checked(pending, absent) {
+async function checked(pending, absent, isAnswer = (response) => response.ok) {
   // A stack loses its callers at the first `await`.
   const error = new RingfortError();
   const response = await pending;
-  if (response.ok) return response;
+  if (isAnswer(response)) return response;
   const siblings = { code: "siblings", detail: "the key has several values; read them with ctx.request" };
   const { code, detail } = response.status === 300 ? siblings : /** @type {typeof siblings} */ (await response.json());
   if (absent !== undefined && code === absent) return null;
   throw Object.assign(error, { status: response.status, code, message: `${code}: ${detail}` });
+}
+
+/** @type {(key: string, value: unknown) => unknown} */
+function refuseLosses(_key, value) {
+  const isLost = typeof value === "number" ? !Number.isFinite(value) : typeof value === "object" && value !== null && (Symbol.toStringTag in value);
+  if (isLost) throw new TypeError("JSON cannot hold NaN, Infinity, a Map, a Set, bytes or a promise");
+  return value;
+}
+
+/**
+ * JSON, or an error for what it would silently turn into null or a plain object.
+ * @param {unknown} value
+ * @returns {string}
+ */
+export function toJson(value) {
+  const json = JSON.stringify(value) ?? "null";
+  // A replacer is slow, so it runs only if something may be lost.
+  if (json.includes("null") || json.includes("{}") || json.includes('{"0":')) JSON.stringify(value, refuseLosses);
+  return json;
 }
 
 export class Context {
@@ -131,13 +158,55 @@ export class Context {
    * @returns {Promise<Response>}
    */
   request(method, path, body, headers) {
+    return this.#send(STORE, method, path, () => contentOf(body, headers));
+  }
+
+  /**
+   * @param {Lane} lane
+   * @param {string} method
+   * @param {string} path
+   * @param {() => Response | string} content A string is sent without headers.
+   * @returns {Promise<Response>}
+   */
+  #send(lane, method, path, content) {
     return new Promise((resolve, reject) => {
-      const [, head, bytes] = responseParts(contentOf(body, headers));
+      const made = content();
+      const [, head, bytes] = typeof made === "string" ? /** @type {const} */ ([0, "", made]) : responseParts(made);
       const number = ++lastNumber;
       const send = () => native.request(number, this.#call, method.toUpperCase(), path, head, bytes);
-      waiting.set(number, { resolve, reject, send });
-      sendWaiting();
+      lane.waiting.set(number, { resolve, reject, send, lane });
+      sendWaiting(lane);
     });
+  }
+
+  /**
+   * @param {string} name
+   * @param {string} id
+   * @param {string} method
+   * @param {unknown} [argument]
+   * @param {{ once?: string }} options
+   * @returns {Promise<unknown>}
+   */
+  async call(name, id, method, argument, options = {}) {
+    // A mistyped or missing key must not become a call without one.
+    if (Object.entries(options).some(([option, value]) => option !== "once" || typeof value !== "string")) {
+      throw new TypeError("the only option of ctx.call is once, a string");
+    }
+    const json = () => toJson({ class: name, id, method, argument, once: options.once });
+    const response = await checked(this.#send(OBJECTS, "POST", "/v1/app/call", json));
+    return response && /** @type {{ result: unknown }} */ (await response.json()).result;
+  }
+
+  /**
+   * @param {string} server
+   * @param {string} path
+   * @param {{ method?: string, headers?: Record<string, string>, body?: unknown }} init
+   * @returns {Promise<Response | null>}
+   */
+  async fetch(server, path = "", { method = "GET", headers, body } = {}) {
+    const content = () => (body === null || body instanceof URLSearchParams ? new Response(body, { headers }) : contentOf(body, headers));
+    const pending = this.#send(SERVERS, method, `server:${segment(server)} ${path}`, content);
+    return checked(pending, undefined, (response) => response.headers.has("ringfort-server"));
   }
 
   /**

@@ -4,6 +4,7 @@ import { structuredClone } from "./clone.js";
 import { console } from "./console.js";
 import { Context, RingfortError } from "./context.js";
 import { CryptoKey, crypto } from "./crypto.js";
+import { checkExports, runExport } from "./exports.js";
 import { Headers } from "./headers.js";
 import { native } from "./native.js";
 import { Request, incomingRequest } from "./request.js";
@@ -21,6 +22,8 @@ export { fire } from "./timers.js";
 let handler;
 /** @type {import("./context.js").About} */
 let about;
+/** @type {Record<string, unknown>} */
+let named;
 /** @type {WeakMap<object, number>} */
 const rejections = new WeakMap();
 
@@ -53,10 +56,13 @@ Object.assign(globalThis, classes, { RingfortError, clearTimeout, console, crypt
 export async function start(call, evaluated, exports, json) {
   try {
     await evaluated;
-    if (typeof exports.default?.fetch !== "function") throw new TypeError("the default export needs a method fetch(request, ctx)");
-    handler = exports.default;
     about = /** @type {typeof about} */ (JSON.parse(json));
-    native.respond(call, 200, "", "");
+    named = exports;
+    const methods = checkExports(exports, about);
+    const found = exports.default ?? (methods.length + about.jobs.length > 0 ? { fetch: () => new Response(null, { status: 404 }) } : undefined);
+    if (typeof found?.fetch !== "function") throw new TypeError("the default export needs a method fetch(request, ctx)");
+    handler = found;
+    native.respond(call, 200, "", JSON.stringify(methods));
   } catch (error) {
     native.fail(call, error);
   }
@@ -80,6 +86,21 @@ export async function fetch(call, method, url, headers, body, fleet, id) {
     const parts = responseParts(response);
     native.respond(call, parts[0], parts[1], parts[2]);
   } catch (error) {
+    native.fail(call, error);
+  }
+}
+
+/**
+ * @param {number} call
+ * @param {string} json
+ * @returns {Promise<void>}
+ */
+export async function invoke(call, json) {
+  try {
+    native.respond(call, 200, "", await runExport(named, json, new Context(call, about, null), about));
+  } catch (error) {
+    // Nobody else sees why a job or a timer has to try again.
+    if (error instanceof RingfortError && error.status > 500) console.warn(error.message);
     native.fail(call, error);
   }
 }

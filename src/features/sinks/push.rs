@@ -1,4 +1,5 @@
-//! Posts the entries of the partitions that this node leads to a sink's URL, signed as Standard Webhooks.
+//! Posts the entries of the partitions that this node leads to a sink's URL, signed as Standard Webhooks, or passes them
+//! to the app.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -8,8 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
+use futures_util::future::Either;
 use hyper::{Method, header};
 use ring::hmac;
+use ringfort_proto::app::export_of;
 use rustls::pki_types::CertificateDer;
 use serde_json::value::RawValue;
 use tokio::task::JoinHandle;
@@ -17,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::view::Refusal;
 use super::{SinkService, event, feeds_of, verdict};
+use crate::app_jobs::{Job, JobError};
 use ringfort_base::release;
 use ringfort_base::{checksum, codec, time};
 use ringfort_net::call::{self, Endpoint};
@@ -67,7 +71,7 @@ struct Target {
 impl Target {
     fn of(sink: &Sink) -> Option<Self> {
         let url = sink.definition.url.clone()?;
-        let key = sink::signing_key(sink.secret.as_ref()?)?;
+        let key = if export_of(&url).is_some() { Vec::new() } else { sink::signing_key(sink.secret.as_ref()?)? };
         (!sink.paused).then_some(Self { url, single: sink.definition.single, key })
     }
 }
@@ -124,6 +128,14 @@ fn refused_of(response: &Response, body: &[u8], batch: &[Event]) -> Result<BTree
     if body.len() > ANSWER_BYTES_MAX {
         return Err("it is longer than 4 MiB");
     }
+    refused_in(body, batch)
+}
+
+fn joined(batch: &[Event]) -> String {
+    batch.iter().map(|event| event.json.get()).collect::<Vec<_>>().join(",")
+}
+
+fn refused_in(body: &[u8], batch: &[Event]) -> Result<BTreeMap<EntryId, String>, &'static str> {
     let of_batch = |Refusal { id, why }| {
         let id = EntryId::parse(&id).filter(|id| batch.iter().any(|event| event.item.1 == *id));
         id.map(|id| (id, why)).ok_or("it refuses an id that is not in the batch")
@@ -240,13 +252,17 @@ impl Sender {
 
     /// Posts a batch within its deadline, and sizes the next one by how that went.
     async fn send(&mut self, batch: &[Event], load: Load) -> Reply {
-        let (endpoint, stream) = match self.connect().await {
-            Ok(connected) => connected,
-            Err(why) => return Reply::without_answer(Answer::Unavailable, why),
+        let posting = if let Some(export) = export_of(&self.target.url) {
+            Either::Left(self.pass_to_app(export, batch))
+        } else {
+            match self.connect().await {
+                Ok((endpoint, stream)) => Either::Right(self.post(endpoint, stream, batch)),
+                Err(why) => return Reply::without_answer(Answer::Unavailable, why),
+            }
         };
         let deadline = Duration::from_millis(self.pace.deadline_ms(load));
         let began = time::mono();
-        let posted = timeout(deadline, self.post(&endpoint, stream, batch)).await;
+        let posted = timeout(deadline, posting).await;
         let late = |_elapsed| Err(format!("the receiver did not answer in {} s", deadline.as_secs()));
         let reply = posted.unwrap_or_else(late).unwrap_or_else(|why| Reply::without_answer(Answer::Failed, why));
         match reply.answer {
@@ -282,8 +298,20 @@ impl Sender {
         Ok((endpoint, stream))
     }
 
-    async fn post(&self, endpoint: &Endpoint, stream: Box<dyn Stream>, batch: &[Event]) -> Result<Reply, String> {
-        let events = batch.iter().map(|event| event.json.get()).collect::<Vec<_>>().join(",");
+    async fn pass_to_app(&self, export: &str, batch: &[Event]) -> Result<Reply, String> {
+        let job = Job { name: &self.name, export, input: format!("[{}]", joined(batch)), lease: None };
+        let answer = match self.service.app.run_job(job).await {
+            Err(JobError::NotBegun(why)) => return Ok(Reply::without_answer(Answer::Unavailable, why.to_owned())),
+            Err(JobError::Failed(why) | JobError::Unknown(why)) => return Err(why.to_owned()),
+            Ok(answer) => answer,
+        };
+        let refused = refused_in(answer.as_bytes(), batch)
+            .map_err(|flaw| format!("the app's result confirms nothing: {flaw}"))?;
+        Ok(Reply { refused, ..Reply::without_answer(Answer::Taken, String::new()) })
+    }
+
+    async fn post(&self, endpoint: Endpoint, stream: Box<dyn Stream>, batch: &[Event]) -> Result<Reply, String> {
+        let events = joined(batch);
         let (content_type, body) = if self.target.single {
             ("application/cloudevents+json", events)
         } else {

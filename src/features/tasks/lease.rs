@@ -1,6 +1,7 @@
 //! The lease of a try, as a thread that writes data sees it. The store checks no fences, so the thread asks before each
 //! write.
 
+use futures_util::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -30,14 +31,18 @@ impl LeaseRenewer {
 
 impl LeaseWatch {
     /// Waits while the lease has lapsed: a new leader may renew it. Fails when the try is over.
-    pub(crate) fn check_blocking(&mut self) -> Result<(), NodeError> {
+    pub async fn check(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if time::since_boot_ms() < *self.0.borrow_and_update() {
                 return Ok(());
             }
-            let _renewed_or_over = Handle::current().block_on(self.0.changed());
+            let _renewed_or_over = self.0.changed().await;
         }
         Err(NodeError::Unknown)
+    }
+
+    pub(crate) fn check_blocking(&mut self) -> Result<(), NodeError> {
+        self.check().now_or_never().unwrap_or_else(|| Handle::current().block_on(self.check()))
     }
 }
 

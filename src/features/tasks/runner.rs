@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::app_jobs::{Job, JobError};
 use crate::tasks::TaskService;
 use crate::tasks::lease::{LeaseRenewer, LeaseWatch};
 use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
@@ -153,6 +155,10 @@ impl TaskService {
                 Ok(outcome) => return outcome,
                 Err(late) => Err(late),
             }
+        } else if let Some(export) = definition.export() {
+            let key = self.key_of_run(name, &definition, lease);
+            let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.try_number, "key": key });
+            timeout(limit, self.call_app(Job { name, export, input: run.to_string(), lease: Some(watch) })).await
         } else {
             timeout(limit, self.call(name, &definition, lease)).await
         };
@@ -162,6 +168,24 @@ impl TaskService {
                 Ok(()) | Err(NodeError::Control(_)) => return Some(outcome),
                 Err(_not_now) => sleep(TASK_POLL).await,
             }
+        }
+    }
+
+    /// The same for all tries.
+    fn key_of_run(&self, name: &str, definition: &Definition, lease: Lease) -> String {
+        let tick = tick_text(lease.tick_ms);
+        match definition.on {
+            On::One => format!("{name}/{tick}"),
+            On::Each => format!("{name}/{tick}/{}", self.cluster.who.node),
+        }
+    }
+
+    async fn call_app(&self, job: Job<'_>) -> (Outcome, String) {
+        match self.app.run_job(job).await {
+            Ok(note) => (Outcome::Ok, note),
+            Err(JobError::NotBegun(why)) => (Outcome::Missed, format!("on {}, {why}", self.cluster.who.name)),
+            Err(JobError::Failed(why)) => (Outcome::Failed, why.to_owned()),
+            Err(JobError::Unknown(why)) => (Outcome::Unknown, why.to_owned()),
         }
     }
 
@@ -183,16 +207,11 @@ impl TaskService {
                 return (Outcome::Missed, format!("{} did not reach the program: {reason}", self.cluster.who.name));
             }
         };
-        let tick = tick_text(lease.tick_ms);
-        let key = match definition.on {
-            On::One => format!("{name}/{tick}"),
-            On::Each => format!("{name}/{tick}/{}", self.cluster.who.node),
-        };
         let headers = [
-            ("ringfort-tick", tick),
+            ("ringfort-tick", tick_text(lease.tick_ms)),
             ("ringfort-fence", lease.fence.to_string()),
             ("ringfort-try", lease.try_number.to_string()),
-            ("idempotency-key", key),
+            ("idempotency-key", self.key_of_run(name, definition, lease)),
         ];
         let (status, text, retry_after) = match endpoint.post(stream, &headers).await {
             Ok(answer) => answer,

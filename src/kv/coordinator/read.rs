@@ -299,6 +299,7 @@ impl Run {
                 | Response::Votes(_)
                 | Response::Decided(_)
                 | Response::Contexts(_)
+                | Response::Called(_)
                 | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };

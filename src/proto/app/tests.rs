@@ -1,7 +1,7 @@
 //! The rules of deployments, rollbacks and alarms, and their stored bytes.
 
 use super::tally::Tally;
-use super::{App, AppCommand, Deployed, Rollback, Switch, TRIAL_MS, VERSIONS_MAX};
+use super::{App, AppCommand, Deployed, Rollback, Secret, Server, Switch, TRIAL_MS, VERSIONS_MAX};
 use crate::control::format::Level;
 use crate::control::{Applied, Command, Refused, State};
 use crate::tasks::definition::Document;
@@ -117,6 +117,10 @@ fn the_stored_bytes_stay_as_they_are() {
         activate(1, 2, &[]),
         roll_back(2),
         raise("t"),
+        AppCommand::SetServer {
+            name: "s".into(),
+            server: Some(Server { url: "u".into(), header: "h".into(), secret: Some(Secret::new("x".into())) }),
+        },
         AppCommand::Remove { revision: 0 },
     ];
     let mut lines = Vec::new();

@@ -1,9 +1,10 @@
 //! Applies the commands that deploy an app and roll it back.
 
-use crate::app::{App, AppCommand, BUCKET, Deployed, VERSIONS_MAX};
+use crate::app::{App, AppCommand, BUCKET, CONSUMER, Deployed, SERVERS_MAX, Server, VERSIONS_MAX};
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
+use crate::log::sink::SinkCommand;
 use crate::tasks::state::Change;
 use ringfort_base::id::BucketId;
 
@@ -42,6 +43,7 @@ impl State {
                 let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
                 self.switch_app(rest, revision, 0).map(|_| Applied::Removed)
             }
+            AppCommand::SetServer { name, server } => self.set_server(name, server),
             AppCommand::SetAlarms(mut alarms) => {
                 alarms.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
                 self.sections.app.alarms.extend(alarms);
@@ -68,6 +70,43 @@ impl State {
         )))
     }
 
+    fn set_server(&mut self, name: String, server: Option<Server>) -> Result<Applied, Refused> {
+        self.current_app()?;
+        let servers = &mut self.sections.app.servers;
+        let Some(mut server) = server else {
+            let removed = servers.remove(&name).map(|_| Applied::Removed);
+            return removed
+                .ok_or_else(|| Reason::NotFound.because(format!("the app's server `{name}` has no address")));
+        };
+        if servers.len() >= SERVERS_MAX && !servers.contains_key(&name) {
+            return Err(Reason::Full.because(format!("an app has at most {SERVERS_MAX} servers")));
+        }
+        // Nobody must obtain the secret by pointing the name at a server of their own.
+        if let Some(known) = servers.get(&name).filter(|known| known.url == server.url && server.secret.is_none()) {
+            server = known.clone();
+        }
+        server.secret.take_if(|secret| secret.reveal().is_empty());
+        Ok(servers.insert(name, server).map_or(Applied::Made, |_| Applied::Changed))
+    }
+
+    /// `None` if the job is gone.
+    fn is_job_paused(&self, job: &str) -> Option<bool> {
+        match job.strip_prefix(CONSUMER) {
+            Some(sink) => {
+                self.sink(sink).ok().filter(|sink| sink.definition.export().is_some()).map(|sink| sink.paused)
+            }
+            None => self.tasks.all.get(job).map(|task| task.paused),
+        }
+    }
+
+    /// Returns whether it has worked.
+    fn pause_job(&mut self, job: &str, paused: bool, at_ms: u64) -> bool {
+        match job.strip_prefix(CONSUMER) {
+            Some(sink) => self.apply_to_sinks(SinkCommand::Pause { name: sink.to_owned(), paused }).is_ok(),
+            None => self.tasks.apply(if paused { Change::Pause } else { Change::Resume { at_ms } }.of(job)).is_ok(),
+        }
+    }
+
     fn add_packages_bucket(&mut self) -> Applied {
         if self.buckets.contains_key(BUCKET) {
             return Applied::Unchanged;
@@ -86,15 +125,13 @@ impl State {
         }
         let old_jobs = self.sections.app.current().map(|old| old.jobs.clone()).unwrap_or_default();
         let (jobs, alarms) = app.current().map(|new| (new.jobs.clone(), new.alarms.clone())).unwrap_or_default();
-        app.paused.retain(|name| self.tasks.all.get(name).is_some_and(|task| task.paused));
+        app.paused.retain(|name| self.is_job_paused(name) == Some(true));
         for name in old_jobs.difference(&jobs) {
-            if self.tasks.all.get(name).is_some_and(|task| !task.paused)
-                && self.tasks.apply(Change::Pause.of(name)).is_ok()
-            {
+            if self.is_job_paused(name) == Some(false) && self.pause_job(name, true, at_ms) {
                 app.paused.insert(name.clone());
             }
         }
-        app.paused.retain(|name| !(jobs.contains(name) && self.tasks.apply(Change::Resume { at_ms }.of(name)).is_ok()));
+        app.paused.retain(|name| !(jobs.contains(name) && self.pause_job(name, false, at_ms)));
         app.alarms.retain(|name, _| alarms.contains(name));
         app.revision = seen + 1;
         self.sections.app = app.into();

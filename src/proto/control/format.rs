@@ -9,6 +9,7 @@ use crate::control::schemas::SchemaCommand;
 use crate::control::{Applied, Command, Refused, State};
 use crate::kv::bucket::Kind;
 use crate::kv::index;
+use crate::log::sink::SinkCommand;
 use crate::tasks::state::TaskCommand;
 use ringfort_base::id::BucketId;
 use ringfort_base::release;
@@ -70,6 +71,8 @@ impl Command {
             Self::Schema(SchemaCommand::PutIndex { index, .. }) if index.of_type == index::Type::NumberWithComma => {
                 Level::TWO
             }
+            Self::Sink(SinkCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,
+            Self::Task(TaskCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,
             Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,
             Self::Fleet(command) => command.level(),
             Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,

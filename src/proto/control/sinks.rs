@@ -58,7 +58,7 @@ impl State {
             SinkCommand::Remove { name } => self.remove_sink(&name),
             SinkCommand::Pause { name, paused } => {
                 let sink = self.sink(&name)?.clone();
-                if !paused && sink.definition.url.is_some() && sink.secret.is_none() {
+                if !paused && sink.definition.http_url().is_some() && sink.secret.is_none() {
                     let why =
                         format!("sink `{name}` has no secret, as after a restore; define it again with its secret");
                     return Err(Reason::Conflict.because(why));
@@ -114,7 +114,7 @@ impl State {
                 Feed { id: SinkId(self.sections.sinks.last_id), copies: 0, copied_to: Some(Blob::default()) }
             });
         }
-        let secret = secret.or(old_secret).filter(|_| definition.url.is_some());
+        let secret = secret.or(old_secret).filter(|_| definition.http_url().is_some());
         Ok(self.store_sink(name, Sink { definition, feeds, secret, paused }))
     }
 

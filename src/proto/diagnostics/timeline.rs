@@ -444,6 +444,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::FileBucketFailing
         | Code::AppFailing
         | Code::AppAlarm
+        | Code::AppBehind
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
@@ -531,6 +532,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::FileBucketFailing
         | Code::AppFailing
         | Code::AppAlarm
+        | Code::AppBehind
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed

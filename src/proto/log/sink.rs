@@ -39,7 +39,7 @@ pub fn log_bucket(bucket: BucketId) -> String {
 pub struct Document {
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
-    /// A URL, or `pull`.
+    /// A URL, `pull`, or `app:NAME` for an export of the app.
     pub to: String,
     /// One event in each request, not a batch.
     #[serde(default)]
@@ -72,11 +72,22 @@ impl Default for Definition {
 }
 
 impl Definition {
+    #[must_use]
+    pub fn export(&self) -> Option<&str> {
+        crate::app::export_of(self.url.as_ref()?)
+    }
+
+    /// Only a sink with one needs a secret.
+    #[must_use]
+    pub fn http_url(&self) -> Option<&str> {
+        self.url.as_deref().filter(|_| self.export().is_none())
+    }
+
     /// Its target without path and query.
     #[must_use]
     pub fn public_to(&self) -> String {
         let Some((scheme, rest)) = self.url.as_ref().and_then(|url| url.split_once("://")) else {
-            return PULL.to_owned();
+            return self.url.as_deref().unwrap_or(PULL).to_owned();
         };
         format!("{scheme}://{}", rest.split(['/', '?', '#']).next().unwrap_or_default())
     }
@@ -167,10 +178,11 @@ impl Document {
         let to = self.to.trim();
         let default = Definition::default();
         let url = (to != PULL).then(|| to.to_owned());
-        if url.is_some() && (to.len() > URL_BYTES_MAX || !["http://", "https://"].iter().any(|it| to.starts_with(it))) {
-            return Err(invalid("to", "write `pull`, or a URL such as https://erp.example/in"));
+        let is_http = url.is_some() && crate::app::export_of(to).is_none();
+        if is_http && (to.len() > URL_BYTES_MAX || !["http://", "https://"].iter().any(|it| to.starts_with(it))) {
+            return Err(invalid("to", "write `pull`, or a URL such as https://erp.example/in, or app:NAME"));
         }
-        if url.is_none() && (self.single || self.secret.is_some()) {
+        if (url.is_none() && self.single) || (!is_http && self.secret.is_some()) {
             return Err(invalid("to", "`single` and `secret` are for a sink with a URL"));
         }
         if self.secret.as_ref().is_some_and(|secret| signing_key(secret).is_none()) {

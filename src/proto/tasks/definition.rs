@@ -21,7 +21,7 @@ const TASK_TRIES_MAX: u32 = 10;
 pub struct Definition {
     pub schedule: Schedule,
     pub on: On,
-    /// The URL that a node calls; without one, workers take the runs.
+    /// The URL or `app:NAME` that a node calls; without one, workers take the runs.
     pub call: Option<String>,
     /// How long after its tick a run may still begin.
     pub late_ms: u64,
@@ -140,6 +140,11 @@ impl Definition {
             tries: Some(self.tries),
             limit: Some(units::short_duration(self.limit_ms)),
         }
+    }
+
+    #[must_use]
+    pub fn export(&self) -> Option<&str> {
+        crate::app::export_of(self.call.as_ref()?)
     }
 
     /// The URL without its query, which may hold a secret.

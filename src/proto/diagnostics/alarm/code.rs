@@ -92,6 +92,8 @@ pub enum Code {
     AppFailing,
     /// The app has raised an alarm that its manifest declares.
     AppAlarm,
+    /// Timers of the app's objects are late or keep failing.
+    AppBehind,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -101,7 +103,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 52] = [
+pub const CODES: [Code; 53] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -151,6 +153,7 @@ pub const CODES: [Code; 52] = [
     Code::FileBucketFailing,
     Code::AppFailing,
     Code::AppAlarm,
+    Code::AppBehind,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -352,6 +355,7 @@ impl Code {
             }
             Self::FileBucketFailing => warning(49, "file_bucket_failing", "has a problem with a file bucket"),
             Self::AppFailing => warning(50, "app_failing", "has an app that fails"),
+            Self::AppBehind => warning(52, "app_behind", "has an app whose timers are late"),
             Self::AppAlarm => warning(51, "app_alarm", "has an alarm from its app"),
             Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),

@@ -1,0 +1,102 @@
+//! A call of the app's code, on its way to a process and back.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::{Method, Response};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::host::CallError;
+use ringfort_engine::wire::{Content, ToEngine};
+use ringfort_features::tasks::lease::LeaseWatch;
+use ringfort_proto::access::fleet::Device;
+use ringfort_runtime::admission::share::{Part, Share};
+
+/// How long a call waits for a process.
+pub(crate) const QUEUE_TIME: Duration = Duration::from_secs(5);
+
+/// Each role has processes of its own. Otherwise handlers that wait for methods could take all places, and a job that
+/// computes would hold devices up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Role {
+    Handlers,
+    Methods,
+    Jobs,
+}
+
+pub(crate) type Outcome = Result<Response<Bytes>, CallError>;
+
+pub(crate) struct Call {
+    pub(crate) work: Work,
+    /// The number of its device, or of the object whose timer it is.
+    pub(crate) sender: Option<u64>,
+    pub(crate) began: Instant,
+    pub(crate) reply: oneshot::Sender<Outcome>,
+}
+
+pub(crate) enum Work {
+    Fetch {
+        method: Method,
+        url: String,
+        headers: String,
+        body: Bytes,
+        device: Option<Arc<Device>>,
+        share: Option<Arc<Share>>,
+        _permits: (OwnedSemaphorePermit, Option<Part>),
+    },
+    Method {
+        export: String,
+        input: String,
+    },
+    Job {
+        export: String,
+        input: String,
+        lease: Option<LeaseWatch>,
+    },
+}
+
+impl Work {
+    pub(crate) fn role(&self) -> Role {
+        match self {
+            Self::Fetch { .. } => Role::Handlers,
+            Self::Method { .. } => Role::Methods,
+            Self::Job { .. } => Role::Jobs,
+        }
+    }
+
+    pub(crate) fn export(&self) -> &str {
+        match self {
+            Self::Fetch { .. } => "fetch",
+            Self::Method { export, .. } | Self::Job { export, .. } => export,
+        }
+    }
+}
+
+impl Call {
+    pub(crate) fn is_stale(&self, now: Instant) -> bool {
+        self.reply.is_closed() || now > self.began + QUEUE_TIME
+    }
+
+    pub(crate) fn refuse(self, error: CallError) {
+        let _client_left = self.reply.send(Err(error));
+    }
+
+    pub(crate) fn message(&self, call: u64) -> ToEngine<'_> {
+        let sender = self.sender;
+        match &self.work {
+            Work::Fetch { method, url, headers, body, device, .. } => {
+                let device = device.as_ref().map(|device| (&*device.fleet, &*device.id));
+                ToEngine::Fetch {
+                    call,
+                    sender,
+                    method: method.as_str(),
+                    url,
+                    device,
+                    content: Content { headers, body },
+                }
+            }
+            Work::Method { input, .. } | Work::Job { input, .. } => ToEngine::Invoke { call, sender, input },
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Runs the app's exports for tasks and sinks, which keep the ledger, the fences and the parked events.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+
+use crate::call::Work;
+use crate::host::{CallError, Host};
+use crate::package::Package;
+use crate::source::WITHHELD;
+use ringfort_features::app_jobs::{AppJobs, Job, JobError};
+use ringfort_proto::app::export_of;
+use ringfort_runtime::worker;
+
+impl From<CallError> for JobError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::NoApp | CallError::NotRunning => Self::NotBegun("the app does not run"),
+            CallError::Busy | CallError::Barred | CallError::Refused(_) => Self::NotBegun("the app has too many calls"),
+            CallError::Failed(_) | CallError::Store { status: 500 } => {
+                Self::Failed("the app failed, and `ringfort app logs` says why")
+            }
+            CallError::Store { .. } => {
+                Self::Failed("the app could not reach its data or a server; see `ringfort app logs`")
+            }
+            CallError::Interrupted | CallError::Unknown => Self::Unknown("the app's process ended"),
+        }
+    }
+}
+
+impl AppJobs for Host {
+    fn run_job<'j>(&'j self, job: Job<'j>) -> BoxFuture<'j, Result<String, JobError>> {
+        Box::pin(async move {
+            self.wait_until_running().await?;
+            let current = self.current.borrow().clone();
+            let package = Arc::clone(&current.version.as_ref().ok_or(CallError::NotRunning)?.package);
+            let is_task = job.lease.is_some();
+            let export = export_for(&package, &job).ok_or(JobError::NotBegun("app.toml names no such export"))?;
+            let input = format!(r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#, job.input);
+            let outcome = current.queue(Work::Job { export, input, lease: job.lease }, None)?;
+            drop(current);
+            let answer = String::from_utf8_lossy(outcome.await?.body()).into_owned();
+            Ok(if is_task { public_note(package, &answer).await } else { answer })
+        })
+    }
+}
+
+/// The running manifest decides, because a rollback leaves the definitions of the later version.
+fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
+    let manifest = &package.manifest;
+    let declared = match job.lease {
+        Some(_) => manifest.tasks.get(job.name).and_then(|task| task.call.as_ref()),
+        None => manifest.sinks.get(job.name).map(|sink| &sink.to),
+    };
+    let named = || manifest.job_exports().find(|export| *export == job.export);
+    declared.and_then(|target| export_of(target)).or_else(named).map(str::to_owned)
+}
+
+/// Ledgers reach bundles, so the rule for the app's log applies.
+async fn public_note(package: Arc<Package>, json: &str) -> String {
+    match serde_json::from_str(json) {
+        Ok(Value::Number(number)) => number.to_string(),
+        Ok(Value::String(text)) => {
+            let literal = move || Ok(package.source.as_ref().and_then(|it| it.literal(&text)).map(str::to_owned));
+            worker::block("checking a note", literal).await.ok().flatten().unwrap_or_else(|| WITHHELD.to_owned())
+        }
+        _ => String::new(),
+    }
+}

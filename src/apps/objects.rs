@@ -1,0 +1,225 @@
+//! Takes a call of an object to the key's first live owner, which queues the calls of each id (ADR 39). That only avoids
+//! conflicts, so this node runs the call itself if the owner has surely not begun it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+use crate::call::QUEUE_TIME;
+use crate::cause_of;
+use crate::host::{CallError, Current, Host};
+use crate::package::Package;
+use ringfort_base::{pulse, time};
+use ringfort_engine::wire::{CALL_TIME, cut};
+use ringfort_features::due::DueRows;
+use ringfort_features::indexes::Indexes;
+use ringfort_kv::Keys;
+use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::call::{ObjectAnswer, ObjectCall, ObjectError};
+use ringfort_proto::app::turn::Trigger;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::message::{Request, Response};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::{Lane, NotAnswered};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+
+pub mod alarms;
+mod driver;
+pub(crate) mod records;
+mod timers;
+pub mod view;
+
+/// The argument of a call with its names.
+pub const CALL_BYTES_MAX: usize = 128 << 10;
+const ONCE_BYTES_MAX: usize = 128;
+/// For one id.
+const WAITING_MAX: usize = 256;
+/// Calls that have begun at this node take a place for every so many bytes. They leave half of a connection's requests
+/// to the votes that they wait for.
+const PLACES: usize = 1024;
+const PLACE_BYTES: usize = 16 << 10;
+/// Each holds a row in memory.
+const TURNS_MAX: usize = 256;
+/// How long an owner waits for the sender's version of the app.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+
+pub struct Objects {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    indexes: Arc<Indexes>,
+    host: Arc<Host>,
+    due: DueRows,
+    stopping: Stopping,
+    /// Only the objects that have calls.
+    queues: Mutex<BTreeMap<IndexKey, Arc<tokio::sync::Mutex<()>>>>,
+    places: Semaphore,
+    turns: Semaphore,
+    alarms: Mutex<alarms::Counts>,
+}
+
+/// An object as one version of the app sees it.
+struct Located {
+    current: Current,
+    package: Arc<Package>,
+    key: IndexKey,
+    bucket: String,
+    format: u32,
+}
+
+fn unavailable(error: impl std::fmt::Display) -> ObjectError {
+    ObjectError::Unavailable(cause_of(error))
+}
+
+fn busy() -> ObjectError {
+    unavailable("too many calls wait for objects")
+}
+
+impl Objects {
+    pub fn new(runtime: &Runtime, keys: Keys, indexes: Arc<Indexes>, host: Arc<Host>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            due: DueRows::new(runtime, keys.clone()),
+            keys,
+            indexes,
+            host,
+            stopping: runtime.stopping.clone(),
+            queues: Mutex::default(),
+            places: Semaphore::new(PLACES),
+            turns: Semaphore::new(TURNS_MAX),
+            alarms: Mutex::default(),
+        }
+    }
+
+    /// Returns the method's result as JSON.
+    pub async fn call(
+        self: &Arc<Self>,
+        caller: &Caller,
+        class: String,
+        id: String,
+        trigger: Trigger,
+    ) -> Result<String, NodeError> {
+        let mut places = 1;
+        if let Trigger::Call { argument, once, .. } = &trigger {
+            if once.as_ref().is_some_and(|once| !(1..=ONCE_BYTES_MAX).contains(&once.len())) {
+                return Err(NodeError::OutOfRange {
+                    field: "once",
+                    reason: format!("it has 1 to {ONCE_BYTES_MAX} bytes"),
+                });
+            }
+            places += argument.as_ref().map_or(0, String::len) / PLACE_BYTES;
+        }
+        let _places = self.places.try_acquire_many(places.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
+        let key = self.locate_for(caller, &class, &id).await?.key;
+        let sender = caller.share.as_ref().map(|share| share.number().get());
+        let called = self.route(key, ObjectCall { class, id, trigger, sender }).await?;
+        if let Some(share) = caller.share.as_ref().filter(|_| called.put_bytes > 0) {
+            let _the_next_call_is_refused = share.use_volume(called.put_bytes);
+        }
+        Ok(called.result)
+    }
+
+    async fn locate_for(&self, caller: &Caller, class: &str, id: &str) -> Result<Located, NodeError> {
+        Key::new(id.into())?;
+        let object = if let Ok(object) = self.locate(class, id) {
+            object
+        } else {
+            // It may have been deployed through another node a moment ago.
+            if let Err(CallError::NoApp) = Box::pin(self.host.wait_until_running()).await {
+                self.control.state().current_app()?;
+            }
+            self.locate(class, id)?
+        };
+        if !caller.reaches(Need::Data, &object.bucket, Target::Key(id.as_bytes())) {
+            return Err(caller.out_of_reach("this object is outside"));
+        }
+        Ok(object)
+    }
+
+    fn locate(&self, class: &str, id: &str) -> Result<Located, ObjectError> {
+        let current = self.host.current.borrow().clone();
+        let package = Arc::clone(&current.version.as_ref().ok_or(ObjectError::NotRunning)?.package);
+        let missing =
+            || ObjectError::NotFound(format!("app.toml declares no class `{}`", cut(class, 64).escape_debug()));
+        let declared = package.manifest.objects.get(class).ok_or_else(missing)?;
+        let view = self.control.view();
+        view.check_open(&declared.bucket).map_err(unavailable)?;
+        let bucket = view.named(&declared.bucket).ok().filter(|bucket| bucket.definition.kind == Kind::Strong);
+        let gone = || unavailable(format!("the strong bucket `{}` is gone; apply the app again", declared.bucket));
+        let key = IndexKey::new(bucket.ok_or_else(gone)?.id, &Key::new(id.into()).map_err(unavailable)?);
+        Ok(Located { key, bucket: declared.bucket.clone(), format: declared.format, current, package })
+    }
+
+    async fn route(self: &Arc<Self>, key: IndexKey, call: ObjectCall) -> ObjectAnswer {
+        match self.forward(&key, &call).await {
+            None | Some(Err(ObjectError::NotRunning)) => self.run_here(key, call).await,
+            Some(answer) => answer,
+        }
+    }
+
+    /// `None` if no other node has begun it.
+    async fn forward(&self, key: &IndexKey, call: &ObjectCall) -> Option<ObjectAnswer> {
+        let owner = self.keys.strong().first_owner(key)?;
+        let request = Request::Call(self.host.current.borrow().revision, Box::new(call.clone()));
+        let body = self.cluster.frame(request, CATCH_UP_TIME).encode();
+        let mut answer = self.cluster.ask(owner, Lane::Requests, body, QUEUE_TIME + CALL_TIME);
+        loop {
+            match timeout(CHECK_EVERY, &mut answer).await.map(|frame| frame.map(|frame| frame.response)) {
+                Ok(Ok(Response::Called(answer))) => return Some(*answer),
+                Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => return None,
+                Err(_not_yet) if self.keys.strong().reaches(owner) => {}
+                _ => return Some(Err(ObjectError::Unknown)),
+            }
+        }
+    }
+
+    /// Runs a call for a node that has this revision of the app. A new handler must not meet an old method.
+    pub async fn answer(self: &Arc<Self>, revision: u64, call: ObjectCall) -> Response {
+        self.host.reach(revision, CATCH_UP_TIME).await;
+        // After a pause of this process the sender has given up.
+        let is_ready = !self.stopping.has_begun() && !pulse::just_stood_still();
+        let object = self.locate(&call.class, &call.id).ok();
+        let key = object
+            .filter(|it| is_ready && it.current.revision >= revision && it.current.problem.is_none())
+            .map(|it| it.key);
+        Response::Called(Box::new(match key {
+            Some(key) => self.run_here(key, call).await,
+            None => Err(ObjectError::NotRunning),
+        }))
+    }
+
+    /// A turn has a task of its own, because it goes on after its answer.
+    async fn run_here(self: &Arc<Self>, key: IndexKey, call: ObjectCall) -> ObjectAnswer {
+        let queue = match self.queues.lock().entry(key.clone()).or_default() {
+            queue if Arc::strong_count(queue) > WAITING_MAX => return Err(busy()),
+            queue => Arc::clone(queue),
+        };
+        let (reply, replied) = oneshot::channel();
+        let objects = Arc::clone(self);
+        worker::spawn_for_request("object", async move {
+            let began = time::mono();
+            match timeout(QUEUE_TIME, async { (queue.lock().await, objects.turns.acquire().await) }).await {
+                Ok(_turn) if !reply.is_closed() => objects.drive(&call, began, reply).await,
+                _ => drop(reply.send(Err(busy()))),
+            }
+            let mut queues = objects.queues.lock();
+            drop(queue);
+            if queues.get(&key).is_some_and(|queue| Arc::strong_count(queue) == 1) {
+                queues.remove(&key);
+            }
+        });
+        replied.await.unwrap_or(Err(ObjectError::Unknown))
+    }
+}

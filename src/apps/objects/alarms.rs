@@ -1,0 +1,128 @@
+//! The alarms of objects are in their rows, so they commit with the state. An index counts them. No alarm names an id.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Objects;
+use crate::manifest::Manifest;
+use crate::status::subject_of;
+use ringfort_base::tick;
+use ringfort_features::indexes::query::Query;
+use ringfort_proto::app::row::{ALARMS_INDEX, STUCK};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::due;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+
+const COUNT_EVERY: Duration = Duration::from_secs(5);
+const COUNTED_MAX: usize = 100;
+const BEHIND_MS: u64 = 60_000;
+/// After a long stop, a cluster gets this time for its overdue timers.
+const DOUBT_MS: u64 = 30_000;
+
+/// By class and alarm.
+pub(super) type Counts = BTreeMap<(String, String), usize>;
+
+/// The first objects that have one alarm.
+pub struct Raised {
+    pub class: String,
+    pub alarm: String,
+    pub ids: Vec<String>,
+}
+
+impl Objects {
+    pub(super) async fn keep_counting_alarms(&self) {
+        loop {
+            tick::next(COUNT_EVERY).await;
+            // After an error the last count stays.
+            if let Ok(raised) = self.raised().await {
+                *self.alarms.lock() = raised.into_iter().map(|it| ((it.class, it.alarm), it.ids.len())).collect();
+            }
+        }
+    }
+
+    pub async fn raised(&self) -> Result<Vec<Raised>, NodeError> {
+        let mut raised = Vec::new();
+        let Some(package) = self.host.package() else { return Ok(raised) };
+        for (class, declared) in &package.manifest.objects {
+            if self.ids_with(&declared.bucket, None, 1).await?.is_empty() {
+                continue;
+            }
+            for alarm in package.manifest.alarms.keys().cloned().chain([STUCK.to_owned()]) {
+                let ids = self.ids_with(&declared.bucket, Some(alarm.clone()), COUNTED_MAX).await?;
+                raised.extend((!ids.is_empty()).then(|| Raised { class: class.clone(), alarm, ids }));
+            }
+        }
+        Ok(raised)
+    }
+
+    async fn ids_with(&self, bucket: &str, equals: Option<String>, limit: usize) -> Result<Vec<String>, NodeError> {
+        let found = self
+            .indexes
+            .query(bucket, &Query { index: ALARMS_INDEX.to_owned(), equals, limit, ..Query::default() })
+            .await?;
+        Ok(found.rows.iter().map(|(listed, _)| String::from_utf8_lossy(&listed.key).into_owned()).collect())
+    }
+
+    fn missing_indexes(&self, manifest: &Manifest) -> Vec<Finding> {
+        let state = self.control.state();
+        let is_whole = |bucket: &String| {
+            let indexes = state.buckets.get(bucket).map(|bucket| &state.schema(bucket.id).indexes);
+            [due::FIELD, ALARMS_INDEX].iter().all(|name| {
+                indexes.and_then(|all| all.get(*name)) == manifest.indexes.get(bucket).and_then(|all| all.get(*name))
+            })
+        };
+        let finding = |class: &String| {
+            let cause = format!("Class `{class}` has lost its bucket or an index that finds its timers and alarms.");
+            Finding::new(Code::AppBehind, subject_of(class), cause, "Apply the app's package again.")
+        };
+        manifest.objects.iter().filter(|(_, class)| !is_whole(&class.bucket)).map(|(name, _)| finding(name)).collect()
+    }
+}
+
+impl Subsystem for Objects {
+    fn gauges(&self) -> Vec<Gauge> {
+        let timers = self.host.objects.timers();
+        let gauge = |name, help, value| Gauge { name, help, value };
+        vec![
+            gauge("ringfort_app_timers_total", "Timers of objects that fired on this machine.", timers.fired),
+            gauge("ringfort_app_late_timers_total", "Those that fired more than 2 s late.", timers.late),
+            gauge("ringfort_app_timer_lag_milliseconds", "How long the oldest due object has waited.", timers.lag_ms),
+        ]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let cause = "Timers of the app's objects have waited for more than a minute.";
+        let to_do = "None is lost. Mend other alarms first; `ringfort app status` shows how long `wake` takes.";
+        let finding = || Finding { doubt_ms: DOUBT_MS, ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do) };
+        Vec::from_iter((self.host.objects.timers().lag_ms > BEHIND_MS).then(finding))
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        let Some(package) = self.host.package() else { return Vec::new() };
+        let manifest = &package.manifest;
+        let finding = |((class, name), count): (&(String, String), &usize)| {
+            let subject = subject_of(&format!("{class}/{name}"));
+            let objects = match *count {
+                1 => format!("1 object of class `{class}`"),
+                COUNTED_MAX => format!("{count} or more objects of class `{class}`"),
+                _ => format!("{count} objects of class `{class}`"),
+            };
+            if name == STUCK {
+                let to_do = "Each is tried again. The console lists them under App, Objects, with their errors.";
+                return Some(Finding::new(
+                    Code::AppBehind,
+                    subject,
+                    format!("The timer of {objects} keeps failing."),
+                    to_do,
+                ));
+            }
+            let alarm = manifest.alarms.get(name)?;
+            let cause = format!("App {}, alarm `{name}` of {objects}: {}", manifest.name, alarm.text);
+            Some(Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do))
+        };
+        self.alarms.lock().iter().filter_map(finding).chain(self.missing_indexes(manifest)).collect()
+    }
+}

@@ -1,0 +1,202 @@
+//! Carries out the steps of one [`Turn`].
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use serde_json::value::RawValue;
+use tokio::sync::oneshot;
+
+use super::{Located, Objects, busy, unavailable};
+use crate::call::Work;
+use crate::cause_of;
+use crate::host::CallError;
+use ringfort_base::codec::{self, Blob};
+use ringfort_engine::wire::{CALL_TIME, cut};
+use ringfort_kv::requests::WriteOptions;
+use ringfort_proto::app::call::{Called, ObjectAnswer, ObjectCall, ObjectError};
+use ringfort_proto::app::row::{Put, Row, Value};
+use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Action, Condition, Update, apply};
+use ringfort_proto::kv::strong::operation::etag;
+use ringfort_runtime::error::NodeError;
+
+/// What a put counts for a device's volume beside its key and value.
+const PUT_WEIGHT: usize = 256;
+/// With the sixteen results that a row remembers, this fits into a value. The prelude has lower limits.
+const CHANGE_BYTES_MAX: usize = 800 << 10;
+
+/// For `prelude/object.js`.
+#[derive(Serialize)]
+struct Input<'i> {
+    class: &'i str,
+    id: &'i str,
+    method: &'i str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    argument: Option<&'i RawValue>,
+    is_once: bool,
+    now: u64,
+    format: u32,
+    state: Option<&'i RawValue>,
+    wake_at: Option<u64>,
+    alarms: &'i BTreeSet<String>,
+}
+
+fn weight(Put { key, value, .. }: &Put) -> u64 {
+    let text = match value {
+        Value::Json(json) => json.get(),
+        Value::Text(text) | Value::Base64(text) => text,
+    };
+    (PUT_WEIGHT + key.len() + text.len()) as u64
+}
+
+impl Objects {
+    pub(super) async fn drive(&self, call: &ObjectCall, began: Instant, reply: oneshot::Sender<ObjectAnswer>) {
+        let mut reply = Some(reply);
+        let mut answer = |answer: ObjectAnswer| {
+            if let Err(ObjectError::Refused(Refusal::Threw(error))) = &answer {
+                self.host.objects.note_failure(call, error, self.cluster.time_ms());
+            }
+            let _caller_left = reply.take().map(|reply| reply.send(answer));
+        };
+        if let Err(error) = self.take_steps(call, began, &mut answer).await {
+            answer(Err(error));
+        }
+    }
+
+    async fn take_steps(
+        &self,
+        call: &ObjectCall,
+        began: Instant,
+        answer: &mut impl FnMut(ObjectAnswer),
+    ) -> Result<(), ObjectError> {
+        let object = self.locate(&call.class, &call.id)?;
+        let now_ms = || self.cluster.time_ms();
+        let mut turn = Turn::new(call.trigger.clone(), object.format);
+        let mut step = Step::Read;
+        let mut put_bytes = 0;
+        loop {
+            if let Some(result) = turn.take_answer() {
+                answer(
+                    result
+                        .map(|json| Called { result: json.get().to_owned(), put_bytes })
+                        .map_err(ObjectError::Refused),
+                );
+            }
+            step = match step {
+                Step::End => return Ok(()),
+                Step::Read if began.elapsed() > CALL_TIME => return Err(busy()),
+                Step::Read => {
+                    let value = self.keys.strong().read(&object.key).await.map_err(unavailable)?;
+                    turn.read(value.as_ref().and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot)))), now_ms())
+                }
+                Step::Run { wake_at } => {
+                    let outcome = self.run_method(&object, call, turn.row(), wake_at).await?;
+                    put_bytes = outcome.iter().flat_map(|change| &change.out).map(weight).sum();
+                    turn.ran(outcome, now_ms())
+                }
+                Step::Deliver => {
+                    let all = join_all(turn.row().out.iter().map(|put| self.deliver(&object, put))).await;
+                    turn.delivered(all.into_iter().collect(), now_ms())
+                }
+                Step::Write(action, condition) => match self.write(&object, action, condition).await {
+                    Ok(etag) => turn.written(etag, now_ms()),
+                    Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.conflicted(),
+                    Err(NodeError::DiskFull { .. } | NodeError::NoFiles { .. }) => return Err(ObjectError::DiskFull),
+                    Err(error @ (NodeError::TooFewOwners { .. } | NodeError::Busy | NodeError::Refused(_))) => {
+                        return Err(unavailable(error));
+                    }
+                    Err(_) => return Err(ObjectError::Unknown),
+                },
+            };
+        }
+    }
+
+    /// The inner error is the app's own.
+    async fn run_method(
+        &self,
+        object: &Located,
+        call: &ObjectCall,
+        row: &Row,
+        wake_at: Option<u64>,
+    ) -> Result<Result<Change, String>, ObjectError> {
+        let ObjectCall { class, id, trigger, sender } = call;
+        let method = trigger.method();
+        let export = format!("{class}.{method}");
+        let exists =
+            object.current.version.as_ref().and_then(|it| it.methods.get()).is_some_and(|all| all.contains(&export));
+        let now = self.cluster.time_ms();
+        let mut input = Input {
+            class,
+            id,
+            method,
+            argument: None,
+            is_once: false,
+            now,
+            format: row.format,
+            state: row.state.as_deref(),
+            wake_at,
+            alarms: &row.alarms,
+        };
+        match trigger {
+            Trigger::Timer => self.host.objects.note_timer(now.saturating_sub(row.due.unwrap_or(now))),
+            Trigger::Wake if exists => {}
+            Trigger::Call { argument, once, .. } if exists && method != "wake" => {
+                input.argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(unavailable)?;
+                input.is_once = once.is_some();
+            }
+            Trigger::Wake | Trigger::Call { .. } => {
+                let method = cut(method, 64).escape_debug();
+                return Err(ObjectError::NotFound(format!(
+                    "class `{class}` has no method `{method}` that can be called"
+                )));
+            }
+        }
+        let run = || {
+            let work =
+                Work::Method { export: export.clone(), input: serde_json::to_string(&input).unwrap_or_default() };
+            let queued = object.current.queue(work, *sender);
+            async { queued?.await }
+        };
+        // A run that ended with its process has had no effect.
+        let outcome = match run().await {
+            Err(CallError::Interrupted) => run().await,
+            outcome => outcome,
+        };
+        match outcome.map(http::Response::into_body) {
+            Ok(json) => {
+                let change = serde_json::from_slice(&json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
+                Ok(change.ok_or_else(|| format!("{export} left a change that cannot be stored")))
+            }
+            Err(CallError::Failed(why)) => Ok(Err(format!("{export} failed: {why}"))),
+            Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
+            Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
+            Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
+            Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
+            Err(CallError::Interrupted | CallError::Unknown) => Err(unavailable("the app's process ended")),
+        }
+    }
+
+    async fn write(&self, object: &Located, action: Action, condition: Condition) -> Result<String, NodeError> {
+        let view = self.control.view();
+        let update = self.keys.update_of(view.named(&object.bucket)?, &object.key, action, WriteOptions::default())?;
+        Ok(self.keys.write_strong(&object.key, Update { condition, ..update }).await?.1)
+    }
+
+    async fn deliver(&self, object: &Located, Put { bucket, key, value }: &Put) -> Result<(), String> {
+        // Whoever can write a row must not reach further than the app.
+        if !object.package.manifest.takes_puts(bucket) {
+            return Err(format!("app.toml allows no puts into bucket `{}`", cut(bucket, 64).escape_debug()));
+        }
+        let (content_type, body): (_, Vec<u8>) = match value {
+            Value::Json(json) => ("application/json", json.get().into()),
+            Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
+            Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
+        };
+        let action = Action::Put { content_type: content_type.to_owned(), body: Blob(body.into()), ttl_ms: None };
+        let key = Key::new(key.as_str().into()).map_err(cause_of)?;
+        self.keys.put(bucket, key, action, WriteOptions::default()).await.map(drop).map_err(cause_of)
+    }
+}

@@ -1,0 +1,70 @@
+//! Gives each due object a turn. Without a class in the manifest nothing here runs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::Objects;
+use ringfort_base::checksum;
+use ringfort_base::id::BucketId;
+use ringfort_proto::app::call::{ObjectCall, ObjectError};
+use ringfort_proto::app::turn::Trigger;
+use ringfort_proto::kv::key::IndexKey;
+
+/// After a failure that could not be written to the row, as with a full disk.
+const PAUSE: Duration = Duration::from_secs(1);
+
+impl Objects {
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            let classes = self.open_classes();
+            let finders: BTreeMap<_, _> =
+                classes.iter().map(|(class, bucket)| (class.clone(), Arc::new(self.due.of(*bucket)))).collect();
+            self.host.objects.finders.lock().clone_from(&finders);
+            self.alarms.lock().retain(|(class, _), _| classes.contains_key(class));
+            let searches = join_all(
+                finders
+                    .iter()
+                    .map(|(class, finder)| finder.run(|key| Arc::clone(&self).fire(class.clone(), key.clone()))),
+            );
+            tokio::select! {
+            () = self.stopping.begun() => return,
+            () = self.until_other_than(&classes) => {}
+            _ = searches, if !classes.is_empty() => {}
+            () = Box::pin(self.keep_counting_alarms()), if !classes.is_empty() => {}
+            }
+        }
+    }
+
+    /// Without those whose bucket is gone or being restored.
+    fn open_classes(&self) -> BTreeMap<String, BucketId> {
+        let view = self.control.view();
+        let package = self.host.package();
+        let classes = package.iter().flat_map(|package| &package.manifest.objects);
+        classes.filter_map(|(name, class)| Some((name.clone(), view.named(&class.bucket).ok()?.id))).collect()
+    }
+
+    async fn until_other_than(&self, classes: &BTreeMap<String, BucketId>) {
+        let mut moved = self.control.moved();
+        let mut switched = self.host.current.subscribe();
+        while self.open_classes() == *classes {
+            tokio::select! {
+            _ = moved.changed() => {}
+            _ = switched.changed() => {}
+            }
+        }
+    }
+
+    async fn fire(self: Arc<Self>, class: String, key: IndexKey) {
+        let id = String::from_utf8_lossy(key.user_key()).into_owned();
+        // Like one device, one object causes no rollback.
+        let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
+        match self.route(key, ObjectCall { class, id, trigger: Trigger::Timer, sender }).await {
+            Ok(_) | Err(ObjectError::Refused(_)) => {}
+            Err(_) => tokio::time::sleep(PAUSE).await,
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! One object, as operators see it.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Objects;
+use ringfort_base::{schema, time};
+use ringfort_proto::app::AppQuestion;
+use ringfort_proto::app::call::ObjectError;
+use ringfort_proto::app::row::{Json, Row};
+use ringfort_proto::app::turn::Refusal;
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::error::NodeError;
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AppObject")]
+pub struct ObjectView {
+    pub class: String,
+    pub id: String,
+    pub bucket: String,
+    /// 0 if the object has never been stored.
+    pub format: u32,
+    /// Null if the object does not exist, but has left a failure or puts.
+    #[schemars(with = "serde_json::Value")]
+    pub state: Option<Json>,
+    #[schemars(transform = schema::time)]
+    pub wake_at: Option<String>,
+    /// When a failed timer or delivery is tried again.
+    #[schemars(transform = schema::time)]
+    pub next_try: Option<String>,
+    pub undelivered_puts: usize,
+    pub alarms: Vec<String>,
+    pub last_failure: Option<ObjectFailure>,
+    /// These machines may know of a later failure.
+    pub unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AppObjectFailure")]
+pub struct ObjectFailure {
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    pub error: String,
+}
+
+impl Objects {
+    pub async fn view(&self, caller: &Caller, class: &str, id: &str) -> Result<ObjectView, NodeError> {
+        let object = self.locate_for(caller, class, id).await?;
+        let value = self.keys.strong().read(&object.key).await?;
+        let row = value
+            .as_ref()
+            .and_then(|value| value.live(0))
+            .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0));
+        let row = row.ok_or(ObjectError::Refused(Refusal::Unreadable))?;
+        let question = Question::App(AppQuestion::Failure { class: class.to_owned(), id: id.to_owned() });
+        let own = async { self.host.objects.last_failure(class, id) };
+        let (failures, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, own).await;
+        let of_timer = row.failure.map(|it| ObjectFailure { at: time::rfc3339(it.at), error: it.error });
+        let view = ObjectView {
+            class: class.to_owned(),
+            id: id.to_owned(),
+            bucket: object.bucket,
+            format: row.format,
+            state: row.state,
+            wake_at: row.wake_at.map(time::rfc3339),
+            next_try: row.due.filter(|_| of_timer.is_some() || !row.out.is_empty()).map(time::rfc3339),
+            undelivered_puts: row.out.len(),
+            alarms: row.alarms.into_iter().collect(),
+            last_failure: failures.into_iter().flatten().chain(of_timer).max(),
+            unanswered,
+        };
+        let is_known = view.state.is_some() || view.last_failure.is_some() || view.undelivered_puts > 0;
+        if is_known { Ok(view) } else { Err(ObjectError::Refused(Refusal::Absent).into()) }
+    }
+
+    #[must_use]
+    pub fn classes(&self) -> Vec<String> {
+        self.host.package().map(|package| package.manifest.objects.keys().cloned().collect()).unwrap_or_default()
+    }
+}

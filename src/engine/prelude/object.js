@@ -1,0 +1,133 @@
+// Runs one method of an object on a copy of its state. The node commits the change that this returns.
+
+import { toJson } from "./context.js";
+import { native } from "./native.js";
+
+/** @typedef {import("./context.js").About} About */
+/** @typedef {import("./context.js").Context} Context */
+/** @typedef {Record<string, (...values: unknown[]) => unknown>} Class */
+/** @typedef {{ class: string, id: string, method: string, argument?: unknown, is_once: boolean, now: number }} Invocation */
+/** @typedef {{ format: number, state: unknown, wake_at: number | null, alarms: string[] }} Stored */
+
+const KIB = 1024;
+const PUTS_MAX = 64;
+
+/** @type {(text: string, kib: number, limit: string) => string} */
+function within(text, kib, limit) {
+  if (text.length * 3 > kib * KIB && native.encode(text).length > kib * KIB) throw new RangeError(limit);
+  return text;
+}
+
+/** @type {(value: unknown) => string} */
+function encodeValue(value) {
+  if (value === undefined) throw new TypeError("me.put needs a value");
+  if (typeof value === "string") return JSON.stringify({ text: value.toWellFormed() });
+  if (value instanceof ArrayBuffer) return encodeValue(new Uint8Array(value));
+  if (!ArrayBuffer.isView(value)) return `{"json":${toJson(value)}}`;
+  return JSON.stringify({ base64: new Uint8Array(value.buffer, value.byteOffset, value.byteLength).toBase64() });
+}
+
+/** @type {(time: unknown) => number | null} */
+function timeOf(time) {
+  if (time === null || time === undefined) return null;
+  const ms = typeof time === "number" || time instanceof Date ? new Date(time).getTime() : NaN;
+  if (Number.isNaN(ms)) throw new TypeError("me.wakeAt must be milliseconds since 1970, a Date or null");
+  return Math.max(ms, 0);
+}
+
+class Me {
+  #ctx;
+  #about;
+  #effects;
+
+  /**
+   * @param {Invocation & Stored} input
+   * @param {Context} ctx
+   * @param {About} about
+   * @param {{ puts: Map<string, string>, alarms: Set<string>, isOver: boolean }} effects
+   */
+  constructor(input, ctx, about, effects) {
+    this.#ctx = ctx;
+    this.#about = about;
+    this.#effects = effects;
+    this.id = input.id;
+    this.now = input.now;
+    this.state = input.state;
+    this.wakeAt = input.wake_at;
+    // A mistyped `wakeAt` must not pass for a timer.
+    Object.seal(this);
+  }
+
+  /** @type {Context["get"]} */
+  get(bucket, key) {
+    return this.#ctx.get(bucket, key);
+  }
+
+  /** @type {Context["document"]} */
+  document(name, options) {
+    return this.#ctx.document(name, options);
+  }
+
+  /**
+   * Whatever the store would refuse for good must be refused here, before the commit.
+   * @param {string} bucket
+   * @param {unknown} key
+   * @param {unknown} value
+   * @param {unknown} [options]
+   */
+  put(bucket, key, value, options) {
+    const { puts, isOver } = this.#effects;
+    if (isOver) throw new TypeError("the method has ended; await its work before you return");
+    if (options !== undefined) throw new TypeError("me.put takes no options");
+    if (!this.#about.outputs.includes(bucket)) {
+      throw new TypeError("me.put needs an lww, siblings or strong bucket of app.toml that holds no objects and is no mirror");
+    }
+    if (typeof key !== "string" || key === "" || !key.isWellFormed()) throw new TypeError("me.put needs a key");
+    const place = `"bucket":"${bucket}","key":${JSON.stringify(within(key, 1, "a key may have 1 KiB"))}`;
+    if (puts.size >= PUTS_MAX && !puts.has(place)) throw new RangeError("a call may put 64 values");
+    puts.set(place, `{${place},"value":${encodeValue(value)}}`);
+  }
+
+  /**
+   * @param {string} name
+   * @param {unknown} on
+   */
+  alarm(name, on) {
+    if (!this.#about.alarms.includes(name)) throw new TypeError("app.toml declares no such alarm");
+    if (typeof on !== "boolean") throw new TypeError("me.alarm needs true or false");
+    this.#effects.alarms[on ? "add" : "delete"](name);
+  }
+}
+
+/**
+ * @param {Class} methods
+ * @param {Invocation & Stored} input
+ * @param {Context} ctx
+ * @param {About} about
+ * @returns {Promise<string>}
+ */
+export async function runMethod(methods, input, ctx, about) {
+  const effects = { puts: /** @type {Map<string, string>} */ (new Map()), alarms: new Set(input.alarms), isOver: false };
+  const me = new Me(input, ctx, about, effects);
+  const initial = input.state === null ? toJson(methods.initial ?? {}) : undefined;
+  if (initial !== undefined) {
+    me.state = JSON.parse(initial);
+  } else if (input.format !== about.classes[input.class]) {
+    me.state = await methods.migrate?.(me.state, input.format);
+    if (me.state === undefined || me.state === null) throw new TypeError("migrate must return the new state");
+  }
+  const method = methods[input.method];
+  if (!method) throw new TypeError("an object with a timer needs a method wake(me)");
+  const result = toJson(await method.call(methods, me, input.argument));
+  effects.isOver = true;
+
+  if (me.state === undefined || typeof me.state === "function") throw new TypeError("me.state must be JSON, or null to remove the object");
+  const state = within(toJson(me.state), 128, "the state of an object may have 128 KiB");
+  const wakeAt = timeOf(me.wakeAt);
+  if (wakeAt !== null && !methods.wake) throw new TypeError("an object with a timer needs a method wake(me)");
+  const out = within([...effects.puts.values()].join(), 512, "the puts of a call may have 512 KiB");
+  within(result, input.is_once ? 16 : 128, "a result may have 128 KiB, and 16 KiB with a once key");
+  // A mere look at an id creates no object.
+  const stored = state === initial && wakeAt === null && effects.alarms.size === 0 ? "null" : state;
+  return `{"state":${stored},"wake_at":${String(wakeAt)},"alarms":${JSON.stringify([...effects.alarms])},"out":[${out}],"result":${result}}`;
+}

@@ -1,0 +1,164 @@
+//! Finds the due rows of one strong bucket in this node's own index, by the rules of [`ringfort_proto::due`]. A row is
+//! found again and again until its `due` changes. Rows that are not due cost neither memory nor time.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+use ringfort_base::tick;
+use ringfort_kv::Keys;
+use ringfort_proto::due::{self, Cursor};
+use ringfort_proto::kv::index::{self, Index, IndexResponse, Search, Selection, Type};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::pointer;
+use ringfort_proto::kv::rows::{Partitions, Way};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::open::DiskStore;
+
+const SEARCH_EVERY: Duration = Duration::from_millis(500);
+const PAGE: u32 = 500;
+/// Rows of one bucket that are handled at a time.
+const AT_ONCE: usize = 64;
+
+#[derive(Clone)]
+pub struct DueRows {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    store: Arc<DiskStore>,
+    keys: Keys,
+}
+
+/// What a search of one bucket keeps between its rounds.
+pub struct Finder {
+    rows: DueRows,
+    bucket: BucketId,
+    places: Arc<Semaphore>,
+    taken: Arc<Mutex<BTreeSet<IndexKey>>>,
+    /// When the oldest waiting row became due.
+    oldest_ms: Mutex<Option<u64>>,
+}
+
+/// Lets a row be found again, also after a panic.
+struct Taken(Arc<Mutex<BTreeSet<IndexKey>>>, IndexKey);
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        self.0.lock().remove(&self.1);
+    }
+}
+
+impl DueRows {
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self { control: runtime.control.clone(), cluster: runtime.cluster.clone(), store: runtime.store.clone(), keys }
+    }
+
+    #[must_use]
+    pub fn of(&self, bucket: BucketId) -> Finder {
+        Finder {
+            rows: self.clone(),
+            bucket,
+            places: Arc::new(Semaphore::new(AT_ONCE)),
+            taken: Arc::default(),
+            oldest_ms: Mutex::default(),
+        }
+    }
+
+    /// Returns the rows with their times, and the rest of the search. Blocks.
+    fn page(&self, mut search: Search) -> Option<Page> {
+        let found = loop {
+            match self.store.search(&search) {
+                IndexResponse::Found(found) => break found,
+                // Their other owners find those rows.
+                IndexResponse::Without(lost) => lost.iter().for_each(|it| search.partitions.remove(it)),
+                IndexResponse::Building(_) | IndexResponse::Progress(..) => return None,
+            }
+        };
+        // The index follows the rows with a delay.
+        let current = |position: &Blob| {
+            let key = IndexKey::new(search.index.bucket, &Key::new(index::key_of(&position.0)?.to_vec()).ok()?);
+            let cell = self.store.read(&key).ok()??;
+            let due_ms = pointer::find(&cell.live(0).next()?.live(0)?.1.0, &[due::FIELD.to_owned()])?.parse().ok()?;
+            Some((key, due_ms))
+        };
+        let rows = found.positions.iter().filter_map(current).collect();
+        found.reached.iter().for_each(|reached| search.span.pass(&reached.0));
+        Some(Page { rows, rest: found.reached.map(|_| search) })
+    }
+}
+
+struct Page {
+    rows: Vec<(IndexKey, u64)>,
+    rest: Option<Search>,
+}
+
+impl Finder {
+    /// How long the oldest due row has waited.
+    pub fn lag_ms(&self) -> u64 {
+        self.oldest_ms.lock().map_or(0, |oldest_ms| self.rows.cluster.time_ms().saturating_sub(oldest_ms))
+    }
+
+    /// Starts `handle` for each row that this node takes, the oldest first. Never returns.
+    pub async fn run<F: Future<Output = ()> + Send + 'static>(&self, handle: impl Fn(&IndexKey) -> F + Sync) {
+        let cluster = &self.rows.cluster;
+        let mut cursor = Cursor::default();
+        loop {
+            tick::next(SEARCH_EVERY).await;
+            if !cluster.knows_time() || !cluster.is_serving() || self.round(&mut cursor, &handle).await.is_none() {
+                cursor = Cursor::default();
+            }
+        }
+    }
+
+    fn search_for(&self, times: &RangeInclusive<u64>) -> Option<Search> {
+        let view = self.rows.control.view();
+        let numbers = view.bucket(self.bucket)?.numbers;
+        let me = self.rows.cluster.who.node;
+        let partitions = Partitions::ALL.iter().filter(|it| view.assignment(*it).is_owner(me, numbers)).collect();
+        let [from, before] = [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
+        let span = Selection { from, before, ..Selection::default() }.span(Way::Forward);
+        let index = Index::new(self.bucket, &due::index());
+        let partitions = self.rows.store.fields().built(&index).common(partitions);
+        Some(Search { index, partitions, prefix: Blob::default(), span, limit: PAGE })
+    }
+
+    /// `None` if the search broke off.
+    async fn round<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        cursor: &mut Cursor,
+        handle: &(impl Fn(&IndexKey) -> F + Sync),
+    ) -> Option<()> {
+        let times = cursor.advance(self.rows.cluster.time_ms());
+        let mut next = self.search_for(&times);
+        while let Some(search) = next {
+            let rows = self.rows.clone();
+            let page = worker::block("finding due rows", move || Ok::<_, NodeError>(rows.page(search)));
+            let Page { mut rows, rest } = page.await.ok()??;
+            rows.retain(|(_, due_ms)| due_ms <= times.end());
+            *self.oldest_ms.lock() = rows.first().map(|(_, due_ms)| *due_ms);
+            for (key, due_ms) in rows {
+                cursor.hold(due_ms);
+                let is_first_owner = self.rows.keys.strong().first_owner(&key).is_none();
+                if due::takes(due_ms, *times.end(), is_first_owner) && self.taken.lock().insert(key.clone()) {
+                    let work = handle(&key);
+                    let taken = Taken(Arc::clone(&self.taken), key);
+                    let place = Arc::clone(&self.places).acquire_owned().await.ok()?;
+                    worker::spawn_for_request("due row", async move {
+                        work.await;
+                        drop((taken, place));
+                    });
+                }
+            }
+            next = rest;
+        }
+        Some(())
+    }
+}
