@@ -11,16 +11,18 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{self, LogView};
+use ringfort_apps::servers::Address;
 use ringfort_apps::status::AppStatus;
-use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
+use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_runtime::caller::Caller;
 
 pub(crate) mod calls;
+pub mod objects;
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
@@ -57,9 +59,23 @@ pub(crate) const ROUTES: Routes = Routes {
             }),
             || describe::ok::<LogView>("The last lines of every machine").taking(&[AFTER]),
         ),
+        Endpoint::new(
+            Route::new("PUT", SERVER, Need::Admin, "Give a server of the app its address", || routing::put(set_server)),
+            || {
+                describe::named_change()
+                    .with(&[(204, "Set", Content::Nothing), (404, "There is no app", Content::Problem)])
+                    .document::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
+            },
+        ),
+        Endpoint::new(
+            Route::new("DELETE", SERVER, Need::Admin, "Remove its address", || routing::delete(remove_server)),
+            describe::removed,
+        ),
     ],
-    in_path: &[],
+    in_path: &[parameter::path("name", "As in app.toml", Form::NAME, "erp")],
 };
+
+const SERVER: &str = "/v1/app/servers/{name}";
 
 const REVISION: Parameter =
     parameter::query("revision", "Only if the app still has this revision", Form::AtLeast(0), "3");
@@ -118,4 +134,25 @@ async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Probl
     let after =
         after.ok_or_else(|| Problem::bad_request("bad_query", "`after` must be the `next` of an earlier answer"))?;
     Ok(Json(node.app.log(after).await))
+}
+
+async fn set_server(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, Problem> {
+    let address = body::document(&node, &headers, body).await?;
+    node.app_servers.set(&caller, &path::segment(uri.path(), 3)?, Some(address)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove_server(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    node.app_servers.set(&caller, &path::segment(uri.path(), 3)?, None).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

@@ -3,7 +3,7 @@
 //! checks access before any handler runs.
 
 pub mod admin;
-mod app;
+pub mod app;
 pub mod audit;
 pub mod backup;
 pub mod batch;

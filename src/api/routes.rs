@@ -29,6 +29,7 @@ const FILES: &[&Routes] = &[
     &files::ROUTES,
     &app::calls::ROUTES,
     &app::ROUTES,
+    &app::objects::ROUTES,
     &admin::ROUTES,
     &audit::ROUTES,
     &backup::ROUTES,

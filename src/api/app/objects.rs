@@ -1,0 +1,150 @@
+//! Calls, wakes and shows one object of the app. `ctx.call` comes here too. The id is not in the path, where clients and
+//! proxies would resolve its dots and slashes.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form, Parameter};
+use ringfort_apps::objects::CALL_BYTES_MAX;
+use ringfort_apps::objects::view::ObjectView;
+use ringfort_http::problem::Problem;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, long_poll};
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::turn::Trigger;
+use ringfort_runtime::caller::Caller;
+
+pub(crate) const ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("POST", "/v1/app/call", Need::Data, "Call a method of an object", || routing::post(call))
+                .touching(Touches::Each),
+            || {
+                let example = json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
+                describe_turn().document::<MethodCall>(example).with(&[(
+                    413,
+                    "The call is larger than 128 KiB",
+                    Content::Problem,
+                )])
+            },
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/app/wake", Need::Data, "Run an object's `wake` now", || routing::post(wake))
+                .touching(Touches::Each),
+            || describe_turn().document::<ObjectName>(json!({ "class": "Meter", "id": "m-1" })),
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/app/object", Need::Data, "An object's state and timer", || routing::get(show))
+                .touching(Touches::Each),
+            || with_refusals(describe::ok::<ObjectView>("The object")).taking(NAME),
+        ),
+    ],
+    in_path: &[],
+};
+
+const NAME: &[Parameter] = &[
+    parameter::query("class", "As in app.toml", Form::Text, "Meter").required(),
+    parameter::query("id", "The object's id", Form::KEY, "m-1").required(),
+];
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MethodCall {
+    pub class: String,
+    pub id: String,
+    pub method: String,
+    #[serde(default, deserialize_with = "even_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Value")]
+    pub argument: Option<Box<RawValue>>,
+    /// A repeat with the same method and key returns the first result, and does not run.
+    pub once: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ObjectName {
+    pub class: String,
+    pub id: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub struct MethodResult {
+    /// Null if the method has returned nothing.
+    pub result: Value,
+}
+
+fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Box<RawValue>>, D::Error> {
+    Deserialize::deserialize(from).map(Some)
+}
+
+fn with_refusals(described: Described) -> Described {
+    described.with(&[
+        (400, "The request or its id cannot be read", Content::Problem),
+        (404, "There is no such app, class, method or object", Content::Problem),
+        (409, "The stored value is no object, or has a later format", Content::Problem),
+        (414, "The id is longer than 1,024 bytes", Content::Problem),
+    ])
+}
+
+fn describe_turn() -> Described {
+    with_refusals(describe::change()).with(&[
+        (200, "State, timer and puts are committed", Content::json::<MethodResult>()),
+        (500, "The method threw or broke a limit; nothing was changed", Content::Problem),
+    ])
+}
+
+async fn call(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
+    let MethodCall { class, id, method, argument, once } =
+        body::from_json(&body::whole(&node, &headers, body, CALL_BYTES_MAX).await?.bytes)?;
+    let trigger = Trigger::Call { method, argument: argument.map(|json| json.get().to_owned()), once };
+    Ok(run(node, caller, ObjectName { class, id }, trigger).await)
+}
+
+async fn wake(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
+    let name = body::document(&node, &headers, body).await?;
+    Ok(run(node, caller, name, Trigger::Wake).await)
+}
+
+async fn run(node: Node, caller: Caller, ObjectName { class, id }: ObjectName, trigger: Trigger) -> Response {
+    let has_slot = !caller.is_app();
+    let response = Box::pin(async move {
+        let result = node.objects.call(&caller, class, id, trigger).await.map_err(Problem::from);
+        result
+            .map(|json| ([(header::CONTENT_TYPE, "application/json")], format!(r#"{{"result":{json}}}"#)))
+            .into_response()
+    });
+    // A busy object must not hold the slots that requests for keys need.
+    if has_slot { long_poll::without_slot(response) } else { response.await }
+}
+
+async fn show(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<ObjectView>, Problem> {
+    let query = parameter::parse(&uri, NAME)?;
+    let named = query.text("class")?.zip(query.text("id")?);
+    let (class, id) = named.ok_or_else(|| Problem::bad_request("bad_query", "give `class` and `id`"))?;
+    Ok(Json(node.objects.view(&caller, class, id).await?))
+}
