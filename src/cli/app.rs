@@ -1,5 +1,6 @@
 //! `ringfort app`.
 
+mod objects;
 pub(crate) mod pack;
 mod scaffold;
 
@@ -11,18 +12,20 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::client::Client;
+use crate::client::{Client, escape};
 use crate::output::{self, Done, Failure, read};
-use crate::prompt;
 use crate::transfer::source::Source;
+use crate::{prompt, secret};
 use ringfort_apps::deploy::Plan;
 use ringfort_apps::log::{Line, LogView};
 use ringfort_apps::package;
-use ringfort_apps::status::{AppMachine, AppStatus};
+use ringfort_apps::servers::Address;
+use ringfort_apps::status::{AppExport, AppMachine, AppServer, AppStatus};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_net::client::full;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
+use ringfort_proto::control::secret::Secret;
 
 const FOLLOW_EVERY: Duration = Duration::from_millis(500);
 
@@ -80,6 +83,29 @@ pub enum AppCommand {
         #[arg(short, long)]
         follow: bool,
     },
+    /// Call a method of an object, and print its result
+    Call(objects::Call),
+    /// Run an object's `wake` now, as if its timer were due
+    Wake(objects::Object),
+    /// An object's state, timer and last failure
+    Show(objects::Object),
+    /// Give a server that the app calls its address at this site
+    Server {
+        /// As in app.toml
+        name: String,
+        /// The app's paths are appended to it; another URL drops the stored secret
+        #[arg(value_name = "URL", required_unless_present = "remove")]
+        address: Option<String>,
+        /// A file with the secret that each request carries
+        #[arg(long, value_name = "FILE")]
+        secret_file: Option<PathBuf>,
+        /// The header of the secret [default: Authorization]
+        #[arg(long, requires = "secret_file")]
+        header: Option<String>,
+        /// Remove its address and secret
+        #[arg(long, conflicts_with_all = ["address", "secret_file"])]
+        remove: bool,
+    },
     /// Stop the app; its data and set-up stay
     Remove,
 }
@@ -116,10 +142,23 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
             output::answer(&client()?.ask(Method::POST, "/v1/app/rollback").await?, as_json, print_status)
         }
         AppCommand::Logs { follow } => logs(&client()?, *follow, as_json).await,
+        AppCommand::Call(call) => objects::call(&client()?, call.clone(), as_json).await,
+        AppCommand::Wake(object) => objects::wake(&client()?, object.clone(), as_json).await,
+        AppCommand::Show(object) => objects::show(&client()?, object, as_json).await,
+        AppCommand::Server { name, address, secret_file, header, .. } => {
+            let path = format!("/v1/app/servers/{}", escape(name.as_bytes()));
+            let Some(url) = address.clone() else { return client()?.ask(Method::DELETE, &path).await.map(drop) };
+            secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
+            let secret =
+                secret_file.as_deref().map(secret::read).transpose()?.map(|it| Secret::new(it.reveal().clone()));
+            client()?.tell(Method::PUT, &path, &Address { url, header: header.clone(), secret }).await?;
+            output::note(format_args!("server `{name}` is set"));
+            Ok(())
+        }
         AppCommand::Remove => {
             prompt::confirm("The app stops answering devices, and its earlier versions are forgotten.", "remove")?;
             client()?.ask(Method::DELETE, "/v1/app").await?;
-            output::note("the app is removed, and its tasks and sources are paused; its data stays");
+            output::note("the app is removed, and its tasks, sources and consumers are paused; its data stays");
             Ok(())
         }
     }
@@ -176,6 +215,7 @@ fn print_status(status: AppStatus) {
     };
     let head = ["MACHINE", "VERSION", "CALLS", "FAILURES", "RESTARTS", "MEAN TIME"].map(str::to_owned).to_vec();
     output::table(&std::iter::once(head).chain(status.machines.iter().map(row)).collect::<Vec<_>>());
+    print_work(&status);
     let mut problems: Vec<_> = status.unanswered.iter().map(|it| format!("{}: {}", it.machine, it.why)).collect();
     for AppMachine { machine, problem, causes, .. } in &status.machines {
         problems.extend(problem.iter().map(|problem| format!("{machine}: {problem}")));
@@ -188,6 +228,38 @@ fn print_status(status: AppStatus) {
         "Earlier versions",
         &earlier.iter().map(|it| format!("{}, deployed at {}", it.version, it.at)).collect::<Vec<_>>(),
     );
+}
+
+fn print_work(status: &AppStatus) {
+    let exports = status.exports();
+    if exports.iter().any(|export| export.name != "fetch") {
+        let row = |it: &AppExport| {
+            vec![
+                it.name.clone(),
+                units::count(it.calls),
+                units::count(it.failures),
+                units::latency(it.mean_us()),
+                units::latency(it.longest_us),
+            ]
+        };
+        let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"].map(str::to_owned).to_vec();
+        output::table(&std::iter::once(head).chain(exports.iter().map(row)).collect::<Vec<_>>());
+    }
+    let timers = |AppMachine { machine, timers, .. }: &AppMachine| {
+        format!(
+            "{machine}: {} fired, {} of them over 2 s late; the lag is {} ms",
+            timers.fired, timers.late, timers.lag_ms
+        )
+    };
+    print_list(
+        "Timers",
+        &status.machines.iter().filter(|_| !status.classes.is_empty()).map(timers).collect::<Vec<_>>(),
+    );
+    let server = |it: &AppServer| {
+        let secret = if it.has_secret { ", with a secret" } else { "" };
+        format!("{}: {}{secret}", it.name, it.origin.as_deref().unwrap_or("no address"))
+    };
+    print_list("Servers", &status.servers.iter().map(server).collect::<Vec<_>>());
 }
 
 /// Further lines are indented, so that a device's text cannot pass for an entry.

@@ -22,8 +22,50 @@ declare namespace Ringfort {
     document<T = unknown>(name: string, options?: { at?: string | number | Date }): Promise<{ value: T; version: number; final: boolean } | null>;
     /** Any route below /v1/, for the buckets and documents in app.toml. Unlike the others, it returns a refusal. */
     request(method: string, path: string, body?: unknown, headers?: Record<string, string>): Promise<Response>;
+    /** Runs a method of an object. A repeat with the same `once` key returns the first result. */
+    call<T = unknown>(className: string, id: string, method: string, argument?: unknown, options?: { once?: string }): Promise<T>;
+    /** Calls a server in app.toml. The body is a value as for `put`, or URLSearchParams. Any status is returned. */
+    fetch(server: string, path?: string, init?: { method?: string; headers?: Record<string, string>; body?: unknown }): Promise<Response>;
     /** Raises or ends an alarm that app.toml declares, for the whole cluster. */
     alarm(name: string, on: boolean): void;
+  }
+
+  /** The first parameter of a method. Its changes commit together when the method returns. */
+  interface Me<State = unknown> extends Pick<Context, "get" | "document"> {
+    readonly id: string;
+    /** The cluster's time in milliseconds since 1970. */
+    readonly now: number;
+    get state(): State;
+    /** Null removes the object. */
+    set state(state: State | null);
+    /** When `wake` runs. */
+    wakeAt: number | null;
+    /** Stores a value at least once after the commit. Give each value its own key. */
+    put(bucket: string, key: string, value: unknown): void;
+    /** Raises or ends an alarm that app.toml declares, for this object. */
+    alarm(name: string, on: boolean): void;
+  }
+
+  /** The first parameter of a task. `key` is the same for all tries of a run, and `fence` rises with each. */
+  interface Run {
+    name: string;
+    tick: string;
+    fence: number;
+    try: number;
+    key: string;
+  }
+
+  /** A consumer gets a list of these. It returns nothing, or `{ refused: [{ id, why }] }`. */
+  interface Event<Data = unknown> {
+    id: string;
+    type: "ringfort.put" | "ringfort.delete";
+    bucket: string;
+    /** The key. */
+    subject: string;
+    time: string;
+    version: string;
+    data?: Data;
+    data_base64?: string;
   }
 
   interface WriteOptions {

@@ -1,0 +1,68 @@
+//! `ringfort app call`, `wake` and `show`.
+
+use clap::Args;
+use hyper::Method;
+use serde_json::Value;
+
+use crate::client::{Client, escape};
+use crate::output::{self, Done, Failure};
+use ringfort_api::app::objects::{MethodCall, MethodResult, ObjectName};
+use ringfort_apps::objects::view::ObjectView;
+use ringfort_base::exit::Exit;
+
+#[derive(Args, Debug, Clone)]
+pub struct Object {
+    /// As in app.toml
+    class: String,
+    /// The object's id
+    id: String,
+}
+
+#[derive(Args, Debug, Clone)]
+pub struct Call {
+    #[command(flatten)]
+    object: Object,
+    /// The method's name
+    method: String,
+    /// Its argument as JSON, such as 7, '"text"' or '{"wh":7}'
+    #[arg(allow_negative_numbers = true)]
+    argument: Option<String>,
+    /// A repeat with this key returns the first result, and does not run
+    #[arg(long, value_name = "KEY")]
+    once: Option<String>,
+}
+
+fn print_result(answer: &Value, as_json: bool) -> Done {
+    output::answer(answer, as_json, |MethodResult { result }| output::line(result))
+}
+
+pub(super) async fn call(client: &Client, Call { object, method, argument, once }: Call, as_json: bool) -> Done {
+    let no_json =
+        |error| Failure::new(Exit::Usage, format!(r#"the argument is no JSON ({error}); write a text as '"text"'"#));
+    let argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(no_json)?;
+    let call = MethodCall { class: object.class, id: object.id, method, argument, once };
+    print_result(&client.tell(Method::POST, "/v1/app/call", &call).await?, as_json)
+}
+
+pub(super) async fn wake(client: &Client, Object { class, id }: Object, as_json: bool) -> Done {
+    print_result(&client.tell(Method::POST, "/v1/app/wake", &ObjectName { class, id }).await?, as_json)
+}
+
+pub(super) async fn show(client: &Client, Object { class, id }: &Object, as_json: bool) -> Done {
+    let path = format!("/v1/app/object?class={}&id={}", escape(class.as_bytes()), escape(id.as_bytes()));
+    output::answer(&client.ask(Method::GET, &path).await?, as_json, |object: ObjectView| {
+        let facts = [
+            ("state", Some(object.state.as_ref().map_or("none", |json| json.get()).to_owned())),
+            ("format", object.state.is_some().then(|| object.format.to_string())),
+            ("timer", Some(object.wake_at.unwrap_or_else(|| "none".to_owned()))),
+            ("next try", object.next_try),
+            ("undelivered puts", (object.undelivered_puts > 0).then(|| object.undelivered_puts.to_string())),
+            ("alarms", (!object.alarms.is_empty()).then(|| object.alarms.join(", "))),
+            ("last failure", object.last_failure.map(|it| format!("{}: {}", it.at, it.error))),
+        ];
+        output::table(
+            &facts.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?])).collect::<Vec<_>>(),
+        );
+        object.unanswered.iter().for_each(|it| output::note(format_args!("{} is left out: {}", it.machine, it.why)));
+    })
+}
