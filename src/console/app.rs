@@ -12,6 +12,7 @@ use crate::upload::Upload;
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{Cursor, LogView};
 use ringfort_apps::package;
+use ringfort_apps::servers::Address;
 use ringfort_apps::status::AppStatus;
 use ringfort_base::units;
 use ringfort_features::files::UPLOAD_STALL_TIMEOUT;
@@ -20,16 +21,23 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
+use ringfort_proto::control::secret::Secret;
 use ringfort_runtime::error::NodeError;
 
+pub mod objects;
+
+pub const SERVER: &str = "/application/server";
 pub const PAGE: &str = "/application";
 pub const PLAN: &str = "/application/plan";
 pub const LOG: &str = "/application/log";
-const FORM_BYTES_MAX: usize = 1024;
+const FORM_BYTES_MAX: usize = 32 << 10;
 const LINES_SHOWN: usize = 300;
 
-const DONE: &[(&str, &str)] =
-    &[("rollback", "The app is rolled back."), ("remove", "The app is removed. Its data and set-up stay.")];
+const DONE: &[(&str, &str)] = &[
+    ("server", "The server is saved."),
+    ("rollback", "The app is rolled back."),
+    ("remove", "The app is removed. Its data and set-up stay."),
+];
 
 #[derive(Template)]
 #[template(path = "app/page.html")]
@@ -129,5 +137,17 @@ async fn carry_out(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Pla
         "rollback" => deployments.roll_back(&visit.caller, revision?).await.map(|_| None),
         "remove" if is_confirmed => deployments.remove(&visit.caller).await.map(|()| None),
         _ => Err(NodeError::Unsuitable("type the app's name to remove it; nothing was changed".to_owned())),
+    }
+}
+
+pub async fn set_server(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    let given = |name| Some(form.text(name).to_owned()).filter(|text| !text.is_empty());
+    let address =
+        Address { url: form.text("url").to_owned(), header: given("header"), secret: given("secret").map(Secret::new) };
+    match node.app_servers.set(&visit.caller, form.text("name"), (form.text("do") != "remove").then_some(address)).await
+    {
+        Ok(()) => Ok(page::see_other(&format!("{PAGE}?done=server"))),
+        Err(error) => render(&node, &visit, "", Some(error.into())).await,
     }
 }

@@ -266,6 +266,9 @@ const ROUTES: &[Route] = &[
     Route::new("POST", fleets::DEVICE, Need::Admin, "Block a device, or unblock it", || post(fleets::block)),
     Route::new("GET", app::PAGE, Need::Observe, "The app", || get(app::show)),
     Route::new("GET", app::LOG, Need::Data, "The app's log", || get(app::log)),
+    Route::new("GET", app::objects::PAGE, Need::Data, "An object of the app", || get(app::objects::show)),
+    Route::new("POST", app::objects::PAGE, Need::Data, "Call or wake it", || post(app::objects::call)),
+    Route::new("POST", app::SERVER, Need::Admin, "Set or remove the address of a server", || post(app::set_server)),
     Route::new("POST", app::PLAN, Need::Admin, "Upload a package and see its plan", || post(app::plan)),
     Route::new("POST", app::PAGE, Need::Admin, "Apply the package, roll the app back, or remove it", || {
         post(app::order)

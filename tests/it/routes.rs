@@ -475,6 +475,8 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/data/{bucket}/delete-file", "DELETE", "/v1/files/{bucket}/{*key}"),
     ("/application", "PUT", "/v1/app"),
     ("/application/plan", "POST", "/v1/app/plan"),
+    ("/application/objects", "POST", "/v1/app/call"),
+    ("/application/server", "PUT", "/v1/app/servers/{name}"),
     ("/settings/users", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/password", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/scopes", "PUT", "/v1/users/{name}"),

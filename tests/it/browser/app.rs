@@ -1,6 +1,6 @@
 //! An admin deploys two versions of an app, reads its failure, rolls it back and removes it.
 
-use crate::apps::{PROBE, Vendor, apply};
+use crate::apps::{PROBE, Vendor, apply, objects};
 use crate::browser::house::House;
 use crate::browser::inspect::Inspector;
 use crate::support::call;
@@ -42,9 +42,36 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
     browser.click("#rollback").await;
     browser.shows("The app is rolled back.").await;
     assert_eq!(call(&owner, "GET", "/app/version", &[], "").await.json(), "1.0.0");
+    apply(&owner, objects::pack(&vendor, "")).await;
+    use_objects_and_servers(&house, &mut inspector).await;
     browser.click("#removal summary").await;
     browser.fill("#confirm", "metering").await;
     browser.click("#remove").await;
     browser.shows("No app yet").await;
     inspector.done("app");
+}
+
+async fn use_objects_and_servers(house: &House, inspector: &mut Inspector) {
+    let browser = &house.browser;
+    let alarm = r#"{"class":"Counter","id":"<a> &b","method":"alarm","argument":true}"#;
+    assert_eq!(call(&house.node.owner(), "POST", "/v1/app/call", &[], alarm).await.status, 200);
+    house.go("/application/objects").await;
+    browser.shows("<a> &b").await;
+    browser.click("a.keyname").await;
+    browser.shows("\"count\": 0").await;
+    browser.click("#wake").await;
+    browser.shows("\"count\": 1").await;
+    browser.fill("#method", "add").await;
+    browser.click("#call").await;
+    browser.shows("\"count\": 2").await;
+    inspector.state(browser, "app-object").await;
+    browser.size(1440, 900).await;
+    house.go("/application").await;
+    browser.fill("#url", "http://127.0.0.1:9/api").await;
+    browser.fill("#secret", "hush").await;
+    browser.click("#save-server").await;
+    browser.shows("http://127.0.0.1:9, with a secret").await;
+    browser.shows("Counter.add").await;
+    inspector.state(browser, "app-work").await;
+    browser.size(1440, 900).await;
 }

@@ -30,6 +30,7 @@ const PAGES: &[(&str, &str)] = &[
     ("overview-day", "/?range=24h"),
     ("overview-month", "/?range=30d"),
     ("app", "/application"),
+    ("app-objects-none", "/application/objects"),
     ("app-log-empty", "/application/log"),
     ("members", "/members"),
     ("members-none", "/members?find=nobody-is-called-so"),
