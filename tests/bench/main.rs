@@ -12,6 +12,7 @@ mod apps;
 mod clients;
 mod counts;
 mod files;
+mod objects;
 mod peers;
 mod process;
 mod ringfort;
@@ -25,7 +26,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
 const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
-const SINGLE: [&str; 8] = ["files", "apps", "tls", "idle", "keys", "backup", "devices", "storm"];
+const SINGLE: [&str; 11] =
+    ["files", "apps", "calls", "timers", "objects", "tls", "idle", "keys", "backup", "devices", "storm"];
 
 pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
@@ -82,6 +84,9 @@ async fn main() -> ExitCode {
             "counts" => counts::run(&all).await,
             "files" => files::run(&binary).await,
             "apps" => apps::run(&binary).await,
+            "calls" => objects::calls(&binary).await,
+            "timers" => objects::timers(&binary).await,
+            "objects" => objects::million(&binary).await,
             "tls" => speed::new_connections(&binary).await,
             "idle" => scale::idle_connections(&binary).await,
             "keys" => scale::many_keys(&binary).await,

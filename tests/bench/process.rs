@@ -68,11 +68,21 @@ impl Processes {
 
     /// Resident, without the pages of the program and without the kernel's sockets.
     pub fn memory_kib(&self) -> f64 {
-        let kib = |pid: &String| {
+        self.memory_mib_of_each().iter().sum::<f64>() * 1024.0
+    }
+
+    pub fn memory_mib_of_each(&self) -> Vec<f64> {
+        let mib = |pid: &String| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap()
+            status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
         };
-        self.with_workers().iter().map(kib).sum()
+        self.ids().map(|pid| with_descendants(&pid.to_string()).iter().map(mib).sum()).collect()
+    }
+
+    pub fn kill(&self, at: usize) {
+        for pid in with_descendants(&self.children[at].id().to_string()).iter().rev() {
+            let _gone = kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::KILL);
+        }
     }
 
     pub async fn until<T>(&self, what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {

@@ -46,7 +46,7 @@ pub async fn idle_connections(binary: &Path) {
 }
 
 /// Waits until compactions have ended.
-async fn until_idle(ours: &Ringfort) {
+pub async fn until_idle(ours: &Ringfort) {
     ours.processes
         .until("rest", async || {
             let before = ours.processes.processor_us();
