@@ -17,6 +17,8 @@ use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
 
 mod faults;
+mod jobs;
+pub mod objects;
 mod packages;
 mod upgrades;
 
@@ -49,7 +51,7 @@ impl Vendor {
         self.dir.path().join(file)
     }
 
-    fn write(&self, file: &str, content: impl AsRef<[u8]>) {
+    pub fn write(&self, file: &str, content: impl AsRef<[u8]>) {
         fs::write(self.path(file), content).unwrap();
     }
 
@@ -63,7 +65,7 @@ impl Vendor {
         self.pack_setup(version, SETUP)
     }
 
-    fn pack_setup(&self, version: &str, setup: &str) -> Vec<u8> {
+    pub fn pack_setup(&self, version: &str, setup: &str) -> Vec<u8> {
         self.write("app.toml", format!("name = \"metering\"\nversion = \"{version}\"\n{setup}"));
         self.pack_with(&["--key", "vendor.key"])
     }

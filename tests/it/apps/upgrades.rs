@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::support::{Node, call, eventually};
 use ringfort_cli::client::{Client, Target};
 
-async fn start() -> (Vendor, Cluster, Vec<Client>) {
+pub(super) async fn start() -> (Vendor, Cluster, Vec<Client>) {
     let vendor = Vendor::new();
     let cluster = Cluster::start(3).await;
     vendor

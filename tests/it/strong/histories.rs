@@ -1,5 +1,5 @@
-//! Histories of real nodes under faults are linearizable, and those of a `siblings` bucket are not. The long run is part
-//! of `tests/run --strong`; `RINGFORT_OPERATIONS` sets its length.
+//! Histories of real nodes under faults are linearizable, and those of a `siblings` bucket are not. The long runs are part
+//! of `tests/run --strong` and `--objects`; `RINGFORT_OPERATIONS` sets their length.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::judge::{Entry, is_linearizable};
 use super::recorder::{Recorder, Recording, read_all};
+use crate::apps::Vendor;
 use crate::cluster::{Cluster, free_ports};
 use crate::cluster_faults::invite;
 use crate::support::{Ask, Node, call, client, eventually};
@@ -57,15 +58,36 @@ fn spawn(dir: &tempfile::TempDir, first_port: u16, at: usize, more: &[&str]) -> 
     Node::spawn_saying(&dir.path().join(&name), &[], &[("RINGFORT_TEST_CUT_FILE", cuts.to_str().unwrap())], &words)
 }
 
+/// Each version migrates the objects of the one before.
+async fn deploy(vendor: &Vendor, node: &Node, format: u32) {
+    vendor.write("app.js", include_str!("../apps/js/history.js"));
+    let package = vendor.pack_setup(
+        &format.to_string(),
+        &format!("buckets.out = {{}}\nobjects.Cell = {{ bucket = 'h', format = {format} }}"),
+    );
+    eventually("the deployment", async || {
+        (call(&node.owner(), "PUT", "/v1/app", &[], package.clone()).await.status == 200).then_some(())
+    })
+    .await;
+}
+
 impl Trial {
-    async fn begin() -> Self {
+    /// With a vendor, the clients call objects instead of keys.
+    async fn begin(vendor: Option<&Vendor>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let first_port = free_ports(10);
         let mut first = spawn(&dir, first_port, 0, &[]);
         first.get_ready().await;
         super::create(&first.owner(), "h").await;
-        let token = first.token("clients", &["device:read", "device:write"]).await;
-        let recorder = Recorder::begin(vec![client(&first.url().await, Some(&token))]);
+        let (base, scopes) = if let Some(vendor) = vendor {
+            vendor.be_trusted_by(&first.owner()).await;
+            deploy(vendor, &first, 1).await;
+            ("/app", &["data"][..])
+        } else {
+            ("/v1/kv/h", &["device:read", "device:write"][..])
+        };
+        let token = first.token("clients", scopes).await;
+        let recorder = Recorder::begin(base, vec![client(&first.url().await, Some(&token))]);
         recorder.after(100).await;
         let random = Random(setting("RINGFORT_SEED", 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         Self {
@@ -219,7 +241,7 @@ fn violation(recording: &Recording) -> Option<(String, Vec<Entry>)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_history_from_one_node_to_five_under_faults_is_linearizable() {
-    let mut trial = Trial::begin().await;
+    let mut trial = Trial::begin(None).await;
     let span = Duration::from_millis(700);
     trial.grow().await;
     trial.grow().await;
@@ -236,7 +258,7 @@ async fn a_history_from_one_node_to_five_under_faults_is_linearizable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_history_under_faults_is_linearizable() {
     use Fault::{Freeze, Kill, KillAll, Loss, OtherCopies, Split, Wipe, WrongClock};
-    let mut trial = Trial::begin().await;
+    let mut trial = Trial::begin(None).await;
     let wanted = setting("RINGFORT_OPERATIONS", 100_000);
     trial.grow().await;
     trial.grow().await;
@@ -286,10 +308,31 @@ async fn the_checker_rejects_a_history_of_a_siblings_bucket() {
             let list = async || call(&cluster.client(node), "GET", "/v1/kv/h", &[], "").await;
             eventually("the new bucket", async || (list().await.json()["keys"] == json!([])).then_some(())).await;
         }
-        let recorder = Recorder::begin((0..3).map(|node| cluster.client(node)).collect());
+        let recorder = Recorder::begin("/v1/kv/h", (0..3).map(|node| cluster.client(node)).collect());
         recorder.after(300).await;
         violation(&*recorder.end().await)
     })
     .await;
     eprintln!("rejected in round {round}: the {} operations of {path}", entries.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_of_objects_under_faults_and_upgrades_are_linearizable() {
+    let vendor = Vendor::new();
+    let mut trial = Trial::begin(Some(&vendor)).await;
+    trial.grow().await;
+    trial.grow().await;
+    trial.rest().await;
+    // The check has one short round.
+    for (format, span_ms) in (2..).zip([700, 7000, 300, 3000].into_iter().cycle()) {
+        deploy(&vendor, &trial.nodes[format as usize % 3], format).await;
+        let more = [Fault::WrongClock, Fault::Loss, Fault::KillAll].into_iter().filter(|_| format > 2);
+        for fault in [Fault::Kill, Fault::Split, Fault::Freeze].into_iter().chain(more) {
+            trial.suffer(fault, Duration::from_millis(span_ms)).await;
+        }
+        if trial.recorder.recording.completed() >= setting("RINGFORT_OPERATIONS", 0) {
+            break;
+        }
+    }
+    trial.judge().await;
 }

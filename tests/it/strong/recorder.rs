@@ -43,6 +43,8 @@ type SharedLog = Arc<Mutex<KeyLog>>;
 
 #[derive(Default)]
 pub struct Recording {
+    /// The path of the bucket, or of an app that acts like one.
+    base: &'static str,
     pub nodes: Mutex<Vec<Client>>,
     /// Requests by their result.
     pub counts: Mutex<BTreeMap<String, u64>>,
@@ -72,7 +74,7 @@ impl Recording {
         let mut keys = self.keys[crew].lock();
         let is_hot = |log: &KeyLog| log.entries.len() < OPERATIONS_OF_A_HOT_KEY && log.takes_writes();
         if !keys.last().is_some_and(|last| is_hot(&last.lock())) {
-            let path = format!("/v1/kv/h/{crew}-{}", keys.len());
+            let path = format!("{}/{crew}-{}", self.base, keys.len());
             keys.push(Arc::new(Mutex::new(KeyLog { path, ..KeyLog::default() })));
         }
         let at = if random.below(5) == 0 { random.below(keys.len() as u64) as usize } else { keys.len() - 1 };
@@ -236,8 +238,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn begin(nodes: Vec<Client>) -> Self {
-        let recording = Arc::new(Recording { nodes: Mutex::new(nodes), ..Recording::default() });
+    pub fn begin(base: &'static str, nodes: Vec<Client>) -> Self {
+        let recording = Arc::new(Recording { base, nodes: Mutex::new(nodes), ..Recording::default() });
         let devices = (0..CREWS * CLIENTS_OF_A_CREW).map(|number| tokio::spawn(Device::new(&recording, number).work()));
         Self { devices: devices.collect(), recording }
     }

@@ -44,6 +44,7 @@ pub async fn level_waits_for_finish(site: &Site) {
         ("PUT", "/v1/buckets/watched/indexes/name", r#"{"field":"/name"}"#),
         ("PUT", "/v1/sources/feed", source.as_str()),
         ("PUT", "/v1/sinks/erp", r#"{"buckets":["watched"],"to":"pull"}"#),
+        ("PUT", "/v1/tasks/inside", r#"{"every":"400d","call":"app:nightly"}"#),
         ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#),
     ];
     let owner = site.nodes[0].owner();

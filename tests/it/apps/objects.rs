@@ -1,0 +1,177 @@
+//! Calls, puts, timers, alarms and migrations of objects.
+
+use futures_util::future::join_all;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::{SETUP, Vendor, apply, ctx, get, reports, set, upgrades};
+use crate::bundle;
+use crate::documents::run_manual;
+use crate::support::{Node, call, client, eventually};
+use ringfort_cli::client::Client;
+
+pub fn pack(vendor: &Vendor, more: &str) -> Vec<u8> {
+    vendor.write("app.js", include_str!("js/objects.js"));
+    vendor.pack_setup(
+        "o",
+        &format!("{SETUP}buckets.out = {{}}\nservers.erp = {{}}\nobjects.Counter.bucket = 'counters'\n{more}"),
+    )
+}
+
+pub(super) async fn start(more: &str) -> (Vendor, Node, Client) {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    let owner = node.owner();
+    apply(&owner, pack(&vendor, more)).await;
+    (vendor, node, owner)
+}
+
+pub(super) async fn run(client: &Client, id: &str, method: &str, argument: impl Into<Value>) -> Value {
+    ctx(client, json!(["call", "Counter", id, method, argument.into()])).await
+}
+
+async fn view(client: &Client, id: &str) -> Value {
+    get(client, &format!("/v1/app/object?class=Counter&id={id}")).await.json()
+}
+
+pub(super) async fn until(client: &Client, path: &str, text: &str, is_there: bool) {
+    eventually(text, async || {
+        Some(get(client, path).await).filter(|it| it.status == 200 && it.text().contains(text) == is_there)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_examples_of_the_manual_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    set(&node.owner(), "app_unsigned", "true").await;
+    let out = run_manual(include_str!("../../../docs/guides/objects.md"), &node).await;
+    assert!(out.contains("\n1\n1\nnull\n") && out.contains(r#"{"openings":1}"#) && out.contains("north"), "{out}");
+    until(&node.owner(), "/v1/alarms", "of 1 object of class `Door`: A door stays open.", true).await;
+}
+
+#[tokio::test]
+async fn a_failed_method_changes_nothing_and_its_words_reach_no_bundle() {
+    const ID: &str = "zebra7private";
+    let (_vendor, node, owner) = start("").await;
+    assert_eq!(run(&owner, ID, "add", ()).await, 1);
+    let row = async || get(&owner, &format!("/v1/kv/counters/{ID}")).await.header("etag").unwrap().to_owned();
+    let before = row().await;
+    let mistakes = [
+        ("throws", ID),
+        ("loops", "processor time"),
+        ("map", "JSON cannot hold"),
+        ("nan", "JSON cannot hold"),
+        ("large", "128 KiB"),
+        ("time", "me.wakeAt must"),
+        ("typo", "not extensible"),
+        ("bucket", "holds no objects"),
+        ("key", "1 KiB"),
+        ("puts", "64 values"),
+    ];
+    for (mistake, words) in mistakes {
+        let reply =
+            call(&owner, "POST", "/app/uncaught", &[], json!(["call", "Counter", ID, "wrong", mistake]).to_string())
+                .await;
+        assert_eq!(reply.problem(), (500, "app_failed".to_owned()), "{mistake}");
+        let failure = view(&owner, ID).await["last_failure"].to_string();
+        assert!(failure.contains(words), "{mistake}: {failure}");
+        if mistake == "throws" {
+            reports(&owner, 1).await;
+        }
+    }
+    for method in [ID, "wake", "migrate", "initial", "toString"] {
+        assert_eq!(run(&owner, ID, method, ()).await["code"], "not_found", "{method}");
+    }
+    assert_eq!(run(&owner, ID, "read", ()).await, 1);
+    assert_eq!((row().await, &get(&owner, "/v1/kv/out").await.json()["keys"]), (before, &json!([])));
+    for (name, bytes) in bundle::unpacked(&node, json!({})).await.1 {
+        let text = String::from_utf8_lossy(&bytes);
+        assert!(!text.contains(ID) && !text.contains("[not declared]\""), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn objects_are_created_migrated_and_removed_within_the_callers_rights() {
+    let (vendor, node, owner) = start("").await;
+    assert_eq!(run(&owner, "a", "read", ()).await, 0);
+    assert_eq!(view(&owner, "a").await["status"], 404);
+    let limited =
+        call(&owner, "POST", "/v1/tokens", &[], r#"{"name":"l","scopes":["data"],"only":["counters/a"]}"#).await.json();
+    let limited = client(&node.url().await, limited["token"].as_str());
+    let device = vendor.device(&node.url().await, "m-1");
+    for (caller, id, status) in [(&limited, "a", 200), (&limited, "b", 403), (&device, "m-1", 403)] {
+        let body = json!({ "class": "Counter", "id": id, "method": "add" }).to_string();
+        assert_eq!(call(caller, "POST", "/v1/app/call", &[], body).await.status, status, "{id}");
+    }
+    for _ in 0..4 {
+        run(&device, "b", "emit", 300_000).await;
+    }
+    assert_eq!(run(&device, "b", "emit", 300_000).await["code"], "volume_used_up");
+
+    assert_eq!(apply(&owner, pack(&vendor, "objects.Counter.format = 3")).await["raises_format"], true);
+    assert_eq!(get(&owner, "/v1/app").await.json()["on_trial_until"], Value::Null);
+    assert_eq!(
+        [run(&owner, "a", "read", ()).await, run(&owner, "a", "add", ()).await, run(&owner, "c", "add", ()).await],
+        [101, 102, 1]
+    );
+    assert_eq!(call(&owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+    assert_eq!(run(&owner, "a", "add", ()).await["code"], "object_unreadable");
+    run(&owner, "b", "remove", ()).await;
+    assert_eq!(get(&owner, "/v1/kv/counters/b").await.status, 404);
+}
+
+#[tokio::test]
+async fn a_failing_timer_and_an_undelivered_put_raise_an_alarm_and_survive_a_restore() {
+    let (vendor, _node, owner) = start("").await;
+    call(&owner, "PUT", "/v1/kv/readings/broken", &[], "1").await;
+    assert_eq!(call(&owner, "DELETE", "/v1/buckets/out", &[], "").await.status, 204);
+    run(&owner, "timer", "arm", -5_000_000).await;
+    assert_eq!(run(&owner, "put", "emit", 1).await, Value::Null);
+    assert_eq!(run(&owner, "put", "add", ()).await["code"], "object_unavailable");
+    until(&owner, "/v1/alarms", "of class `Counter` keeps failing", true).await;
+    assert!(view(&owner, "timer").await["next_try"].is_string() && view(&owner, "put").await["undelivered_puts"] == 1);
+
+    let new = vendor.site("new").await;
+    assert_eq!(call(&new.owner(), "POST", "/v1/restore", &[], get(&owner, "/v1/backup").await.body).await.status, 200);
+    for site in [&owner, &new.owner()] {
+        call(site, "DELETE", "/v1/kv/readings/broken", &[], "").await;
+        apply(site, pack(&vendor, "")).await;
+    }
+    for key in ["timer/1", "put/1"] {
+        until(&new.owner(), "/v1/kv/out", key, true).await;
+        assert_eq!(get(&new.owner(), &format!("/v1/kv/out/{key}")).await.body, [255]);
+    }
+    until(&owner, "/v1/alarms", "keeps failing", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_from_all_machines_take_turns_and_timers_outlive_their_machine() {
+    let (vendor, mut cluster, _) = upgrades::start().await;
+    let clients = [0, 1, 2].map(|node| cluster.client(node));
+    apply(&clients[0], pack(&vendor, "")).await;
+    let add = async |at: usize| {
+        ctx(&clients[at % 3], json!(["call", "Counter", "hot", "add", null, { "once": (at % 20).to_string() }])).await
+    };
+    let results = join_all((0..40).map(add)).await;
+    assert!(results[..20] == results[20..] && (1..=20).all(|count| results.contains(&json!(count))), "{results:?}");
+
+    let ids: Vec<_> = (0..12).map(|id| id.to_string()).collect();
+    for (round, victims) in [(1, 2..3), (2, 0..2)] {
+        let armed = join_all(ids.iter().map(|id| run(&clients[0], id, "arm", 1500))).await;
+        assert!(armed.iter().all(Value::is_number), "{armed:?}");
+        victims.for_each(|node| cluster.signal(node, Signal::KILL));
+        if round == 2 {
+            cluster.start_again(0);
+            eventually("it answers", async || clients[0].get::<Value>("/v1/app").await.ok()).await;
+            assert_eq!(run(&clients[0], "hot", "add", ()).await["code"], "object_unavailable");
+            // This one has missed the timers.
+            cluster.start_again(2);
+        }
+        for id in &ids {
+            until(&clients[0], "/v1/kv/out", &format!("\"{id}/{round}\""), true).await;
+            assert_eq!(eventually("a read", async || run(&clients[0], id, "read", ()).await.as_u64()).await, round);
+        }
+    }
+}
