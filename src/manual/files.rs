@@ -42,8 +42,8 @@ static OTHER_PAGES: [(&str, &str); 5] = [
 static EXAMPLES: [(&str, &str); 7] = [
     ("examples/gateway.py", include_str!("../../docs/examples/gateway.py")),
     ("examples/sink_receiver.py", include_str!("../../docs/examples/sink_receiver.py")),
-    ("examples/metering/biller.py", include_str!("../../docs/examples/metering/biller.py")),
-    ("examples/metering/gateway.py", include_str!("../../docs/examples/metering/gateway.py")),
+    ("examples/metering/app/app.js", include_str!("../../docs/examples/metering/app/app.js")),
+    ("examples/metering/app/app.toml", include_str!("../../docs/examples/metering/app/app.toml")),
     ("examples/metering/meters.py", include_str!("../../docs/examples/metering/meters.py")),
     ("examples/metering/office.py", include_str!("../../docs/examples/metering/office.py")),
     ("examples/metering/setup", include_str!("../../docs/examples/metering/setup")),

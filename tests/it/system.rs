@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use ringfort::base::time;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::free_ports;
 use crate::support::{BINARY, Ended, ended, eventually, python, spawn_logged};
@@ -23,6 +24,33 @@ fn program(dir: &Path, name: &str, words: &[&str]) -> Command {
     command.env("PATH", format!("{}:{}:{}", bins[0], bins[1], std::env::var("PATH").unwrap()));
     command.env("PYTHONPATH", format!("{EXAMPLES}:{EXAMPLES}/../../clients/python/src"));
     command
+}
+
+/// A script that stops at its first failure, and talks to no cluster of the caller.
+fn shell(dir: &Path, script: &str) -> Command {
+    let mut command = program(dir, "bash", &["-ec", script]);
+    command.env_remove("RINGFORT_URL").env_remove("RINGFORT_TOKEN").env_remove("RINGFORT_DATA");
+    command
+}
+
+fn output_of(command: Command) -> String {
+    let ran = ended(command);
+    assert_eq!(ran.code, 0, "{ran:?}");
+    ran.out
+}
+
+/// The `sh` blocks of the tutorial.
+fn tutorial() -> Vec<String> {
+    let text = fs::read_to_string(format!("{EXAMPLES}/metering/README.md")).unwrap();
+    text.split("```sh\n").skip(1).map(|rest| rest.split_once("```").unwrap().0.to_owned()).collect()
+}
+
+async fn until_it_prints(dir: &Path, script: &str, text: &str) {
+    eventually(text, async || {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        ended(shell(dir, script)).out.contains(text).then_some(())
+    })
+    .await;
 }
 
 /// Runs a statement in one of the example's SQLite files. Gives the first number of the result, or 0.
@@ -46,16 +74,16 @@ impl Drop for Example {
 }
 
 #[tokio::test]
-async fn the_example_bills_each_reading_once_although_a_node_a_gateway_and_a_biller_die() {
+async fn the_example_bills_each_reading_once_through_a_bad_release_a_fix_and_kills() {
     let dir = tempfile::tempdir().unwrap();
     let run = format!("{EXAMPLES}/metering/run");
     let data = dir.path().join("metering-data");
     let log = dir.path().join("log");
     let mut example = Example(spawn_logged(program(dir.path(), &run, &["up", &free_ports(18).to_string()]), &log));
     let read = |name: &str| fs::read_to_string(data.join(name)).unwrap_or_default();
-    eventually("the gateway has a meter", async || {
+    eventually("the meters have started", async || {
         assert!(example.0.try_wait().unwrap().is_none(), "{}{}", fs::read_to_string(&log).unwrap(), read("setup.log"));
-        ["1", "2", "3"].iter().any(|number| read(&format!("gateway-{number}.log")).contains("holds")).then_some(())
+        data.join("meters.db").exists().then_some(())
     })
     .await;
     let reach = async |file: &str, count: &str, least: u64| {
@@ -66,19 +94,25 @@ async fn the_example_bills_each_reading_once_although_a_node_a_gateway_and_a_bil
         .await;
     };
     reach("meters.db", "SELECT count(DISTINCT meter) FROM readings WHERE confirmed", 12).await;
-    let holder =
-        ["gateway-1", "gateway-2", "gateway-3"].into_iter().find(|it| read(&format!("{it}.log")).contains("holds"));
-    for name in [holder.unwrap(), "biller-1", "n2"] {
-        kill_process_group(Pid::from_raw(read(&format!("{name}.pid")).parse().unwrap()).unwrap(), Signal::KILL)
-            .unwrap();
-    }
-    let before = sql(&data, "meters.db", "SELECT max(number) FROM readings");
-    reach("meters.db", &format!("SELECT count(*) FROM readings WHERE confirmed AND number = {before} + 1"), 12).await;
+
+    let [show, bad_release, status, load, find, fix, kills]: [String; 7] = tutorial().try_into().unwrap();
+    until_it_prints(&data, &show, "millicents").await;
+    output_of(shell(&data, &bad_release));
+    until_it_prints(&data, &status, "from 1.1.0 to 1.0.0").await;
+    output_of(shell(&data, &load));
+    until_it_prints(&data, &find, "hills-1").await;
+    output_of(shell(&data, &fix));
+    reach("meters.db", "SELECT count(*) FROM readings WHERE confirmed AND wh > 5000", 1).await;
+    output_of(shell(&data, &kills));
+    let since = time::rfc3339(time::wall_ms());
+    let reporting = format!("SELECT count(DISTINCT meter) FROM readings WHERE confirmed AND at > '{since}'");
+    reach("meters.db", &reporting, 12).await;
     reach("office.db", "SELECT count(DISTINCT tariff) FROM lines", 2).await;
 
     let check = |patience: &str| -> Ended { ended(program(dir.path(), &run, &["check", patience])) };
     let checked = check("120");
     assert!(checked.code == 0 && checked.out.contains(", 2: "), "{checked:?}");
+    until_it_prints(&data, &status, "1.1.1 is in force").await;
 
     // The check can fail.
     sql(&data, "office.db", "INSERT INTO lines SELECT * FROM lines WHERE meter = 'hills-1' AND number = 1");

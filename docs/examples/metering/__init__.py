@@ -1,4 +1,4 @@
-"""Meters report, gateways store, a task bills, and a head office gets the bills. README.md is the tutorial."""
+"""Meters report, an app bills, and a head office gets the bills. README.md is the tutorial."""
 
 import csv
 import json
@@ -22,10 +22,6 @@ def connect(token: str | None = None) -> ringfort.Client:
 
 def station_of(meter: str) -> str:
     return meter.rpartition("-")[0]
-
-
-def reading_key(meter: str, number: int) -> str:
-    return f"{meter}/{number:09}"
 
 
 def grid_fees() -> dict[str, int]:

@@ -1,17 +1,15 @@
-"""python -m metering [up [PORT] | check | meters | gateway NAME | biller NAME | office], in the directory of the data."""
+"""python -m metering [up [PORT] | check | meters | office], in the directory of the data."""
 
 import logging
 import sys
 from collections.abc import Callable
 
-from . import biller, check, gateway, meters, office, up
+from . import check, meters, office, up
 
 ROLES: dict[str, Callable[..., None]] = {
     "up": up.main,
     "check": check.main,
     "meters": meters.main,
-    "gateway": gateway.main,
-    "biller": biller.main,
     "office": office.main,
 }
 

@@ -1,4 +1,4 @@
-"""Twelve meters. Each has a token of its own, and repeats a reading until a gateway confirms it."""
+"""Twelve meters. Each has a token of its own, and repeats a reading until the app confirms it."""
 
 import logging
 import random
@@ -7,9 +7,7 @@ import threading
 import time
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
-import httpx
 import ringfort
 
 from . import connect
@@ -17,29 +15,32 @@ from . import connect
 TABLE = "CREATE TABLE IF NOT EXISTS readings (meter, number, at, wh, confirmed, PRIMARY KEY (meter, number))"
 
 
-def report(db: ringfort.Client, http: httpx.Client, meter: str, reading: dict[str, Any]) -> None:
-    # The route names a gateway, which may name the one that holds the session. httpx would drop the token on the way.
-    answer = db.request("POST", f"/d/meters/{meter}", reading, repeat=True)
-    for _ in range(3):
-        if answer.is_redirect:
-            answer = http.post(answer.headers["Location"], json=reading)
-    answer.raise_for_status()
+def energy_wh(meter: str) -> int:
+    """A number in the file METER.load adds to each reading."""
+    try:
+        load = int(Path(f"{meter}.load").read_text())
+    except (FileNotFoundError, ValueError):
+        load = 0
+    return load + random.randint(1, 500)
 
 
 def measure(meter: str, token: str) -> None:
-    db, http = connect(token), httpx.Client(headers={"Authorization": f"Bearer {token}"}, trust_env=False)
+    db = connect(token)
     memory = sqlite3.connect("meters.db", isolation_level=None, timeout=60)
     last = "SELECT number, at, wh, confirmed FROM readings WHERE meter = ? ORDER BY number DESC LIMIT 1"
     while True:
         number, at, wh, confirmed = memory.execute(last, [meter]).fetchone() or (0, "", 0, True)
         if confirmed:
-            number, at, wh = number + 1, datetime.now(UTC).isoformat(timespec="milliseconds"), random.randint(1, 500)
+            number, at, wh = number + 1, datetime.now(UTC).isoformat(timespec="milliseconds"), energy_wh(meter)
             memory.execute("INSERT INTO readings VALUES (?, ?, ?, ?, FALSE)", [meter, number, at, wh])
         try:
-            report(db, http, meter, {"number": number, "at": at, "wh": wh})
+            answer: object = db.call_app("POST", "/app/readings", {"number": number, "at": at, "wh": wh}).status
+        except ringfort.Error as error:
+            answer = error
+        if answer == 204:
             memory.execute("UPDATE readings SET confirmed = TRUE WHERE meter = ? AND number = ?", [meter, number])
-        except (ringfort.Error, httpx.HTTPError) as error:
-            logging.getLogger(meter).info("%s repeats reading %s: %s", meter, number, error)
+        else:
+            logging.getLogger(meter).info("%s repeats reading %s: %s", meter, number, answer)
         time.sleep(random.uniform(0.5, 1.5))
 
 

@@ -1,4 +1,4 @@
-"""Starts three nodes and all programs. A program that dies starts again after 20 s, as under a service manager."""
+"""Starts three nodes, the meters and the head office. A program that dies starts again after 20 s, as under a service manager."""
 
 import os
 import signal
@@ -10,15 +10,13 @@ from pathlib import Path
 
 from . import HERE, dev_cluster
 
-PROGRAMS = {"meters": ["meters"], "office": ["office"]}
-PROGRAMS |= {f"gateway-{n}": ["gateway", f"gateway-{n}"] for n in (1, 2, 3)}
-PROGRAMS |= {f"biller-{n}": ["biller", f"biller-{n}"] for n in (1, 2)}
+PROGRAMS = ["meters", "office"]
 
 
 def keep_running(name: str, running: dict[str, subprocess.Popen[bytes]]) -> None:
     while True:
         with Path(f"{name}.log").open("a") as log:
-            command = [sys.executable, "-B", "-m", "metering", *PROGRAMS[name]]
+            command = [sys.executable, "-B", "-m", "metering", name]
             running[name] = subprocess.Popen(command, stderr=log, start_new_session=True)
         Path(f"{name}.pid").write_text(str(running[name].pid))
         running[name].wait()
@@ -36,8 +34,9 @@ def main(port: str = "7480") -> None:
         if not dev.stdout or not dev.stdout.readline():
             sys.exit(1)
         if not Path("meters.tokens").exists():
+            as_owner = os.environ | {"RINGFORT_DATA": str(Path("ringfort-dev/n1").absolute())}
             with Path("setup.log").open("w") as log:
-                if subprocess.run([HERE / "setup"], stdout=log, stderr=log, check=False).returncode:
+                if subprocess.run([HERE / "setup"], env=as_owner, stdout=log, stderr=log, check=False).returncode:
                     sys.exit("The setup failed; see metering-data/setup.log. Remove metering-data to begin again.")
         for node in dev_cluster()["nodes"]:
             Path(f"{node['name']}.pid").write_text(str(node["pid"]))

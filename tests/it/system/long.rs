@@ -8,23 +8,24 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::base::time;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{EXAMPLES, pid, program, sql};
+use super::{EXAMPLES, output_of, pid, program, shell, sql};
 use crate::machines::Machines;
 use crate::support::{Ask, Node, call, ended, eventually, spawn_logged};
 use crate::update::{release, trusted};
 
-const PROGRAMS: [&str; 7] = ["meters", "office", "gateway-1", "gateway-2", "gateway-3", "biller-1", "biller-2"];
-/// Longer than the patience of the programs, so that others take over.
+const PROGRAMS: [&str; 2] = ["meters", "office"];
+/// Longer than it takes the others to give a machine up, and than the office's lease.
 const FAULT: Duration = Duration::from_secs(16);
 
-/// n1, the meters and the first gateway and biller are never killed, so that their memory shows a leak.
+/// n1, its engines and the meters are never killed, so that their memory shows a leak.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     KillNode,
+    KillEngines,
     Kill(&'static str),
     FreezeNode,
     Freeze(&'static str),
@@ -33,19 +34,32 @@ enum Fault {
     Clock(i64),
 }
 
-const FAULTS: [Fault; 11] = [
-    Fault::KillNode,
-    Fault::Freeze("gateway-1"),
+/// An odd number, so that each meets each of the four machines.
+const FAULTS: [Fault; 9] = [
+    Fault::KillEngines,
+    Fault::Freeze("office"),
     Fault::Split,
-    Fault::Kill("gateway-2"),
     Fault::Clock(9 * 3600),
-    Fault::Freeze("biller-1"),
+    Fault::KillNode,
     Fault::BadLink,
     Fault::Kill("office"),
     Fault::FreezeNode,
-    Fault::Kill("biller-2"),
     Fault::Clock(-600),
 ];
+
+/// The step and the edit of each upgrade. The first meets a split, and the second a dead node. The second could be
+/// rolled back by itself, so it also shows that the faults do not count against the app.
+const UPGRADES: [(usize, &str); 2] = [(2, MIGRATION), (4, "sed -i 's/2.0.0/2.1.0/' app/app.toml")];
+/// Renames the list of unbilled readings, so that neither version works on the other's state.
+const MIGRATION: &str = r"
+sed -i 's/1.0.0/2.0.0/; s/format = 1/format = 2/' app/app.toml
+sed -i 's/\bopen\b/unbilled/g' app/app.js
+echo 'Meter.migrate = ({ open, ...rest }) => ({ ...rest, unbilled: open });' >>app/app.js";
+/// Waits for the fault to begin. An apply can fail until the others have given the machine up.
+const APPLY: &str = "
+ringfort app pack app --key app.key -o package
+sleep 2
+until ringfort app apply package; do [ $SECONDS -lt 60 ]; sleep 1; done";
 
 struct Site {
     programs: BTreeMap<&'static str, Child>,
@@ -73,12 +87,10 @@ impl Site {
 
     async fn node(&self, number: usize, more: &[&str]) -> Node {
         let name = format!("n{number}");
-        let keys = trusted(self.dir());
         let drill = self.dir().join("drill");
         let environment = [
             ("RINGFORT_PEER_LISTEN", "0.0.0.0:7400"),
             ("RINGFORT_IMPORT_DIR", &format!("{EXAMPLES}/metering")),
-            ("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()),
             ("RINGFORT_TEST_CUT_FILE", drill.to_str().unwrap()),
             ("RINGFORT_TEST_SMALL_CACHES", "1"),
         ];
@@ -121,8 +133,7 @@ impl Site {
     }
 
     fn start(&mut self, name: &'static str) {
-        let words = name.split_once('-').map_or(vec![name], |(role, _)| vec![role, name]);
-        self.programs.insert(name, spawn_logged(self.role(&words), &self.dir().join(format!("{name}.log"))));
+        self.programs.insert(name, spawn_logged(self.role(&[name]), &self.dir().join(format!("{name}.log"))));
     }
 
     /// The new tariff takes effect in the middle of the next fault.
@@ -134,17 +145,49 @@ impl Site {
         eventually("a staged tariff", async || Some(put().await).filter(|reply| reply.status < 300)).await;
     }
 
-    /// Waits until a program does the billing, so that the fault meets a run. It gives up if its rival gets the runs.
-    async fn catch_billing(&self, name: &str) {
-        let deadline = Instant::now() + Duration::from_secs(21);
-        while name.starts_with("biller") && Instant::now() < deadline {
-            let task = self.nodes[0].owner().ask(Method::GET, "/v1/tasks/billing").await.unwrap_or_default();
-            if task["run"]["by"].as_str().is_some_and(|by| by.contains(name)) {
-                sleep(Duration::from_millis(100)).await;
-                return eprintln!("  in the middle of a run");
-            }
-            sleep(Duration::from_millis(50)).await;
+    fn as_owner(&self, script: &str) -> Command {
+        let mut command = shell(self.dir(), script);
+        command.env("RINGFORT_DATA", &self.nodes[0].data);
+        command
+    }
+
+    /// The processes that run the app on a machine.
+    async fn engines(&self, number: usize) -> Vec<u64> {
+        let name = format!("n{number}");
+        eventually("the app runs", async || {
+            let app = self.nodes[0].owner().ask(Method::GET, "/v1/app").await.ok()?;
+            let machine = app["machines"].as_array()?.iter().find(|it| it["machine"] == name.as_str())?;
+            let pids: Vec<u64> = machine["pids"].as_array()?.iter().filter_map(Value::as_u64).collect();
+            (!pids.is_empty()).then_some(pids)
+        })
+        .await
+    }
+
+    /// Only one on a machine, because five deaths in ten minutes rightly roll a new version back.
+    async fn kill_engines(&self, turn: usize) {
+        for number in 2..=self.nodes.len() {
+            let engines = self.engines(number).await;
+            let engine = i32::try_from(engines[(turn + number) % engines.len()]).unwrap();
+            kill_process(Pid::from_raw(engine).unwrap(), Signal::KILL).unwrap();
         }
+    }
+
+    async fn upgrade_during(&mut self, fault: Fault, number: usize, edit: &str) {
+        let log = self.dir().join("upgrade.log");
+        let mut upgrade = spawn_logged(self.as_owner(&format!("{edit}{APPLY}")), &log);
+        self.suffer(fault, number).await;
+        let when = if upgrade.try_wait().unwrap().is_some() { "during" } else { "after" };
+        assert!(upgrade.wait().unwrap().success(), "{}", fs::read_to_string(&log).unwrap());
+        eprintln!("  an upgrade of the app ended {when} the fault");
+    }
+
+    async fn assert_upgraded(&self) {
+        let owner = self.nodes[0].owner();
+        let app = call(&owner, "GET", "/v1/app", &[], "").await.json();
+        let upgraded = app["machines"].as_array().unwrap().iter().filter(|it| it["version"] == "2.1.0").count();
+        assert_eq!(upgraded, self.nodes.len(), "{app}");
+        let meter = call(&owner, "GET", "/v1/kv/meters/hills-1", &[], "").await.json();
+        assert!(meter["format"] == 2 && meter["state"]["unbilled"].is_array(), "{meter}");
     }
 
     async fn suffer(&mut self, fault: Fault, number: usize) {
@@ -160,18 +203,18 @@ impl Site {
                 sleep(FAULT).await;
                 self.nodes[at] = self.node(at + 1, &[]).await;
             }
+            Fault::KillEngines => {
+                self.kill_engines(number).await;
+                sleep(FAULT).await;
+            }
             Fault::Kill(name) => {
-                self.catch_billing(name).await;
                 let mut child = self.programs.remove(name).unwrap();
                 child.kill().and_then(|()| child.wait()).unwrap();
                 sleep(FAULT).await;
                 self.start(name);
             }
             Fault::FreezeNode => freeze(Pid::from_raw(self.nodes[number - 1].pid()).unwrap()).await,
-            Fault::Freeze(name) => {
-                self.catch_billing(name).await;
-                freeze(pid(&self.programs[name])).await;
-            }
+            Fault::Freeze(name) => freeze(pid(&self.programs[name])).await,
             Fault::Split => {
                 self.net.silence(number);
                 sleep(FAULT).await;
@@ -217,14 +260,14 @@ impl Site {
     }
 
     /// `field` is one of `/proc/PID/status`.
-    async fn memory_mib(&self, field: &str) -> [(&'static str, f64); 4] {
+    async fn memory_mib(&self, field: &str) -> [(&'static str, f64); 3] {
         let mib = |pid: u64| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
             status.split_once(field).unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
         };
-        let of = |name| (name, mib(self.programs[name].id().into()));
+        let engines: f64 = self.engines(1).await.into_iter().map(mib).sum();
         let worker = self.nodes[0].status().await["worker_pid"].as_u64().unwrap();
-        [("n1", mib(worker)), of("meters"), of("gateway-1"), of("biller-1")]
+        [("n1", mib(worker)), ("the app on n1", engines), ("meters", mib(self.programs["meters"].id().into()))]
     }
 }
 
@@ -240,10 +283,8 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
     site.join().await;
     site.join().await;
     site.until_all_own_data().await;
-    let mut setup = program(site.dir(), "sh", &["-c", &format!("ringfort ca >ca.pem && {EXAMPLES}/metering/setup")]);
-    setup.env("RINGFORT_DATA", &site.nodes[0].data);
-    let setup = ended(setup);
-    assert_eq!(setup.code, 0, "{setup:?}");
+    output_of(site.as_owner(&format!("ringfort ca >ca.pem; {EXAMPLES}/metering/setup")));
+    output_of(site.as_owner(&format!("ringfort config set update_keys app.pub,{}", trusted(site.dir()).display())));
     let began = Instant::now();
     for name in PROGRAMS {
         site.start(name);
@@ -264,7 +305,10 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
             break;
         }
         site.stage_tariff(20 + step).await;
-        site.suffer(fault, step % 4 + 1).await;
+        match UPGRADES.iter().find(|(at, _)| *at == step) {
+            Some((_, edit)) => site.upgrade_during(fault, step % 4 + 1, edit).await,
+            None => site.suffer(fault, step % 4 + 1).await,
+        }
         site.recovers().await;
         // The pages of the program's file hide a part of the growth.
         memory.push(site.memory_mib("RssAnon:").await);
@@ -274,6 +318,7 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
     let checked = ended(site.role(&["check"]));
     eprintln!("{} faults. {}", memory.len(), checked.out);
     assert_eq!(checked.code, 0, "{checked:?}");
+    site.assert_upgraded().await;
     // Each staged tariff was in force, so the check has seen readings on both sides of each change.
     assert!(sql(site.dir(), "office.db", "SELECT count(DISTINCT tariff) FROM lines") >= memory.len() as u64);
 
