@@ -10,3 +10,12 @@ export default {
     return new Response(body.length ? body : null, { status: Number(searchParams.get("status") ?? 200), headers: request.headers });
   },
 };
+
+export const Counter = {
+  initial: { sum: 0 },
+  add: (me, amount) => (me.state.sum += amount),
+  echo: (_me, argument = "nothing") => argument,
+  fail() {
+    throw new Error("as asked");
+  },
+};

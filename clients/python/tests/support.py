@@ -15,6 +15,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import ringfort
 
+KINDS = "lww", "strong", "map", "register", "siblings", "file"
+
 
 def until(holds):
     deadline = time.monotonic() + 60
@@ -117,9 +119,9 @@ class ClusterCase(Case):
             assert line, "ringfort dev has ended"
         cls.urls, cls.token = cls.dev["endpoints"], cls.dev["admin_token"]
         cls.db = cls.enterClassContext(ringfort.Client(cls.urls, cls.token))
-        for kind in ("lww", "strong", "map", "register", "siblings", "file"):
+        for kind in KINDS:
             cls.db.create_bucket(kind, kind)
         # Each node must know the buckets before a test picks one.
         for url in cls.urls:
             with ringfort.Client(url, cls.token, discover=False) as one:
-                until(lambda one=one: len(one.request("GET", "/v1/buckets").json()["buckets"]) == 6)
+                until(lambda one=one: set(KINDS) <= {row["name"] for row in one.request("GET", "/v1/buckets").json()["buckets"]})

@@ -55,3 +55,35 @@ class AppTest(ClusterCase):
         relay.lose = 1
         self.assertRaises(ringfort.UnknownOutcome, self.client(relay.url, discover=False).call_app, "PUT", "/app/lost")
         self.assertEqual(self.calls("lost"), 1)
+
+    def test_an_object_gets_its_argument_unchanged_or_not_at_all(self):
+        for value in ({"é": [1.5]}, "12", 2**53, False, None):
+            self.assertEqual(self.db.call_object("Counter", "../é", "echo", value), value)
+        self.assertEqual(self.db.call_object("Counter", "../é", "echo"), "nothing")
+        for value in (b"1", {1}, {1: 2}, float("nan"), [2**53 + 1]):
+            self.assertRaises((TypeError, ValueError), self.db.call_object, "Counter", "../é", "echo", value)
+
+    def test_a_call_of_an_object_is_repeated_only_with_a_once_key(self):
+        relay = Relay(self.urls[0])
+        db = self.client(relay.url, discover=False)
+        relay.lose = 2
+        self.assertRaises(ringfort.UnknownOutcome, db.call_object, "Counter", "lost", "add", 1)
+        self.assertEqual(db.call_object("Counter", "lost", "add", 10, once="a"), 11)
+        self.assertEqual(relay.writes, 3)
+
+    def test_a_failed_method_is_not_repeated(self):
+        relay = Relay(self.urls[0])
+        db = self.client(relay.url, discover=False)
+        for once, relay.lose, kind in [(None, 0, ringfort.Refused), ("a", 0, ringfort.Refused), ("a", 1, ringfort.UnknownOutcome)]:
+            self.assertRaisesRegex(kind, "500 method_failed", db.call_object, "Counter", "fails", "fail", once=once)
+        self.assertEqual(relay.writes, 4)
+
+    def test_an_answer_without_a_result_leaves_the_call_in_doubt(self):
+        def add(answer, once):
+            db = self.client([serve(self, lambda _: answer), *self.urls], discover=False)
+            db._nodes.rank_at = float("inf")  # or the real node could come first
+            return db.call_object("Counter", "proxy", "add", 1, once=once)
+
+        for answer in [(200, {}, b"{}"), (200, {}, b'{"result":'), (204, {}, b""), (500, {}, b"a proxy's page")]:
+            self.assertRaises(ringfort.UnknownOutcome, add, answer, None)
+            self.assertEqual(add(answer, "a"), 1)

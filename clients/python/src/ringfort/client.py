@@ -94,6 +94,12 @@ class Client:
         doubt is sent again only if it is a GET or a HEAD."""
         return app.call(self._nodes, method, path, value, headers)
 
+    def call_object(self, class_name: str, id: str, method: str, argument: Any = ..., *, once: str | None = None) -> Any:
+        """Calls a method of one of the app's objects, and returns its result. A call in doubt is sent again only if it
+        has a `once` key."""
+        fields = {"class": class_name, "id": id, "method": method, "once": once}
+        return app.call_object(self._nodes, fields if argument is ... else fields | {"argument": argument})
+
     def _write(
         self, method: str, path: str, retry: Retry, value: Any, headers: dict[str, str], query: Query | None = None
     ) -> dict[str, Any]:

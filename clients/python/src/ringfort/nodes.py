@@ -189,7 +189,7 @@ class Nodes:
                     del headers["Idempotency-Key"]
                     retry = "once"
                     continue
-                if refused.status < 500 and refused.status not in NOT_NOW:
+                if (refused.status < 500 and refused.status not in NOT_NOW) or refused.code == "method_failed":
                     if is_in_doubt:
                         raise UnknownOutcome(f"{method} {path}: a repeat was refused with {refused}") from refused
                     raise refused
