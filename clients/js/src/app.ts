@@ -1,8 +1,8 @@
-// Calls the cluster's app.
+// Calls the cluster's app and its objects.
 
 import { encode } from "./encode.js";
 import type { Nodes } from "./nodes.js";
-import { appBytes } from "./readers.js";
+import { appBytes, jsonWith } from "./readers.js";
 import { valueOf } from "./values.js";
 
 export interface AppResponse<T = unknown> {
@@ -18,6 +18,20 @@ export interface AppOptions {
   signal?: AbortSignal;
 }
 
+export interface ObjectOptions {
+  /** A repeat with the same method and key returns the first result, and does not run. */
+  once?: string;
+  /** Once it aborts, a call that fails is not tried again. */
+  signal?: AbortSignal;
+}
+
+interface MethodCall {
+  class: string;
+  id: string;
+  method: string;
+  argument: unknown;
+}
+
 /** A call may wait for 5 s, and then run for 10 s. */
 const TRY_MS = 17_000;
 
@@ -31,4 +45,11 @@ export async function call<T>(nodes: Nodes, method: string, path: string, value:
   const retry = method === "GET" || method === "HEAD" ? "safe" : "once";
   const answer = await nodes.send({ method, target: path, retry, headers, body, each: TRY_MS, signal: options.signal, isForApp: true }, appBytes);
   return { status: answer.status, headers: answer.headers, value: (answer.body.byteLength ? valueOf(answer.body, answer.headers) : undefined) as T };
+}
+
+export async function callMethod<T>(nodes: Nodes, fields: MethodCall, { once, signal }: ObjectOptions): Promise<T> {
+  const encoded = await encode({ ...fields, once });
+  const retry = typeof once === "string" ? "repeat" : "once";
+  const read = jsonWith<{ result: T }>("result");
+  return (await nodes.send({ method: "POST", target: "/v1/app/call", retry, ...encoded, each: TRY_MS, signal }, read)).body.result;
 }

@@ -63,8 +63,8 @@ export async function unless<T>(code: string, read: Promise<T>): Promise<T | und
 }
 
 /** Whether another node, or a later try, would refuse the request too. */
-export function isFinal({ status }: Refused): boolean {
-  return status < 500 && status !== 408 && status !== 429;
+export function isFinal({ status, code }: Refused): boolean {
+  return (status < 500 && status !== 408 && status !== 429) || code === "method_failed";
 }
 
 export function couldApply({ status, code, problem }: Refused): boolean {

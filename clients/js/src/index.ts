@@ -1,6 +1,6 @@
 // The calls that a program makes.
 
-import { type AppOptions, type AppResponse, call } from "./app.js";
+import { type AppOptions, type AppResponse, type ObjectOptions, call, callMethod } from "./app.js";
 import { type Document, changed, etagOf, inForce } from "./documents.js";
 import { piecesOf } from "./download.js";
 import { encode } from "./encode.js";
@@ -17,7 +17,7 @@ import { type Entry, condition } from "./values.js";
 import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
 
 export { Refused, Unavailable, UnknownOutcome } from "./errors.js";
-export type { AppOptions, AppResponse, Conditions, Document, Entry, FileInfo, Message, Presence, Present, Range, Term, UploadOptions, WatchEvent };
+export type { AppOptions, AppResponse, Conditions, Document, Entry, FileInfo, Message, ObjectOptions, Presence, Present, Range, Term, UploadOptions, WatchEvent };
 
 export interface Options {
   /** One node or several. The client finds the others, unless `discover` is false. */
@@ -69,6 +69,11 @@ export class Client {
    */
   async callApp<T = unknown>(method: string, path: string, value?: unknown, options: AppOptions = {}): Promise<AppResponse<T>> {
     return call(this.#nodes, method.toUpperCase(), path, value, checked(options));
+  }
+
+  /** Calls a method of one of the app's objects, and returns its result. A call in doubt is sent again only if it has a `once` key. */
+  async callObject<T = unknown>(className: string, id: string, method: string, argument?: unknown, options: ObjectOptions = {}): Promise<T> {
+    return callMethod(this.#nodes, { class: className, id: keyOf(id), method, argument }, checked(options));
   }
 
   get<T = unknown>(bucket: string, key: string, { signal }: Abortable = {}): Promise<Entry<T> | undefined> {

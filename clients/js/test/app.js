@@ -48,4 +48,33 @@ export const cases = {
     same((await after("GET", 503)).status, 200);
     same(await calls(db, "moved"), 3);
   },
+
+  async "app: an object gets its argument unchanged or not at all"({ db }) {
+    const echo = (...rest) => db.callObject("Counter", "../é", "echo", ...rest);
+    for (const value of [{ é: [1.5] }, "12", false, null]) same(await echo(value), value);
+    same(await echo(), "nothing");
+    for (const value of [new Uint8Array(1), new Map(), [NaN], 1n, () => 1]) await fails(echo(value), TypeError);
+    await fails(echo(1, "a key in place of the options"), TypeError);
+  },
+
+  async "app: a call of an object is repeated only with a once key"({ db }) {
+    const spoiled = [() => Promise.reject(new Error("lost")), () => Response.json({}), () => new Response("a proxy's page", { status: 500 })];
+    for (const [id, spoil] of spoiled.entries()) {
+      const add = (amount, once) => {
+        const first = [spoil];
+        const change = (url, init, real) => real(url, init).then(url.includes("/app/") ? first.pop() : undefined);
+        return withFetch(change, () => db.callObject("Counter", id, "add", amount, { once }));
+      };
+      for (const once of [undefined, null]) await fails(add(1, once), UnknownOutcome);
+      same(await add(10, "a"), 12);
+    }
+  },
+
+  async "app: a failed method is not repeated"({ db }) {
+    const sent = [];
+    await withFetch((url, init, real) => (sent.push(url), real(url, init)), async () => {
+      for (const once of [undefined, "a"]) same((await fails(db.callObject("Counter", "fails", "fail", 1, { once }), Refused)).code, "method_failed");
+    });
+    same(sent.filter((url) => url.includes("/app/")).length, 2);
+  },
 };
