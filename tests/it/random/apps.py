@@ -1,8 +1,10 @@
 """Signed versions of an app are deployed, rolled back and removed. Its bucket shares the steps of all buckets."""
+import copy
 import os
 from pathlib import Path
 from urllib.parse import quote
 
+import objects
 from model import Bucket
 from nodes import eventually, parse, require
 from values import BINARY, put_value
@@ -52,8 +54,9 @@ def deploy_app(world, site):
     """It creates the bucket if that is missing. A machine that is down fetches the package when it returns."""
     node, version, source = world.via(site), f"1.{world.number}", Path(world.directory, "app")
     source.mkdir(exist_ok=True)
-    (source / "app.toml").write_text(f'name = "trees"\nversion = "{version}"\nbuckets.{BUCKET}.kind = "strong"\n')
-    (source / "app.js").write_text(CODE % {"version": version, "bucket": BUCKET})
+    manifest = f'name = "trees"\nversion = "{version}"\nbuckets.{BUCKET}.kind = "strong"\n'
+    (source / "app.toml").write_text(manifest + objects.MANIFEST)
+    (source / "app.js").write_text((CODE + objects.CODE) % {"version": version, "bucket": BUCKET})
     if not versions(site):
         trust_vendor(world, node)
     node.command("app", "pack", str(source), "--key", f"{world.directory}/vendor.key", "--output", f"{source}.tar.gz")
@@ -61,6 +64,7 @@ def deploy_app(world, site):
     versions(site)[:] = [version, *versions(site)][:VERSIONS_MAX]
     site.buckets.setdefault(BUCKET, Bucket(site, BUCKET, "strong"))
     check(site)
+    objects.use(world, site, version)
 
 
 @step(1, lambda world: [site for site in world.sites if len(versions(site)) > 1], bears_outage=True)
@@ -71,6 +75,7 @@ def roll_back_app(world, site):
     node.ask("POST", path, expect=(409,))  # a repeat does not go back another version
     del versions(site)[0]
     eventually(lambda: check(site))
+    objects.use(world, site, versions(site)[0])
 
 
 @step(0.4, with_app, bears_outage=True)
@@ -78,6 +83,7 @@ def remove_app(world, site):
     world.via(site).ask("DELETE", "/v1/app", if_done=(404,))
     versions(site).clear()
     eventually(lambda: check(site))
+    objects.check(site, has_app=False)
 
 
 @step(4, lambda world: [bucket for bucket in world.buckets() if bucket.name == BUCKET and versions(bucket.site)],
@@ -91,12 +97,14 @@ def call_app(world, bucket):
     for node in [] if bucket.cells[key].doubts else bucket.site.up():
         require_among(((BINARY, node.ask("GET", path).body),), bucket.contents(key, 0),
                       f"{bucket} key {brief(key)} through the app at {node.name}")
+    objects.use(world, bucket.site, versions(bucket.site)[0])
 
 
 @AFTER_RESTART.append
 def app_runs_again(world, site):
     world.counts["(restarts with an app)"] += bool(versions(site))
     eventually(lambda: check(site))
+    objects.check(site, has_app=bool(versions(site)))
 
 
 @BEFORE_RESTORE.append
@@ -114,6 +122,11 @@ def app_is_back(world, restored, site, saved):
     """Without its earlier versions."""
     versions(restored)[:] = saved["app"].get("versions", [])[:1]
     eventually(lambda: check(restored))
+    restored.notes.update({part: copy.deepcopy(saved[part]) for part in ("trees", "timers")})
+    objects.check(restored, has_app=bool(versions(restored)))
+    if versions(restored):
+        restored.nodes[0].command("sink", "resume", "harvest")
+        objects.await_timers(restored)
     if versions(restored) and BUCKET in restored.buckets:
         call_app(world, restored.buckets[BUCKET])
 
@@ -122,3 +135,10 @@ def app_is_back(world, restored, site, saved):
 def nothing_rolled_back_by_itself(world):
     for site in world.sites:
         check(site)
+
+
+@AT_END.append
+def every_timer_has_reached_the_consumer(world):
+    for site in with_app(world):
+        objects.check(site, has_app=True)
+        objects.await_timers(site)
