@@ -341,6 +341,8 @@ async fn serve(
     node.stopping.begin();
     let _nobody_left = stop.send(true);
     let _ended = serving.await;
+    node.objects.finish_calls().await;
+    node.restarts.share_view().await;
     node.closing.begin();
     let _ended = talking.await;
     let _hangs = tokio::time::timeout(TIMELINE_STOP, telling).await;

@@ -200,6 +200,14 @@ impl Objects {
         }))
     }
 
+    /// Gives the calls of other nodes a moment to end before this one stops.
+    pub async fn finish_calls(&self) {
+        let began = time::mono();
+        while !self.queues.lock().is_empty() && began.elapsed() < QUEUE_TIME {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
     /// A turn has a task of its own, because it goes on after its answer.
     async fn run_here(self: &Arc<Self>, key: IndexKey, call: ObjectCall) -> ObjectAnswer {
         let queue = match self.queues.lock().entry(key.clone()).or_default() {

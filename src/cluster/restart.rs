@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;
@@ -12,6 +13,7 @@ use ringfort_base::time;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::message::Request;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -24,6 +26,7 @@ use ringfort_runtime::settings::{Configuration, Reload};
 pub const APART: Duration = Duration::from_secs(5);
 /// The machine reads its configuration first.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
+const SHARE_WITHIN: Duration = Duration::from_secs(1);
 const ASKS: &str = "asks node ";
 
 pub struct Restarts {
@@ -96,6 +99,19 @@ impl Restarts {
         }
         // This cluster was built without a spare copy, so no later moment is better.
         Ok(())
+    }
+
+    /// Keeps a leader that stops until the others know its last commit. If only one of them did, its requests would wait at
+    /// the other for the next election, and fail.
+    pub async fn share_view(&self) {
+        let me = self.cluster.who.node;
+        let is_leader = self.control.group.leader() == Some(me);
+        let others = self.cluster.serving().into_iter().filter(|node| is_leader && *node != me);
+        // A node answers any request about data only once it has the sender's view.
+        join_all(
+            others.map(|node| self.cluster.request(node, Request::Roots { partitions: Vec::new() }, SHARE_WITHIN)),
+        )
+        .await;
     }
 
     /// Restarts this machine, unless its configuration would keep it from starting again.

@@ -188,6 +188,11 @@ async fn a_machine_restarts_by_order_only_while_the_others_can_serve() {
     for (name, index) in [("n2", 1), ("n1", 0)] {
         let before = nodes[index].status().await["worker_pid"].clone();
         let writer = nodes[2].owner();
+        // Here a restart changes a machine's port, which the writer's machine may not know yet.
+        eventually("all three links", async || {
+            (call(&writer, "PUT", "/v1/kv/b/k?w=3", &[], "1").await.status == 200).then_some(())
+        })
+        .await;
         let (stop, stopped) = tokio::sync::watch::channel(false);
         let writes = tokio::spawn(async move {
             while !*stopped.borrow() {
