@@ -2,6 +2,7 @@
 //! `RINGFORT_URL` and `RINGFORT_TOKEN`, then `./ringfort-dev/dev.json`, then the local control socket. Over HTTPS the
 //! authority is the one of `--ca`, of `RINGFORT_CA`, or of a node on this machine.
 
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -72,13 +73,22 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
         let token = token_file.or(variable("RINGFORT_TOKEN")?.map(Redacted::new));
         return Ok((reach(&url, token, global, config)?, how.to_owned()));
     }
-    if Path::new(DEV_FILE).exists() {
+    // It is the same cluster, and only its control socket may change the guards.
+    let dev_dir = Path::new(DEV_FILE).with_file_name("").canonicalize().ok();
+    let names_dev_node =
+        config.control_socket().canonicalize().ok().zip(dev_dir).is_some_and(|(it, dir)| it.starts_with(dir));
+    if Path::new(DEV_FILE).exists() && !names_dev_node {
         // Somebody else's file would send what we say, and our token, to a node of theirs.
         let text = file::read(Path::new(DEV_FILE), SECRET_FILE_BYTES_MAX, Privacy::Secret)
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
         let dev: DevFile = serde_json::from_slice(&text)
             .map_err(|error| Failure::new(Exit::BadData, format!("{DEV_FILE}: {error}; start `ringfort dev` again")))?;
-        if let Some(url) = dev.endpoints.first() {
+        let listens = |url: &&String| {
+            let port = url.rsplit_once("//127.0.0.1:").and_then(|(_, port)| port.parse().ok());
+            dev.endpoints.len() > 1
+                && port.is_some_and(|port: u16| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok())
+        };
+        if let Some(url) = dev.endpoints.iter().find(listens).or(dev.endpoints.first()) {
             // Not `RINGFORT_TOKEN`: it goes with `RINGFORT_URL`, to another node.
             let token = token_file.unwrap_or_else(|| Redacted::new(dev.admin_token));
             return Ok((reach(url, Some(token), global, config)?, format!("./{DEV_FILE}")));
