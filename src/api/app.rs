@@ -48,7 +48,7 @@ pub(crate) const ROUTES: Routes = Routes {
                     (200, "The app afterwards", Content::json::<AppStatus>()),
                     (404, "There is no app", Content::Problem),
                     (409, "No earlier version is kept, or the revision has changed", Content::Problem),
-                    (422, "The earlier package is no longer trusted", Content::Problem),
+                    (422, "The earlier package is no longer trusted, or has an older format", Content::Problem),
                 ])
             },
         )

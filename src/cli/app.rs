@@ -257,7 +257,8 @@ fn print_work(status: &AppStatus) {
     );
     let server = |it: &AppServer| {
         let secret = if it.has_secret { ", with a secret" } else { "" };
-        format!("{}: {}{secret}", it.name, it.origin.as_deref().unwrap_or("no address"))
+        let about = it.about.as_deref().unwrap_or("This version does not declare it");
+        format!("{}: {}{secret}. {about}", it.name, it.origin.as_deref().unwrap_or("no address"))
     };
     print_list("Servers", &status.servers.iter().map(server).collect::<Vec<_>>());
 }

@@ -66,7 +66,8 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
     let summary = Code::named(&alarm.code).map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
     let severity = alarm.severity.name().to_uppercase();
     output::line(format_args!("{severity}: {summary}, for {}.", ago(&alarm.since)));
-    if verbose {
+    // The summary cannot say what an app's alarm is about.
+    if verbose || alarm.code.starts_with("app_") {
         output::line(format_args!("  {}", text::with_names(&alarm.cause)));
     }
     output::line(format_args!("  {}", text::with_names(&alarm.to_do)));

@@ -81,7 +81,8 @@ pub struct ObjectName {
 #[derive(Deserialize, JsonSchema)]
 pub struct MethodResult {
     /// Null if the method has returned nothing.
-    pub result: Value,
+    #[schemars(with = "Value")]
+    pub result: Box<RawValue>,
 }
 
 fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Box<RawValue>>, D::Error> {

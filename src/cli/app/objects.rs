@@ -2,13 +2,15 @@
 
 use clap::Args;
 use hyper::Method;
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use crate::client::{Client, escape};
+use crate::client::{Answer, Client, escape};
 use crate::output::{self, Done, Failure};
 use ringfort_api::app::objects::{MethodCall, MethodResult, ObjectName};
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_base::exit::Exit;
+use ringfort_net::client::full;
 
 #[derive(Args, Debug, Clone)]
 pub struct Object {
@@ -32,8 +34,23 @@ pub struct Call {
     once: Option<String>,
 }
 
-fn print_result(answer: &Value, as_json: bool) -> Done {
-    output::answer(answer, as_json, |MethodResult { result }| output::line(result))
+/// The JSON stays text, because a state can have more depth or odder strings than a parsed tree allows.
+async fn print<T: DeserializeOwned>(answer: Answer, as_json: bool, in_words: impl FnOnce(T)) -> Done {
+    let bytes = answer.bytes().await?;
+    let read = serde_json::from_slice(&bytes)
+        .map_err(|error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}")))?;
+    if as_json {
+        output::line(String::from_utf8_lossy(&bytes))
+    } else {
+        in_words(read)
+    }
+    Ok(())
+}
+
+async fn post(client: &Client, path: &str, document: &impl Serialize, as_json: bool) -> Done {
+    let body = full(serde_json::to_vec(document).unwrap_or_default());
+    let answer = client.send(Method::POST, path, &[("content-type", "application/json")], body).await?;
+    print(answer, as_json, |MethodResult { result }| output::line(result)).await
 }
 
 pub(super) async fn call(client: &Client, Call { object, method, argument, once }: Call, as_json: bool) -> Done {
@@ -41,16 +58,16 @@ pub(super) async fn call(client: &Client, Call { object, method, argument, once 
         |error| Failure::new(Exit::Usage, format!(r#"the argument is no JSON ({error}); write a text as '"text"'"#));
     let argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(no_json)?;
     let call = MethodCall { class: object.class, id: object.id, method, argument, once };
-    print_result(&client.tell(Method::POST, "/v1/app/call", &call).await?, as_json)
+    post(client, "/v1/app/call", &call, as_json).await
 }
 
 pub(super) async fn wake(client: &Client, Object { class, id }: Object, as_json: bool) -> Done {
-    print_result(&client.tell(Method::POST, "/v1/app/wake", &ObjectName { class, id }).await?, as_json)
+    post(client, "/v1/app/wake", &ObjectName { class, id }, as_json).await
 }
 
 pub(super) async fn show(client: &Client, Object { class, id }: &Object, as_json: bool) -> Done {
     let path = format!("/v1/app/object?class={}&id={}", escape(class.as_bytes()), escape(id.as_bytes()));
-    output::answer(&client.ask(Method::GET, &path).await?, as_json, |object: ObjectView| {
+    print(client.send(Method::GET, &path, &[], full("")).await?, as_json, |object: ObjectView| {
         let facts = [
             ("state", Some(object.state.as_ref().map_or("none", |json| json.get()).to_owned())),
             ("format", object.state.is_some().then(|| object.format.to_string())),
@@ -65,4 +82,5 @@ pub(super) async fn show(client: &Client, Object { class, id }: &Object, as_json
         );
         object.unanswered.iter().for_each(|it| output::note(format_args!("{} is left out: {}", it.machine, it.why)));
     })
+    .await
 }

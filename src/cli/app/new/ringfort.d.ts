@@ -23,7 +23,7 @@ declare namespace Ringfort {
     /** Any route below /v1/, for the buckets and documents in app.toml. Unlike the others, it returns a refusal. */
     request(method: string, path: string, body?: unknown, headers?: Record<string, string>): Promise<Response>;
     /** Runs a method of an object. A repeat with the same `once` key returns the first result. */
-    call<T = unknown>(className: string, id: string, method: string, argument?: unknown, options?: { once?: string }): Promise<T>;
+    call<T = unknown>(className: string, id: string, method: string, argument?: unknown, options?: { once?: string | null }): Promise<T>;
     /** Calls a server in app.toml. The body is a value as for `put`, or URLSearchParams. Any status is returned. */
     fetch(server: string, path?: string, init?: { method?: string; headers?: Record<string, string>; body?: unknown }): Promise<Response>;
     /** Raises or ends an alarm that app.toml declares, for the whole cluster. */
@@ -39,7 +39,8 @@ declare namespace Ringfort {
     /** Null removes the object. */
     set state(state: State | null);
     /** When `wake` runs. */
-    wakeAt: number | null;
+    get wakeAt(): number | null;
+    set wakeAt(time: number | Date | null);
     /** Stores a value at least once after the commit. Give each value its own key. */
     put(bucket: string, key: string, value: unknown): void;
     /** Raises or ends an alarm that app.toml declares, for this object. */
@@ -64,6 +65,10 @@ declare namespace Ringfort {
     subject: string;
     time: string;
     version: string;
+    op?: string;
+    /** It comes from a copy of the whole bucket, as for a new or restored sink. */
+    copy?: boolean;
+    datacontenttype?: string;
     data?: Data;
     data_base64?: string;
   }
