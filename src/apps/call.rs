@@ -16,13 +16,20 @@ use ringfort_runtime::admission::share::{Part, Share};
 /// How long a call waits for a process.
 pub(crate) const QUEUE_TIME: Duration = Duration::from_secs(5);
 
-/// Each role has processes of its own. Otherwise handlers that wait for methods could take all places, and a job that
-/// computes would hold devices up.
+/// Each role has processes of its own. Otherwise handlers that wait for methods could take all places, a job that
+/// computes would hold devices up, and one bad event would end all tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Handlers,
     Methods,
-    Jobs,
+    Tasks,
+    Consumers,
+}
+
+impl Role {
+    pub(crate) fn runs_jobs(self) -> bool {
+        matches!(self, Self::Tasks | Self::Consumers)
+    }
 }
 
 pub(crate) type Outcome = Result<Response<Bytes>, CallError>;
@@ -61,7 +68,8 @@ impl Work {
         match self {
             Self::Fetch { .. } => Role::Handlers,
             Self::Method { .. } => Role::Methods,
-            Self::Job { .. } => Role::Jobs,
+            Self::Job { lease: Some(_), .. } => Role::Tasks,
+            Self::Job { lease: None, .. } => Role::Consumers,
         }
     }
 

@@ -54,7 +54,7 @@ pub struct Plan {
     /// What the code may do that the version before may not.
     pub new_rights: Vec<String>,
     pub notes: Vec<String>,
-    /// The version before could not read all objects of this one, so there is no automatic rollback.
+    /// The version before could not read all objects of this one, so there is no rollback.
     pub raises_format: bool,
 }
 
@@ -150,7 +150,12 @@ impl Deployments {
         let state = self.control.state();
         let previous = state.previous_app()?;
         // Its key may have lost the owner's trust since.
-        self.host.packages.open_stored(previous.package).await?;
+        let earlier = self.host.packages.open_stored(previous.package).await?;
+        if self.host.package().is_some_and(|it| compare_classes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
+            return Err(unsuitable(
+                "the version before refuses migrated objects; apply a fix, or that package if you must",
+            ));
+        }
         let why = format!("from {} to {} by hand", state.current_app()?.version, previous.version);
         let revision = revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
@@ -270,11 +275,13 @@ fn compare_classes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> b
         let next = new.objects.values().find(|class| class.bucket == *bucket).map(|class| class.format);
         rises |= next > Some(*format);
         notes.push(match next {
-Some(next) if next == *format => continue,
-Some(next) if next > *format => format!("class `{name}` gets format {next}; earlier versions refuse its migrated objects, so there is no automatic rollback"),
-Some(_) => format!("this version refuses the objects of class `{name}` that have format {format}"),
-None => format!("the objects in bucket `{bucket}` stay, but get no calls and their timers wait"),
-});
+            Some(next) if next == *format => continue,
+            Some(next) if next > *format => {
+                format!("class `{name}` gets format {next}, which earlier versions refuse, so there is no rollback")
+            }
+            Some(_) => format!("this version refuses the objects of class `{name}` that have format {format}"),
+            None => format!("the objects in bucket `{bucket}` stay, but get no calls and their timers wait"),
+        });
     }
     rises
 }

@@ -32,13 +32,18 @@ impl Failure {
             return format!("{cause:?} {:?}", frames.filter_map(Frame::parse).map(|frame| frame.line).next());
         }
         let places = frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next());
-        format!("{cause:?} {}", places.collect::<String>())
+        let places: String = places.collect();
+        // The prelude checks what a method has left after the method's own frames are gone.
+        let of_prelude = thrown.stack.lines().filter(|line| places.is_empty() && line.contains("ringfort/"));
+        format!("{cause:?} {places} {:?} {}", thrown.export, of_prelude.take(FRAMES_COMPARED).collect::<String>())
     }
 
     fn in_words(&self, error: impl Fn(&Thrown) -> String) -> String {
         match self {
             Self::Process(how) => how.clone(),
-            Self::Call(Cause::Threw, thrown) => format!("it threw {}", error(thrown)),
+            Self::Call(Cause::Threw, thrown) => {
+                format!("{} threw {}", thrown.export.as_deref().unwrap_or("it"), error(thrown))
+            }
             Self::Call(Cause::Status500, thrown) if *thrown == Thrown::default() => "it answered 500".to_owned(),
             Self::Call(Cause::Status500, thrown) => format!("it answered 500 after {}", error(thrown)),
             Self::Call(Cause::Unhandled, thrown) => {

@@ -22,7 +22,7 @@ use crate::package::Package;
 use crate::process::Process;
 use crate::servers::Servers;
 use crate::store::PackageStore;
-use crate::version::{QUEUE_CALLS_MAX, Queues, REPORTS_MAX, Version};
+use crate::version::{QUEUE_CALLS_MAX, Queues, REPORTS_MAX, Tallies, Version};
 use crate::{cause_of, messages};
 use ringfort_base::{tick, time};
 use ringfort_control::consensus::Consensus as _;
@@ -106,7 +106,7 @@ pub(crate) struct Current {
     pub(crate) version: Option<Arc<Version>>,
     calls: Arc<Queues>,
     /// The counts of the version that ran before.
-    before: Tally,
+    before: Tallies,
     /// The counts of the last whole period.
     pub(crate) last_period: Tally,
     /// Why the version in force does not run, and when it was tried.
@@ -350,19 +350,22 @@ impl Host {
         else {
             return Ok(());
         };
-        let mut tally = version.record.lock().total;
-        if revision != app.revision || !app.is_on_trial_at(at_ms) || tally.verdict(&before).is_none() {
+        let mut tallies = version.record.lock().total;
+        let verdict = |tallies: &Tallies| tallies.iter().zip(&before).find_map(|(now, before)| now.verdict(before));
+        if revision != app.revision || !app.is_on_trial_at(at_ms) || verdict(&tallies).is_none() {
             return Ok(());
         }
-        if tally.blames_one_device() {
+        if tallies.iter().any(Tally::blames_one_device) {
             if state.current_app()?.at_ms.abs_diff(at_ms) < HEAD_START_MS {
                 return Ok(());
             }
             let question = Question::App(AppQuestion::Tally { revision });
-            let (all, _) = self.cluster.ask_all(question, TICK, async { Tally::default() }).await;
-            all.iter().for_each(|other| tally.add_senders_of(other));
+            let (all, _) = self.cluster.ask_all(question, TICK, async { Tallies::default() }).await;
+            for others in &all {
+                tallies.iter_mut().zip(others).for_each(|(own, other)| own.add_senders_of(other));
+            }
         }
-        let Some(verdict) = tally.verdict(&before) else { return Ok(()) };
+        let Some(verdict) = verdict(&tallies) else { return Ok(()) };
         // A failing version is better than one that has no code, or is no longer trusted.
         if self.packages.open_stored(state.previous_app()?.package).await?.source.is_none() {
             return Ok(());

@@ -49,12 +49,14 @@ impl AppJobs for Host {
 /// The running manifest decides, because a rollback leaves the definitions of the later version.
 fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
     let manifest = &package.manifest;
-    let declared = match job.lease {
-        Some(_) => manifest.tasks.get(job.name).and_then(|task| task.call.as_ref()),
-        None => manifest.sinks.get(job.name).map(|sink| &sink.to),
+    let is_named = |export: &&str| *export == job.export;
+    let (declared, named) = match job.lease {
+        Some(_) => {
+            (manifest.tasks.get(job.name).and_then(|task| task.call.as_ref()), manifest.task_exports().find(is_named))
+        }
+        None => (manifest.sinks.get(job.name).map(|sink| &sink.to), manifest.consumer_exports().find(is_named)),
     };
-    let named = || manifest.job_exports().find(|export| *export == job.export);
-    declared.and_then(|target| export_of(target)).or_else(named).map(str::to_owned)
+    declared.and_then(|target| export_of(target)).or(named).map(str::to_owned)
 }
 
 /// Ledgers reach bundles, so the rule for the app's log applies.

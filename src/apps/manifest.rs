@@ -172,8 +172,15 @@ impl Manifest {
     }
 
     pub(crate) fn job_exports(&self) -> impl Iterator<Item = &str> {
-        let of_tasks = self.tasks.values().filter_map(|task| task.call.as_deref());
-        of_tasks.chain(self.sinks.values().map(|sink| sink.to.as_str())).filter_map(export_of)
+        self.task_exports().chain(self.consumer_exports())
+    }
+
+    pub(crate) fn task_exports(&self) -> impl Iterator<Item = &str> {
+        self.tasks.values().filter_map(|task| export_of(task.call.as_ref()?))
+    }
+
+    pub(crate) fn consumer_exports(&self) -> impl Iterator<Item = &str> {
+        self.sinks.values().filter_map(|sink| export_of(&sink.to))
     }
 
     /// Whether `me.put` may name this bucket. One that can refuse a value for good would block the object.
@@ -251,6 +258,10 @@ impl Manifest {
             require(!source.bucket.is_empty(), &["sources", name], "missing field `bucket`")?;
             require_declared(&source.bucket, &["sources", name, "bucket"])?;
             require(source.secret.is_none(), &["sources", name, "secret"], no_secret)?;
+        }
+        for (name, task) in &self.tasks {
+            let is_valid = task.call.as_ref().is_none_or(|call| call.contains("://") || export_of(call).is_some());
+            require(is_valid, &["tasks", name, "call"], "write app:EXPORT, or a URL")?;
         }
         for (name, sink) in &self.sinks {
             sink.buckets.iter().try_for_each(|bucket| require_declared(bucket, &["sinks", name, "buckets"]))?;

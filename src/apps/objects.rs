@@ -21,6 +21,7 @@ use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::call::{ObjectAnswer, ObjectCall, ObjectError};
+use ringfort_proto::app::row::Row;
 use ringfort_proto::app::turn::Trigger;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -50,6 +51,8 @@ const PLACES: usize = 1024;
 const PLACE_BYTES: usize = 16 << 10;
 /// Each holds a row in memory.
 const TURNS_MAX: usize = 256;
+/// States and arguments of the methods that run. In a process's heap, JSON takes up to fifty times its size.
+const INPUT_BYTES: usize = 1536 << 10;
 /// How long an owner waits for the sender's version of the app.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 const CHECK_EVERY: Duration = Duration::from_millis(250);
@@ -66,6 +69,7 @@ pub struct Objects {
     queues: Mutex<BTreeMap<IndexKey, Arc<tokio::sync::Mutex<()>>>>,
     places: Semaphore,
     turns: Semaphore,
+    inputs: Semaphore,
     alarms: Mutex<alarms::Counts>,
 }
 
@@ -91,7 +95,9 @@ impl Objects {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            due: DueRows::new(runtime, keys.clone()),
+            due: DueRows::new(runtime, keys.clone(), |id, value| {
+                str::from_utf8(id).is_ok() && Row::decode(value).is_some()
+            }),
             keys,
             indexes,
             host,
@@ -99,6 +105,7 @@ impl Objects {
             queues: Mutex::default(),
             places: Semaphore::new(PLACES),
             turns: Semaphore::new(TURNS_MAX),
+            inputs: Semaphore::new(INPUT_BYTES),
             alarms: Mutex::default(),
         }
     }

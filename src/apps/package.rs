@@ -146,7 +146,9 @@ fn check_signature(bytes: &[u8], trust: &Trust) -> Result<bool, String> {
             "the package was altered, or signed with a key that this machine does not trust; its owner adds the vendor's key \
              with `ringfort config set update_keys FILE`"
         }
-        Err(_) => "the package is not signed, or was packed again; sign it with `ringfort app pack --key FILE`",
+        Err(_) => {
+            "the package is not signed, or was packed again; it needs `app pack --key`, or the setting `app_unsigned`"
+        }
     };
     Err(why.to_owned())
 }

@@ -27,9 +27,12 @@ use ringfort_base::{program, time};
 use ringfort_engine::wire::{
     self, CALL_TIME, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
 };
+use ringfort_proto::app::SERVERS_MAX;
 use ringfort_proto::diagnostics::crash;
 
-const OPEN_CALLS_MAX: usize = 256;
+/// Twice what can wait for one object.
+const OPEN_CALLS_MAX: usize = 512;
+const ALL_REQUESTS_MAX: usize = REQUESTS_MAX[0] + REQUESTS_MAX[1] + SERVERS_MAX * REQUESTS_MAX[2];
 const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
@@ -56,12 +59,16 @@ pub(crate) struct Process {
     phase: Phase,
     ticks: Interval,
     silent_ticks: u64,
+    /// A cancelled job may have left memory or a lock behind, so the process is replaced once it is idle.
+    has_cancelled: bool,
 }
 
 struct Open {
     call: Call,
     /// It has sent a nested request that may change something.
     may_have_written: bool,
+    /// At the last tick nobody waited for this job. It has had its time to clean up.
+    was_over: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -96,6 +103,7 @@ impl Process {
             phase: Phase::Loading,
             ticks,
             silent_ticks: 0,
+            has_cancelled: false,
         };
         while process.phase == Phase::Loading {
             process.step(None).await?;
@@ -109,19 +117,19 @@ impl Process {
 
     /// Takes calls for as long as it can. Returns whether another process must follow it.
     pub(crate) async fn serve(&mut self, queue: &Queue) -> bool {
-        while self.phase == Phase::Serving {
+        while self.phase == Phase::Serving && !(self.has_cancelled && self.calls.is_empty()) {
             if let Err(failure) = self.step(Some(queue)).await {
                 self.end(failure);
             }
         }
-        self.phase == Phase::Broken
+        self.phase != Phase::Retired
     }
 
     /// Lets the open calls finish, and ends the process.
     pub(crate) async fn drain(mut self) {
         let began = time::mono();
         while !self.calls.is_empty()
-            && (began.elapsed() < DRAIN_TIME || (self.role, self.phase) == (Role::Jobs, Phase::Retired))
+            && (began.elapsed() < DRAIN_TIME || (self.role.runs_jobs() && self.phase == Phase::Retired))
         {
             if let Err(failure) = self.step(None).await {
                 self.end(failure);
@@ -137,14 +145,14 @@ impl Process {
         self.abandon_calls();
     }
 
-    fn note_broken(&mut self, failure: Failure, device: Option<u64>) {
+    fn note_broken(&mut self, failure: Failure, call: Option<u64>) {
         if std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken {
-            self.version.note_death(self.role, failure, device);
+            self.version.note_death(self.role, failure, call.and_then(|call| Some(&self.calls.get(&call)?.call)));
         }
     }
 
     fn abandon_calls(&mut self) {
-        for Open { call, may_have_written } in std::mem::take(&mut self.calls).into_values() {
+        for Open { call, may_have_written, .. } in std::mem::take(&mut self.calls).into_values() {
             self.version.finish(call, Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }));
         }
     }
@@ -185,12 +193,15 @@ impl Process {
         self.input.shrink_to(BUFFER_BYTES_KEPT);
         self.output.shrink_to(BUFFER_BYTES_KEPT);
         self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
-        let has_jobs = self.role == Role::Jobs && !self.calls.is_empty();
+        let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
         if has_jobs {
-            let over = self.calls.iter().filter(|(_, open)| open.call.reply.is_closed());
-            over.map(|(&call, _)| ToEngine::Cancel { call })
-                .chain([ToEngine::Ping])
-                .for_each(|it| wire::write(&mut self.output, &it));
+            for (&call, open) in &mut self.calls {
+                if std::mem::replace(&mut open.was_over, open.call.reply.is_closed()) {
+                    wire::write(&mut self.output, &ToEngine::Cancel { call });
+                    self.has_cancelled = true;
+                }
+            }
+            wire::write(&mut self.output, &ToEngine::Ping);
         }
         if self.silent_ticks > if has_jobs { JOB_SILENT_TICKS_MAX } else { SILENT_TICKS_MAX } {
             return Err(Failure::Process("its process stopped answering, and was killed".to_owned()));
@@ -216,7 +227,7 @@ impl Process {
         }
         self.last_call += 1;
         wire::write(&mut self.output, &call.message(self.last_call));
-        self.calls.insert(self.last_call, Open { call, may_have_written: false });
+        self.calls.insert(self.last_call, Open { call, may_have_written: false, was_over: false });
     }
 
     fn send_reply(&mut self, request: u64, response: &Response<Bytes>) {
@@ -267,7 +278,7 @@ impl Process {
             ToNode::Refused { call, status } => self.finish(call, Err(CallError::Store { status })),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
             ToNode::Request { request, call, method, path, content }
-                if !is_loading && self.requests.len() + self.reply_ends.len() < REQUESTS_MAX.iter().sum() =>
+                if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_REQUESTS_MAX =>
             {
                 let open = self.calls.get_mut(&call).ok_or_else(broke_protocol)?;
                 open.may_have_written |= method != "GET";
@@ -280,7 +291,9 @@ impl Process {
     }
 
     fn fail(&mut self, call: u64, cause: Cause, thrown: Thrown) {
-        let failure = Failure::Call(cause, thrown);
+        let open = self.calls.get(&call).filter(|_| self.role != Role::Handlers);
+        let failure =
+            Failure::Call(cause, Thrown { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
         let error = CallError::Failed(failure.in_one_line(&self.version.package));
         match cause {
             Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
@@ -296,7 +309,7 @@ impl Process {
         if let Some(device) = device.filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _))) {
             self.version.bar(device);
         }
-        self.note_broken(failure, device);
+        self.note_broken(failure, Some(call));
     }
 
     /// The process has ended because of this call. The others get a second try unless they may have written.

@@ -1,5 +1,5 @@
 //! `ctx.fetch`. The manifest names a server, an admin gives it an address and a secret, and the machine's owner allows the
-//! host. The app sees neither address nor secret.
+//! host. The app never sees the secret.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -126,7 +126,7 @@ impl Servers {
             Err(refused) => return Box::pin(future::ready(refuse(refused))),
         };
         let servers = Arc::clone(self);
-        let waits = if role == Role::Jobs { JOB_WAITS } else { HANDLER_WAITS };
+        let waits = if role.runs_jobs() { JOB_WAITS } else { HANDLER_WAITS };
         let late = move |_late| Err(unfinished(format!("the server did not answer in {} s", waits.as_secs())));
         Box::pin(
             async move { timeout(waits, servers.exchange(outgoing)).await.unwrap_or_else(late).unwrap_or_else(refuse) },

@@ -98,7 +98,9 @@ impl Source {
         if !text.contains("\n    at ") {
             return text.to_owned();
         }
-        let lines = text.lines().filter(|line| !(line.starts_with("    at ") && line.contains("(ringfort/")));
+        let lines = text.lines().filter(|line| {
+            !(line.starts_with("    at ") && (line.contains("(ringfort/") || line.ends_with("(native)")))
+        });
         let translate = |line: &str| {
             Frame::parse(line).map_or_else(|| line.to_owned(), |frame| format!("    at {}", self.show(&frame)))
         };
@@ -162,7 +164,12 @@ mod tests {
             ("TypeError", "cannot read property 'tot' of null", "TypeError: cannot read property '[withheld]' of null"),
         ] {
             assert_eq!(
-                source.public_error(&Thrown { class: class.into(), message: message.into(), stack: String::new() }),
+                source.public_error(&Thrown {
+                    class: class.into(),
+                    message: message.into(),
+                    stack: String::new(),
+                    export: None
+                }),
                 public
             );
         }

@@ -46,6 +46,9 @@ pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 /// Empty for a package without code.
 pub(crate) type Queues = BTreeMap<Role, mpsc::Sender<Call>>;
 
+/// Of calls and of timers. Counted together, a device and its own object would be two senders.
+pub(crate) type Tallies = [Tally; 2];
+
 pub(crate) struct Version {
     pub(crate) package: Arc<Package>,
     pub(crate) record: Mutex<Record>,
@@ -61,7 +64,7 @@ pub(crate) struct Version {
 
 #[derive(Default)]
 pub(crate) struct Record {
-    pub(crate) total: Tally,
+    pub(crate) total: Tallies,
     /// Since the host last looked, for the alarm.
     pub(crate) recent: Tally,
     pub(crate) exports: BTreeMap<String, AppExport>,
@@ -69,6 +72,15 @@ pub(crate) struct Record {
     pub(crate) pids: BTreeSet<u32>,
     /// The count and the public reason of each distinct failure.
     pub(crate) failures: BTreeMap<String, (u64, String)>,
+}
+
+impl Record {
+    /// A job has none: it mostly fails for a server or for one event, which no rollback mends.
+    fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
+        let [of_calls, of_timers] = &mut self.total;
+        let is_timer = call.is_some_and(|call| matches!(call.work.export().split_once('.'), Some((_, "wake"))));
+        [if is_timer { of_timers } else { of_calls }, &mut self.recent].into_iter().filter(move |_| !role.runs_jobs())
+    }
 }
 
 impl Version {
@@ -105,7 +117,8 @@ impl Version {
         let roles = [
             (Role::Handlers, many, self.package.source.is_some()),
             (Role::Methods, many, !manifest.objects.is_empty()),
-            (Role::Jobs, 1, manifest.job_exports().next().is_some()),
+            (Role::Tasks, 1, manifest.task_exports().next().is_some()),
+            (Role::Consumers, 1, manifest.consumer_exports().next().is_some()),
         ];
         let mut queues = Queues::new();
         for (role, processes, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
@@ -165,6 +178,7 @@ impl Version {
             "alarms": alarms,
             "classes": classes,
             "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.takes_puts(bucket))),
+            "servers": Vec::from_iter(manifest.servers.keys()),
             "jobs": Vec::from_iter(manifest.job_exports()),
         })
         .to_string();
@@ -172,7 +186,7 @@ impl Version {
         wire::write(
             &mut message,
             &ToEngine::Load {
-                runs_jobs: role == Role::Jobs,
+                runs_jobs: role.runs_jobs(),
                 code: self.package.source.as_ref().map_or("", |it| &it.code),
                 about: &about,
             },
@@ -242,28 +256,21 @@ impl Version {
         }
         let has_failed = match &outcome {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
-            Err(error) => matches!(error, CallError::Failed(_)),
+            Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
         };
         let mut record = self.record.lock();
-        // A job mostly fails for a server or for one event, which no rollback mends. It has alarms of its own.
-        if call.work.role() != Role::Jobs {
-            record.total.count_call(call.sender, has_failed);
-            record.recent.count_call(call.sender, has_failed);
-        }
+        record.tallies(call.work.role(), Some(&call)).for_each(|tally| tally.count_call(call.sender, has_failed));
         record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, call.began.elapsed());
         drop(record);
         drop(call.work);
         let _client_left = call.reply.send(outcome);
     }
 
-    pub(crate) fn note_death(self: &Arc<Self>, role: Role, failure: Failure, device: Option<u64>) {
+    pub(crate) fn note_death(self: &Arc<Self>, role: Role, failure: Failure, call: Option<&Call>) {
         self.note_failure(failure);
         let mut record = self.record.lock();
         record.restarts += 1;
-        if role != Role::Jobs {
-            record.total.count_death(device);
-            record.recent.count_death(device);
-        }
+        record.tallies(role, call).for_each(|tally| tally.count_death(call.and_then(|call| call.sender)));
     }
 
     /// Logs each failure, and reports the first of its kind.

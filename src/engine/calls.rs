@@ -86,7 +86,8 @@ impl Calls {
     }
 
     pub(crate) fn cancel(&mut self, call: u64) {
-        if self.open.remove(&call).is_some() {
+        if let Some(open) = self.open.remove(&call) {
+            open.is_stopped.set(true);
             self.output.send(&ToNode::Refused { call, status: 504 });
         }
     }

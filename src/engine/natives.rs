@@ -72,7 +72,7 @@ pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
         text.map(|text| wire::cut(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
     };
     let message = text(member("message").or_else(|| Some(value.clone())));
-    let thrown = Thrown { class: text(member("name")), message, stack: text(member("stack")) };
+    let thrown = Thrown { class: text(member("name")), message, stack: text(member("stack")), export: None };
     let status = (thrown.class == "RingfortError").then(|| member("status")?.as_int()?.try_into().ok()).flatten();
     // The method's own process has reported its failure.
     let may_pass = |status: &u16| [429, 503, 504, 507].contains(status) || text(member("code")) == "method_failed";

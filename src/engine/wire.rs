@@ -22,9 +22,9 @@ pub const BODY_BYTES_MAX: usize = 2 << 20;
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// Nested requests that await their reply: to the store, to objects and to servers. More wait in the app's own heap. Each
+/// Nested requests that await their reply: to the store, to objects and to each server. More wait in the app's own heap. Each
 /// kind has places of its own, so that a slow server does not keep the app from the store.
-pub const REQUESTS_MAX: [usize; 3] = [64, 256, 32];
+pub const REQUESTS_MAX: [usize; 3] = [64, 512, 16];
 /// A message, a stack or a line of the log.
 pub const TEXT_BYTES_MAX: usize = 2048;
 /// The name of the app's code in stacks.
@@ -146,6 +146,9 @@ pub struct Thrown {
     pub class: String,
     pub message: String,
     pub stack: String,
+    /// The method or job. Only the node sets it.
+    #[serde(skip)]
+    pub export: Option<String>,
 }
 
 pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {

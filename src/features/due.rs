@@ -35,7 +35,11 @@ pub struct DueRows {
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
     keys: Keys,
+    is_row: IsRow,
 }
+
+/// Tells a key and its value from what somebody else has stored, which would stay due for ever.
+pub type IsRow = fn(&[u8], &[u8]) -> bool;
 
 /// What a search of one bucket keeps between its rounds.
 pub struct Finder {
@@ -57,8 +61,14 @@ impl Drop for Taken {
 }
 
 impl DueRows {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
-        Self { control: runtime.control.clone(), cluster: runtime.cluster.clone(), store: runtime.store.clone(), keys }
+    pub fn new(runtime: &Runtime, keys: Keys, is_row: IsRow) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            store: runtime.store.clone(),
+            keys,
+            is_row,
+        }
     }
 
     #[must_use]
@@ -86,8 +96,9 @@ impl DueRows {
         let current = |position: &Blob| {
             let key = IndexKey::new(search.index.bucket, &Key::new(index::key_of(&position.0)?.to_vec()).ok()?);
             let cell = self.store.read(&key).ok()??;
-            let due_ms = pointer::find(&cell.live(0).next()?.live(0)?.1.0, &[due::FIELD.to_owned()])?.parse().ok()?;
-            Some((key, due_ms))
+            let value = &cell.live(0).next()?.live(0)?.1.0;
+            let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?.parse().ok()?;
+            (self.is_row)(key.user_key(), value).then_some((key, due_ms))
         };
         let rows = found.positions.iter().filter_map(current).collect();
         found.reached.iter().for_each(|reached| search.span.pass(&reached.0));

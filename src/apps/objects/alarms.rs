@@ -1,6 +1,7 @@
 //! The alarms of objects are in their rows, so they commit with the state. An index counts them. No alarm names an id.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Objects;
@@ -15,6 +16,7 @@ use ringfort_proto::due;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker;
 
 const COUNT_EVERY: Duration = Duration::from_secs(5);
 const COUNTED_MAX: usize = 100;
@@ -33,13 +35,22 @@ pub struct Raised {
 }
 
 impl Objects {
-    pub(super) async fn keep_counting_alarms(&self) {
+    pub(super) async fn keep_counting_alarms(self: &Arc<Self>) {
         loop {
             tick::next(COUNT_EVERY).await;
             // After an error the last count stays.
             if let Ok(raised) = self.raised().await {
+                raised.iter().filter(|it| it.alarm == STUCK).for_each(|stuck| self.look_again(stuck));
                 *self.alarms.lock() = raised.into_iter().map(|it| ((it.class, it.alarm), it.ids.len())).collect();
             }
+        }
+    }
+
+    /// No search finds a retry that a wrong clock has put off.
+    fn look_again(self: &Arc<Self>, Raised { class, ids, .. }: &Raised) {
+        let keys = ids.iter().filter_map(|id| Some(self.locate(class, id).ok()?.key));
+        for key in keys.filter(|key| self.keys.strong().first_owner(key).is_none()) {
+            worker::spawn_for_request("due row", Arc::clone(self).fire(class.clone(), key));
         }
     }
 
@@ -47,7 +58,9 @@ impl Objects {
         let mut raised = Vec::new();
         let Some(package) = self.host.package() else { return Ok(raised) };
         for (class, declared) in &package.manifest.objects {
-            if self.ids_with(&declared.bucket, None, 1).await?.is_empty() {
+            if !self.is_whole(&package.manifest, &declared.bucket)
+                || self.ids_with(&declared.bucket, None, 1).await?.is_empty()
+            {
                 continue;
             }
             for alarm in package.manifest.alarms.keys().cloned().chain([STUCK.to_owned()]) {
@@ -66,19 +79,25 @@ impl Objects {
         Ok(found.rows.iter().map(|(listed, _)| String::from_utf8_lossy(&listed.key).into_owned()).collect())
     }
 
-    fn missing_indexes(&self, manifest: &Manifest) -> Vec<Finding> {
+    fn is_whole(&self, manifest: &Manifest, bucket: &str) -> bool {
         let state = self.control.state();
-        let is_whole = |bucket: &String| {
-            let indexes = state.buckets.get(bucket).map(|bucket| &state.schema(bucket.id).indexes);
-            [due::FIELD, ALARMS_INDEX].iter().all(|name| {
-                indexes.and_then(|all| all.get(*name)) == manifest.indexes.get(bucket).and_then(|all| all.get(*name))
-            })
-        };
+        let both = state.buckets.get(bucket).map(|it| &state.schema(it.id).indexes).zip(manifest.indexes.get(bucket));
+        both.is_some_and(|(has, needs)| {
+            [due::FIELD, ALARMS_INDEX].into_iter().all(|name| has.get(name) == needs.get(name))
+        })
+    }
+
+    fn missing_indexes(&self, manifest: &Manifest) -> Vec<Finding> {
         let finding = |class: &String| {
             let cause = format!("Class `{class}` has lost its bucket or an index that finds its timers and alarms.");
             Finding::new(Code::AppBehind, subject_of(class), cause, "Apply the app's package again.")
         };
-        manifest.objects.iter().filter(|(_, class)| !is_whole(&class.bucket)).map(|(name, _)| finding(name)).collect()
+        manifest
+            .objects
+            .iter()
+            .filter(|(_, class)| !self.is_whole(manifest, &class.bucket))
+            .map(|(name, _)| finding(name))
+            .collect()
     }
 }
 

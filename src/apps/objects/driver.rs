@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
-use super::{Located, Objects, busy, unavailable};
+use super::{INPUT_BYTES, Located, Objects, busy, unavailable};
 use crate::call::Work;
 use crate::cause_of;
 use crate::host::CallError;
@@ -154,6 +154,8 @@ impl Objects {
                 )));
             }
         }
+        let bytes: usize = [input.state, input.argument].iter().flatten().map(|json| json.get().len()).sum();
+        let _room = self.inputs.acquire_many(bytes.min(INPUT_BYTES).try_into().unwrap_or(0)).await;
         let run = || {
             let work =
                 Work::Method { export: export.clone(), input: serde_json::to_string(&input).unwrap_or_default() };
@@ -170,7 +172,7 @@ impl Objects {
                 let change = serde_json::from_slice(&json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
                 Ok(change.ok_or_else(|| format!("{export} left a change that cannot be stored")))
             }
-            Err(CallError::Failed(why)) => Ok(Err(format!("{export} failed: {why}"))),
+            Err(CallError::Failed(why)) => Ok(Err(why)),
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
             Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),

@@ -58,7 +58,7 @@ impl Objects {
         }
     }
 
-    async fn fire(self: Arc<Self>, class: String, key: IndexKey) {
+    pub(super) async fn fire(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
         // Like one device, one object causes no rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));

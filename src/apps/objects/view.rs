@@ -58,6 +58,8 @@ impl Objects {
         let own = async { self.host.objects.last_failure(class, id) };
         let (failures, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, own).await;
         let of_timer = row.failure.map(|it| ObjectFailure { at: time::rfc3339(it.at), error: it.error });
+        // Puts stay in the row for a moment after their delivery.
+        let is_late = of_timer.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
         let view = ObjectView {
             class: class.to_owned(),
             id: id.to_owned(),
@@ -65,8 +67,8 @@ impl Objects {
             format: row.format,
             state: row.state,
             wake_at: row.wake_at.map(time::rfc3339),
-            next_try: row.due.filter(|_| of_timer.is_some() || !row.out.is_empty()).map(time::rfc3339),
-            undelivered_puts: row.out.len(),
+            next_try: row.due.filter(|_| of_timer.is_some()).map(time::rfc3339),
+            undelivered_puts: if is_late { row.out.len() } else { 0 },
             alarms: row.alarms.into_iter().collect(),
             last_failure: failures.into_iter().flatten().chain(of_timer).max(),
             unanswered,

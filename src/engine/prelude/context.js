@@ -4,13 +4,17 @@ import { native } from "./native.js";
 import { Response, incomingResponse, responseParts } from "./response.js";
 import { URLSearchParams } from "./url.js";
 
-/** @typedef {{ name: string, version: string, alarms: string[], outputs: string[], classes: Record<string, number>, jobs: string[] }} About */
+/** @typedef {{ name: string, version: string, alarms: string[], outputs: string[], classes: Record<string, number>, jobs: string[], servers: string[] }} About */
 /** @typedef {{ resolve: (response: Response) => void, reject: (error: unknown) => void, send: () => boolean, lane: Lane }} Nested */
 /** @typedef {{ room: number, waiting: Map<number, Nested> }} Lane */
 /** @typedef {{ ttl?: string, ifMatch?: string, ifAbsent?: boolean, contentType?: string, idempotencyKey?: string }} WriteOptions */
 
-const LANES = native.requestsMax.map((room) => ({ room, waiting: /** @type {Map<number, Nested>} */ (new Map()) }));
-const [STORE, OBJECTS, SERVERS] = /** @type {[Lane, Lane, Lane]} */ (LANES);
+/** @type {(room: number) => Lane} */
+const newLane = (room) => ({ room, waiting: new Map() });
+const STORE = newLane(native.requestsMax[0]);
+const OBJECTS = newLane(native.requestsMax[1]);
+/** @type {Map<string, Lane>} */
+const serverLanes = new Map();
 /** @type {Map<number, Nested>} */
 const sent = new Map();
 let lastNumber = 0;
@@ -112,10 +116,12 @@ async function checked(pending, absent, isAnswer = (response) => response.ok) {
 }
 
 /** @type {(key: string, value: unknown) => unknown} */
-function refuseLosses(_key, value) {
+function refuseLosses(key, value) {
   const isLost = typeof value === "number" ? !Number.isFinite(value) : typeof value === "object" && value !== null && (Symbol.toStringTag in value);
-  if (isLost) throw new TypeError("JSON cannot hold NaN, Infinity, a Map, a Set, bytes or a promise");
-  return value;
+  if (!isLost) return value;
+  // Not in the message, which a report keeps only if it is fixed.
+  if (key !== "") native.log("error", ["JSON cannot hold the field", key]);
+  throw new TypeError("JSON cannot hold NaN, Infinity, a Map, a Set, bytes, a Response or a promise");
 }
 
 /**
@@ -188,10 +194,8 @@ export class Context {
    * @returns {Promise<unknown>}
    */
   async call(name, id, method, argument, options = {}) {
-    // A mistyped or missing key must not become a call without one.
-    if (Object.entries(options).some(([option, value]) => option !== "once" || typeof value !== "string")) {
-      throw new TypeError("the only option of ctx.call is once, a string");
-    }
+    // A mistyped option must not become a call without a key.
+    if (typeof options !== "object" || Object.keys(options).some((option) => option !== "once")) throw new TypeError("the only option of ctx.call is { once }");
     const json = () => toJson({ class: name, id, method, argument, once: options.once });
     const response = await checked(this.#send(OBJECTS, "POST", "/v1/app/call", json));
     return response && /** @type {{ result: unknown }} */ (await response.json()).result;
@@ -205,7 +209,9 @@ export class Context {
    */
   async fetch(server, path = "", { method = "GET", headers, body } = {}) {
     const content = () => (body === null || body instanceof URLSearchParams ? new Response(body, { headers }) : contentOf(body, headers));
-    const pending = this.#send(SERVERS, method, `server:${segment(server)} ${path}`, content);
+    if (body !== undefined && body !== null && /^(GET|HEAD)$/i.test(method)) throw new TypeError("a body needs a method such as POST");
+    if (this.#about.servers.includes(server) && !serverLanes.has(server)) serverLanes.set(server, newLane(native.requestsMax[2]));
+    const pending = this.#send(serverLanes.get(server) ?? STORE, method, `server:${segment(server)} ${path}`, content);
     return checked(pending, undefined, (response) => response.headers.has("ringfort-server"));
   }
 

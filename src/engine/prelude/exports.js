@@ -1,5 +1,6 @@
 // Checks the app's named exports against its manifest, and runs them.
 
+import { toJson } from "./context.js";
 import { runMethod } from "./object.js";
 
 /** @typedef {import("./context.js").About} About */
@@ -22,6 +23,7 @@ export function checkExports(exports, about) {
     if (methods?.constructor !== Object) throw new TypeError(`app.toml names objects.${name}, so the code needs \`export const ${name} = { … }\``);
     if (format > 1 && typeof methods.migrate !== "function") throw new TypeError(`${name} has a format above 1, so it needs migrate(state, from)`);
     if (typeof methods.initial === "function") throw new TypeError(`${name}.initial must be the first state, not a function`);
+    toJson(methods.initial);
     return Object.keys(methods).filter((key) => typeof methods[key] === "function" && key !== "migrate").map((key) => `${name}.${key}`);
   });
 }

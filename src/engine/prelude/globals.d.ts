@@ -5,7 +5,7 @@ type Bytes = string | Uint8Array;
 
 /** In every string argument, U+FFFD replaces half of a surrogate pair. Headers are names and values, each followed by a line feed. */
 interface Native {
-  /** To the store, to objects and to servers. */
+  /** To the store, to objects and to each server. */
   readonly requestsMax: [number, number, number];
   respond(call: number, status: number, headers: string, body: Bytes): void;
   /** False if the call has ended. */

@@ -54,8 +54,6 @@ class Me {
     this.now = input.now;
     this.state = input.state;
     this.wakeAt = input.wake_at;
-    // A mistyped `wakeAt` must not pass for a timer.
-    Object.seal(this);
   }
 
   /** @type {Context["get"]} */
@@ -82,7 +80,7 @@ class Me {
     if (!this.#about.outputs.includes(bucket)) {
       throw new TypeError("me.put needs an lww, siblings or strong bucket of app.toml that holds no objects and is no mirror");
     }
-    if (typeof key !== "string" || key === "" || !key.isWellFormed()) throw new TypeError("me.put needs a key");
+    if (typeof key !== "string" || key === "" || !key.isWellFormed()) throw new TypeError("me.put needs a string as its key");
     const place = `"bucket":"${bucket}","key":${JSON.stringify(within(key, 1, "a key may have 1 KiB"))}`;
     if (puts.size >= PUTS_MAX && !puts.has(place)) throw new RangeError("a call may put 64 values");
     puts.set(place, `{${place},"value":${encodeValue(value)}}`);
@@ -121,10 +119,12 @@ export async function runMethod(methods, input, ctx, about) {
   const result = toJson(await method.call(methods, me, input.argument));
   effects.isOver = true;
 
+  if (Object.keys(me).length > 4) throw new TypeError("only me.state and me.wakeAt can be set");
   if (me.state === undefined || typeof me.state === "function") throw new TypeError("me.state must be JSON, or null to remove the object");
   const state = within(toJson(me.state), 128, "the state of an object may have 128 KiB");
   const wakeAt = timeOf(me.wakeAt);
-  if (wakeAt !== null && !methods.wake) throw new TypeError("an object with a timer needs a method wake(me)");
+  // A later version may have left a timer before it was rolled back.
+  if (wakeAt !== null && wakeAt !== input.wake_at && !methods.wake) throw new TypeError("an object with a timer needs a method wake(me)");
   const out = within([...effects.puts.values()].join(), 512, "the puts of a call may have 512 KiB");
   within(result, input.is_once ? 16 : 128, "a result may have 128 KiB, and 16 KiB with a once key");
   // A mere look at an id creates no object.

@@ -307,6 +307,8 @@ impl Restore {
             backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
             report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
         }
+        let of_app = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
+        report.notes.extend((!contents.app.is_empty()).then(|| of_app.to_owned()));
         if !contents.app.is_empty() && !backups.packages.restore(&caller, contents.app.into(), paused).await? {
             report.kept.push("the app".to_owned());
         }

@@ -95,6 +95,12 @@ impl Row {
         is_needed.then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
+    /// Whether a clock that was ahead has put a delivery or a retry off.
+    pub(super) fn is_put_off(&self, now_ms: u64) -> bool {
+        let waits = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
+        waits && self.due.is_some_and(|due| due > now_ms + 2 * PAUSE_MS_MAX)
+    }
+
     /// Sets the fields that follow from the others.
     pub(super) fn settle(&mut self, now_ms: u64) {
         self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DONE_KEPT_MS) > now_ms);

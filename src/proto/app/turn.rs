@@ -136,7 +136,8 @@ impl Turn {
         };
         self.row = row;
         self.etag = etag;
-        if self.trigger == Trigger::Timer {
+        self.is_dirty = self.row.is_put_off(now_ms);
+        if self.trigger == Trigger::Timer && !self.is_dirty {
             if self.row.due.is_none_or(|due| due > now_ms) {
                 return self.finish(Ok(Json::default()), now_ms);
             }
