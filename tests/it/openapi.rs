@@ -170,6 +170,7 @@ async fn answers_are_what_the_document_says() {
     let parked = crate::sinks::park_one(&owner, "airports").await;
     crate::fleets::furnish(&owner).await;
     crate::register::furnish(&owner, "1").await;
+    crate::apps::objects::furnish(&owner).await;
     let document = call(&owner, "GET", "/v1/openapi.json", &[], "").await.json();
     assert_eq!(document, *DOCUMENT);
     for (template, methods) in document["paths"].as_object().unwrap() {
@@ -187,6 +188,7 @@ async fn answers_are_what_the_document_says() {
         let path = path
             .replace("{id}", "1")
             .replace("{index}", "iata")
+            .replace("/app/object", "/app/object?class=Counter&id=a")
             .replace("/files/airports", "/files/firmware")
             .replace("/v1/kv/airports", "/v1/kv/airports?values=true");
         let reply = call(&owner, "GET", &path, &[], "").await;

@@ -43,10 +43,14 @@ async fn the_examples_of_the_manual_run() {
 
 #[tokio::test]
 async fn a_task_is_tried_again_with_a_higher_fence_and_stops_at_its_limit() {
-    let tasks = "tasks.long = { every = '400d', call = 'app:task' }\ntasks.endless = { every = '400d', call = 'app:task', limit = '1s', tries = 1 }";
+    let tasks = "tasks.long = { every = '400d', call = 'app:task' }
+        tasks.endless = { every = '400d', call = 'app:task', limit = '1s', tries = 1 }";
     let (_vendor, _node, owner) = start(tasks).await;
+    let pids = async || get(&owner, "/v1/app").await.json()["machines"][0]["pids"].clone();
+    let before = pids().await;
     call(&owner, "POST", "/v1/tasks/endless/run", &[], "").await;
     until(&owner, "/v1/app/logs", "the endless task ended", true).await;
+    eventually("the end of its process", async || (pids().await != before).then_some(())).await;
     call(&owner, "POST", "/v1/tasks/long/run", &[], "").await;
     until(&owner, "/v1/tasks/long", "all done", true).await;
     let run = get(&owner, "/v1/kv/readings/run").await.json();

@@ -30,6 +30,14 @@ pub(super) async fn run(client: &Client, id: &str, method: &str, argument: impl 
     ctx(client, json!(["call", "Counter", id, method, argument.into()])).await
 }
 
+/// Deploys the app, with one object `a`.
+pub async fn furnish(owner: &Client) {
+    let vendor = Vendor::new();
+    vendor.be_trusted_by(owner).await;
+    apply(owner, pack(&vendor, "")).await;
+    assert_eq!(run(owner, "a", "add", ()).await, 1);
+}
+
 async fn view(client: &Client, id: &str) -> Value {
     get(client, &format!("/v1/app/object?class=Counter&id={id}")).await.json()
 }
@@ -65,7 +73,7 @@ async fn a_failed_method_changes_nothing_and_its_words_reach_no_bundle() {
         ("nan", "JSON cannot hold"),
         ("large", "128 KiB"),
         ("time", "me.wakeAt must"),
-        ("typo", "not extensible"),
+        ("typo", "can be set"),
         ("bucket", "holds no objects"),
         ("key", "1 KiB"),
         ("puts", "64 values"),
@@ -77,10 +85,9 @@ async fn a_failed_method_changes_nothing_and_its_words_reach_no_bundle() {
         assert_eq!(reply.problem(), (500, "app_failed".to_owned()), "{mistake}");
         let failure = view(&owner, ID).await["last_failure"].to_string();
         assert!(failure.contains(words), "{mistake}: {failure}");
-        if mistake == "throws" {
-            reports(&owner, 1).await;
-        }
     }
+    // The Map and the NaN meet the same check.
+    reports(&owner, mistakes.len() - 1).await;
     for method in [ID, "wake", "migrate", "initial", "toString"] {
         assert_eq!(run(&owner, ID, method, ()).await["code"], "not_found", "{method}");
     }
@@ -116,7 +123,8 @@ async fn objects_are_created_migrated_and_removed_within_the_callers_rights() {
         [run(&owner, "a", "read", ()).await, run(&owner, "a", "add", ()).await, run(&owner, "c", "add", ()).await],
         [101, 102, 1]
     );
-    assert_eq!(call(&owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+    assert_eq!(call(&owner, "POST", "/v1/app/rollback", &[], "").await.status, 422);
+    apply(&owner, pack(&vendor, "")).await;
     assert_eq!(run(&owner, "a", "add", ()).await["code"], "object_unreadable");
     run(&owner, "b", "remove", ()).await;
     assert_eq!(get(&owner, "/v1/kv/counters/b").await.status, 404);
@@ -174,4 +182,45 @@ async fn calls_from_all_machines_take_turns_and_timers_outlive_their_machine() {
             assert_eq!(eventually("a read", async || run(&clients[0], id, "read", ()).await.as_u64()).await, round);
         }
     }
+}
+
+#[tokio::test]
+async fn neither_one_device_with_its_timer_nor_many_large_states_cause_a_rollback() {
+    let (vendor, node, owner) = start("").await;
+    apply(&owner, pack(&vendor, "# a second version")).await;
+    let url = node.url().await;
+    let [good, bad] = ["m-1", "m-2"].map(|id| vendor.device(&url, id));
+    call(&owner, "PUT", "/v1/kv/readings/broken", &[], "1").await;
+    run(&good, "m-1", "add", ()).await;
+    run(&bad, "m-2", "arm", 0).await;
+    join_all((0..12).map(|_| run(&bad, "m-2", "wrong", "throws"))).await;
+    let ids: Vec<_> = (0..80).map(|id| id.to_string()).collect();
+    for id in &ids {
+        assert_eq!(run(&owner, id, "fatten", ()).await, Value::Null);
+    }
+    let office = node.client("office", &["data"]).await;
+    join_all(ids.iter().map(|id| run(&office, id, "linger", ()))).await;
+    until(&owner, "/v1/alarms", "keeps failing", true).await;
+    let app = get(&owner, "/v1/app").await.json();
+    assert!(app["rolled_back"].is_null() && app["machines"][0]["restarts"] == 0, "{app}");
+}
+
+#[tokio::test]
+async fn a_foreign_value_a_lost_bucket_or_a_lost_wake_harms_nothing_else() {
+    let (vendor, node, owner) = start("").await;
+    call(&owner, "PUT", "/v1/kv/counters/foreign", &[], r#"{"due":5}"#).await;
+    run(&owner, "a", "arm", 3_600_000).await;
+    vendor.write("app.js", format!("{}delete Counter.wake; export const A = Counter;", include_str!("js/objects.js")));
+    apply(
+        &owner,
+        vendor.pack_setup("2", &format!("{SETUP}objects.Counter.bucket = 'counters'\nobjects.A.bucket = 'a'")),
+    )
+    .await;
+    assert_eq!(call(&owner, "DELETE", "/v1/buckets/a", &[], "").await.status, 204);
+    assert_eq!(run(&owner, "a", "alarm", true).await, Value::Null);
+    until(&owner, "/v1/alarms", "A pipe leaks", true).await;
+    assert_eq!(get(&owner, "/v1/app").await.json()["machines"][0]["timers"]["lag_ms"], 0);
+    let script = r#"ringfort app call Counter a keep '"\ud800"'; ringfort app show Counter a; ringfort status || true"#;
+    let out = run_manual(&format!("```sh\n{script}\n```"), &node).await;
+    assert!(out.contains(r#""value":"\ud800""#) && out.contains("A pipe leaks"), "{out}");
 }

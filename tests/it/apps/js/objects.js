@@ -31,6 +31,11 @@ export const Counter = {
     me.wakeAt = 0;
     MISTAKES[mistake](me);
   },
+  fatten(me) {
+    me.state.list = Array.from({ length: 14_000 }, () => ({ a: [] }));
+  },
+  linger: () => pause(200).then(() => "done"),
+  keep: (me, value) => (me.state.value = value),
   remove: (me) => (me.state = null),
   alarm: (me, on) => me.alarm("leak", on),
   arm: (me, ms) => (me.wakeAt = me.now + ms),
@@ -42,10 +47,9 @@ export const Counter = {
 
 export async function task(run, ctx) {
   if (run.name === "endless") {
-    try {
-      for (;;) await ctx.get("out", "a").then(() => pause(50));
-    } finally {
-      console.log("the endless task ended");
+    for (;;) {
+      await ctx.get("out", "a").catch(() => console.log("the endless task ended"));
+      await pause(50);
     }
   }
   if (run.try === 1) throw new Error("the first try");
