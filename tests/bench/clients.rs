@@ -76,11 +76,27 @@ impl Http {
         Some(Self { sender, bearer: format!("Bearer {token}").try_into().unwrap(), etag: None })
     }
 
-    async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
+    async fn exchange(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
         let request = request.header(header::HOST, "127.0.0.1").header(header::AUTHORIZATION, self.bearer.clone());
         self.sender.ready().await.ok()?;
-        let answer = self.sender.send_request(request.body(Full::new(body)).unwrap()).await;
-        answer.ok().filter(|answer| answer.status() == 200)
+        self.sender.send_request(request.body(Full::new(body)).unwrap()).await.ok()
+    }
+
+    async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
+        self.exchange(request, body).await.filter(|answer| answer.status() == 200)
+    }
+
+    /// Prints a refusal, and tries up to ten times.
+    pub async fn post_patiently(&mut self, path: &str, body: Bytes) -> Bytes {
+        for _ in 0..10 {
+            let (head, answer) = self.exchange(Request::post(path), body.clone()).await.unwrap().into_parts();
+            let answer = answer.collect().await.unwrap().to_bytes();
+            if head.status == 200 {
+                return answer;
+            }
+            println!("  repeated after {}", String::from_utf8_lossy(&answer));
+        }
+        panic!("{path} keeps failing");
     }
 
     async fn ask(&mut self, request: request::Builder, body: Bytes) -> Option<(HeaderMap, Bytes)> {

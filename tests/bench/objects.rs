@@ -77,7 +77,7 @@ async fn call_all(ours: &Ringfort, objects: usize, wish: Value) -> Vec<Value> {
         for from in (lane * BATCH..objects).step_by(LANES * BATCH) {
             wish["from"] = from.into();
             wish["count"] = BATCH.into();
-            let answer = client.send(Method::POST, "/app/", wish.to_string().into()).await.expect("a good answer");
+            let answer = client.post_patiently("/app/", wish.to_string().into()).await;
             results.extend(serde_json::from_slice::<Vec<Value>>(&answer).unwrap());
         }
         results
