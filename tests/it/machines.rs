@@ -50,6 +50,8 @@ impl Machines {
         }
         if let Some(host) = &net.host {
             run(&["ip", "link", "add", host, "type", "veth", "peer", "name", "host", "netns", &switch]);
+            // An IPv6 address would appear a second or two later, and Chromium then drops its connections.
+            let _without_ipv6 = std::fs::write(format!("/proc/sys/net/ipv6/conf/{host}/disable_ipv6"), "1");
             run(&["ip", "-n", &switch, "link", "set", "host", "master", "switch", "up"]);
             run(&["ip", "address", "add", &(net.address(254) + "/24"), "dev", host]);
             run(&["ip", "link", "set", host, "up"]);
