@@ -194,12 +194,15 @@ async fn neither_one_device_with_its_timer_nor_many_large_states_cause_a_rollbac
     run(&good, "m-1", "add", ()).await;
     run(&bad, "m-2", "arm", 0).await;
     join_all((0..12).map(|_| run(&bad, "m-2", "wrong", "throws"))).await;
-    let ids: Vec<_> = (0..80).map(|id| id.to_string()).collect();
+    let ids: Vec<_> = (0..130).map(|id| id.to_string()).collect();
     for id in &ids {
         assert_eq!(run(&owner, id, "fatten", ()).await, Value::Null);
     }
     let office = node.client("office", &["data"]).await;
-    join_all(ids.iter().map(|id| run(&office, id, "linger", ()))).await;
+    // All hold their state until the same moment, which together is more than a heap.
+    let until_ms = ringfort_base::time::wall_ms() + 4000;
+    let results = join_all(ids.iter().map(|id| run(&office, id, "linger", until_ms))).await;
+    assert!(results.contains(&json!("done")) && results.iter().all(|it| it["code"] != "method_failed"), "{results:?}");
     until(&owner, "/v1/alarms", "keeps failing", true).await;
     let app = get(&owner, "/v1/app").await.json();
     assert!(app["rolled_back"].is_null() && app["machines"][0]["restarts"] == 0, "{app}");

@@ -34,7 +34,7 @@ export const Counter = {
   fatten(me) {
     me.state.list = Array.from({ length: 14_000 }, () => ({ a: [] }));
   },
-  linger: () => pause(200).then(() => "done"),
+  linger: (me, until) => pause(until - Date.now()).then(() => "done"),
   keep: (me, value) => (me.state.value = value),
   remove: (me) => (me.state = null),
   alarm: (me, on) => me.alarm("leak", on),
