@@ -1,4 +1,4 @@
-//! The example `docs/examples/metering`, which uses most features at once. The check follows its tutorial.
+//! The example `docs/examples/metering`, a whole system as one app. The check follows its tutorial.
 
 use std::fs;
 use std::path::Path;
