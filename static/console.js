@@ -182,6 +182,12 @@
     addEventListener("pagehide", () => note.remove(), { once: true });
   });
 
+  // A page may hear of its own sign-out before the answer comes. A reload would then cancel the way to the sign-in page.
+  let signsOut = false;
+  document.addEventListener("submit", ({ target: form }) => { signsOut = form.getAttribute("action") === "/sign-out"; });
+  addEventListener("pageshow", () => { signsOut = false; });
+  const reloadSignedOut = () => { if (!signsOut) location.reload(); };
+
   // Live figures. htmx asks for a source; ours sleeps while nobody looks or while it is paused, and comes back by itself.
   const SILENCE_MS = 11000; // two heartbeats and a little
   const RETRY_MS = 2000;
@@ -195,7 +201,7 @@
       this.names = new Set();
       streams.add(this);
       this.addEventListener("beat", () => { state.since = state.last = Date.now(); });
-      this.addEventListener("end", () => location.reload());
+      this.addEventListener("end", reloadSignedOut);
       this.wake();
     }
     wake() {
@@ -325,7 +331,7 @@
   // htmx shows a refusal where it belongs: in the place that the page names, else as a page of its own.
   document.addEventListener("htmx:beforeSwap", (event) => {
     const status = event.detail.xhr.status;
-    if (status === 401) { event.detail.shouldSwap = false; location.reload(); }
+    if (status === 401) { event.detail.shouldSwap = false; reloadSignedOut(); }
     else if (status === 422 || status === 409 || status === 412) { event.detail.shouldSwap = true; event.detail.isError = false; }
   });
   document.addEventListener("htmx:load", (event) => wake(event.detail.elt));

@@ -212,3 +212,19 @@ async fn everyone_changes_their_own_password() {
     let posts = browser.posts().await;
     assert!(posts.iter().any(|post| post == "/settings/password"), "{posts:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sign_out_goes_on_when_the_live_stream_ends_before_its_answer() {
+    let house = House::empty().await;
+    house.sign_in().await;
+    house.go("/settings/users").await;
+    let race = "const stream = htmx.createEventSource('data:text/event-stream,'); stream.close();
+        const form = document.querySelector('form[action=\"/sign-out\"]');
+        form.addEventListener('submit', (event) => event.preventDefault());
+        form.requestSubmit();
+        let reloads = false;
+        navigation.addEventListener('navigate', (event) => { reloads = true; event.preventDefault(); });
+        stream.dispatchEvent(new Event('end'));
+        return reloads";
+    assert_eq!(house.browser.run(race, &[]).await, false);
+}
