@@ -21,6 +21,7 @@ pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderVal
         "/v1/cache/",
         "/v1/presence/",
         "/v1/register/",
+        "/v1/queue/",
         "/v1/programs/",
         "/v1/documents/",
         "/d/",

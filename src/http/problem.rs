@@ -238,6 +238,11 @@ impl From<NodeError> for Problem {
                 new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").outcome("failed").retry_after(10)
             }
             NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").outcome("failed").retry_after(10),
+            NodeError::OutboxFull => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "outbox_full").outcome("failed").retry_after(1)
+            }
+            NodeError::GroupFull => new(StatusCode::TOO_MANY_REQUESTS, "group_full").outcome("failed").retry_after(1),
+            NodeError::StaleReceipt => new(StatusCode::CONFLICT, "stale_receipt"),
             NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),
             // The outcome of the failed write does not apply to the rows before it.
             NodeError::Interrupted { source, .. }

@@ -98,6 +98,12 @@ fn decode(value: &str) -> Result<Vec<u8>, Problem> {
     path::decode(&value.replace('+', "%20"))
 }
 
+/// Fails with a 422 if a duration is given and invalid.
+pub fn duration_ms(name: &str, text: Option<&str>) -> Result<Option<u64>, Problem> {
+    let invalid = |why| Problem::unprocessable("out_of_range", format!("{name}: {why}; nothing was changed"));
+    text.map(units::parse_duration_ms).transpose().map_err(invalid)
+}
+
 /// Parses a time to live. Fails with a 422 if it is invalid, zero, or longer than ten years.
 pub fn ttl_ms(name: &'static str, text: &str) -> Result<u64, Problem> {
     let out_of_range =

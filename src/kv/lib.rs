@@ -33,6 +33,7 @@ pub mod entries;
 pub mod list;
 mod maps;
 pub mod mint;
+mod outbox;
 mod remove_bucket;
 pub mod replica;
 pub mod requests;
@@ -57,6 +58,8 @@ struct Inner {
     read_batcher: Batcher<Option<Box<coordinator::read::Run>>>,
     read_sampler: Mutex<Sampler>,
     strong: Arc<Strong>,
+    /// Places for strong writes that are not in their log yet.
+    unlogged: Arc<tokio::sync::Semaphore>,
 }
 
 impl Keys {
@@ -75,6 +78,7 @@ impl Keys {
             read_batcher: Batcher::default(),
             read_sampler: Mutex::default(),
             strong: Arc::new(Strong::new(runtime)),
+            unlogged: Arc::new(tokio::sync::Semaphore::new(outbox::PLACES)),
         })))
     }
 

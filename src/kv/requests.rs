@@ -211,7 +211,14 @@ impl Keys {
             Action::Delete => {}
         }
         let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
-        let Written { dot, stamp, accepted_by } = self.0.strong.write(key, operation).await?;
+        let log = self.view().log_of(key.bucket());
+        let Written { dot, stamp, accepted_by } = match log {
+            Some((log, _)) => {
+                self.check_log_room(log)?;
+                Box::pin(self.write_and_log(key, operation)).await?
+            }
+            None => self.0.strong.write(key, operation).await?,
+        };
         let mut context = Context::new();
         context.add(dot);
         Ok((Done { context, stamp, acked_by: accepted_by }, operation::etag(dot)))
@@ -360,10 +367,10 @@ impl Keys {
                 }
                 options
             }
-            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File if state.is_empty() => {
+            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File | Kind::Queue if state.is_empty() => {
                 WriteOptions { if_absent: true, ..options }
             }
-            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File => {
+            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => {
                 WriteOptions { if_match: Some(vec![state]), ..options }
             }
         };

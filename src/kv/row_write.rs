@@ -345,7 +345,11 @@ fn in_task(write: impl Future<Output = Result<Effect, NodeError>> + Send + 'stat
 fn is_transient(error: &NodeError) -> bool {
     matches!(
         error,
-        NodeError::OutcomeUnknown { .. } | NodeError::TooFewOwners { .. } | NodeError::Unknown | NodeError::Busy
+        NodeError::OutcomeUnknown { .. }
+            | NodeError::TooFewOwners { .. }
+            | NodeError::Unknown
+            | NodeError::Busy
+            | NodeError::OutboxFull
     )
 }
 

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ringfort_proto::kv::strong::outbox::Trim;
+use ringfort_proto::queue::step;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -29,7 +31,7 @@ use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Sibling, Stamp};
 use ringfort_proto::kv::strong::Rules;
-use ringfort_proto::kv::strong::cell::{self, Ballot};
+use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
 use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
@@ -133,11 +135,11 @@ impl Strong {
             verdict = self.fast_read(key).await?;
         }
         if let Verdict::Chosen(object) = verdict {
-            return Ok(object.and_then(|object| object.siblings.get(2).cloned()));
+            return Ok(object.and_then(|object| cell::value(&object).cloned()));
         }
         match Box::pin(self.decide(key, Operation::Read, began_ms)).await? {
             (Outcome::Found(value), _) => Ok(value),
-            (Outcome::Written { .. } | Outcome::Refused(..), _) => Err(NodeError::Unknown),
+            _ => Err(NodeError::Unknown),
         }
     }
 
@@ -147,12 +149,36 @@ impl Strong {
             Operation::Write { action: Action::Put { body, .. }, .. } if body.0.len() >= LARGE_BYTES_MIN => {
                 Some(Box::pin(self.room(key, body.0.len(), began_ms)).await?)
             }
-            Operation::Write { .. } | Operation::Read => None,
+            Operation::Write { .. } | Operation::Read | Operation::Trim(_) | Operation::Queue(_) => None,
         };
         match self.decide(key, operation, began_ms).await? {
             (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written { dot, stamp, accepted_by }),
             (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
-            (Outcome::Found(_), _) => Err(NodeError::Unknown),
+            (Outcome::OutboxFull, _) => Err(NodeError::OutboxFull),
+            _ => Err(NodeError::Unknown),
+        }
+    }
+
+    /// Takes a step of a queue.
+    pub async fn step(self: &Arc<Self>, key: &IndexKey, step: step::Step) -> Result<step::Reply, NodeError> {
+        match self.decide(key, Operation::Queue(Box::new(step)), now_ms()).await? {
+            (Outcome::Stepped { reply, .. }, _) => Ok(*reply),
+            _ => Err(NodeError::Unknown),
+        }
+    }
+
+    /// The chosen versions of a key that may not be in the log yet.
+    pub async fn outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
+        match self.fast_read(key).await? {
+            Verdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
+            Verdict::Doubt => self.trim(key, Trim::default()).await,
+        }
+    }
+
+    pub(crate) async fn trim(self: &Arc<Self>, key: &IndexKey, trim: Trim) -> Result<Vec<Sibling>, NodeError> {
+        match self.decide(key, Operation::Trim(trim), now_ms()).await? {
+            (Outcome::Outbox(versions), _) => Ok(versions),
+            _ => Err(NodeError::Unknown),
         }
     }
 
@@ -279,8 +305,9 @@ impl Strong {
 
     /// Proposes a request of another node.
     pub async fn take_over(self: &Arc<Self>, key: &WireKey, request: Request) -> Response {
+        let lacks_time = matches!(request.operation, Operation::Queue(_)) && !self.cluster.knows_time();
         // After a pause of this process the sender has given up, and its client may have written again.
-        let Some(key) = key.get().filter(|_| !pulse::just_stood_still()) else {
+        let Some(key) = key.get().filter(|_| !pulse::just_stood_still() && !lacks_time) else {
             return Response::Refused(Why::NotYet);
         };
         let decided = match self.enqueue(&key, request, now_ms(), true).await {

@@ -16,7 +16,13 @@ const SWEEP_EVERY_MS: u64 = 60_000;
 
 #[must_use]
 pub fn index() -> Definition {
-    Definition { field: format!("/{FIELD}"), of_type: Type::Number }
+    index_of(FIELD)
+}
+
+/// The index of any field that holds a time.
+#[must_use]
+pub fn index_of(field: &str) -> Definition {
+    Definition { field: format!("/{field}"), of_type: Type::Number }
 }
 
 #[must_use]

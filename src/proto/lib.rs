@@ -22,6 +22,7 @@ pub mod log;
 pub mod message;
 pub mod mutant;
 pub mod presence;
+pub mod queue;
 pub mod register;
 pub mod site;
 pub mod sources;

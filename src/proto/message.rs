@@ -24,6 +24,7 @@ use crate::kv::rows;
 use crate::kv::strong::operation;
 use crate::kv::strong::wire::{Answer, Decided, Question};
 use crate::log::request::{SinkRequest, SinkResponse};
+use crate::queue::request::{QueueRequest, QueueResponse};
 use crate::site::exchange::News;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
 use crate::watch::feed::{Cursor, Page};
@@ -272,6 +273,8 @@ pub enum Request {
     Contexts(Vec<(WireKey, u64)>),
     /// With the app's revision at the sender. Needs format level 2.
     Call(u64, Box<ObjectCall>),
+    /// Needs format level 2.
+    Queue(BucketId, QueueRequest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -373,6 +376,7 @@ pub enum Response {
     /// In the order of [`Request::Contexts`].
     Contexts(Vec<Result<Option<Context>, Why>>),
     Called(Box<ObjectAnswer>),
+    Queue(Box<QueueResponse>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -538,6 +542,7 @@ impl RequestFrame {
             | Request::Index(_)
             | Request::Contexts(_)
             | Request::Call(..)
+            | Request::Queue(..)
             | Request::Merges(_) => None,
         }
     }

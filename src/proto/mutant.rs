@@ -99,6 +99,20 @@ pub enum Mutant {
     LoseAFailedTimer,
     /// A repeated call runs again in spite of its `once` key.
     ForgetAOnceKey,
+    /// A node hands out a job from its own copy, without a proposal.
+    TakeFromTheOwnCopy,
+    /// A receipt stays valid after its job was handed out again.
+    CountAStaleReceipt,
+    /// A take passes over the first job of a group while that runs or is delayed.
+    SkipTheFirstJob,
+    /// A put starts the lease of the group's running job again.
+    PutRenewsTheLease,
+    /// An owner logs the outbox of its own copy, which may never be chosen.
+    LogWhatIsOnlyAccepted,
+    /// A trim empties the whole outbox.
+    TrimWhatIsNotLogged,
+    /// A deleted strong key is purged with its outbox.
+    PurgeWithAnOutbox,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -15,6 +15,7 @@ use ringfort_proto::kv::map::patch::Fault;
 use ringfort_proto::kv::object::BadContentType;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::message::Failure;
+use ringfort_proto::queue::options::Unfit;
 use ringfort_proto::tasks::TaskError;
 use ringfort_store::partition::StoreError;
 
@@ -128,6 +129,14 @@ pub enum NodeError {
         "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up (`ringfort sink ls`)"
     )]
     LogFull,
+    #[error("this key has too many changes that are not in its sinks' log yet; nothing was changed; try again")]
+    OutboxFull,
+    #[error("this group has 256 jobs or 256 KiB of them; nothing was changed; wait until some are done")]
+    GroupFull,
+    #[error(
+        "this receipt is no longer valid: the job has failed, has ended, or has gone to another worker; nothing was changed"
+    )]
+    StaleReceipt,
     #[error(
         "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads and deletes \
          go on; remove files that are not needed, and it goes on by itself"
@@ -207,6 +216,12 @@ fn instead(node: NodeId, why: MayReturn) -> String {
 fn those(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
     if names.is_empty() { "none did".to_owned() } else { format!("{} did", names.join(", ")) }
+}
+
+impl From<Unfit> for NodeError {
+    fn from(Unfit { field, rule }: Unfit) -> Self {
+        Self::OutOfRange { field, reason: rule.to_owned() }
+    }
 }
 
 impl From<StoreError> for NodeError {

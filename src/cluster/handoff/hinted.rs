@@ -183,6 +183,7 @@ async fn digests_of(handoff: &Handoff, to: NodeId, partition: PartitionId) -> Op
             | Response::Decided(_)
             | Response::Contexts(_)
             | Response::Called(_)
+            | Response::Queue(_)
             | Response::Index(_)
             | Response::Task(_) => return None,
         }

@@ -199,6 +199,7 @@ impl Repair {
                 | Response::Decided(_)
                 | Response::Contexts(_)
                 | Response::Called(_)
+                | Response::Queue(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
                     // The next attempt needs a higher floor than any failed one.

@@ -300,6 +300,7 @@ impl Run {
                 | Response::Decided(_)
                 | Response::Contexts(_)
                 | Response::Called(_)
+                | Response::Queue(_)
                 | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };

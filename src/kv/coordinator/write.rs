@@ -67,7 +67,7 @@ impl Keys {
         let is_wanted = match update.kind {
             Kind::Siblings => names_nothing,
             Kind::Map => true,
-            Kind::Lww | Kind::Strong | Kind::Register | Kind::File => update.keyed,
+            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => update.keyed,
         };
         if !is_needed && !is_wanted {
             return Ok(());

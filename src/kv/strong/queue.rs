@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use ringfort_proto::kv::bucket::Kind;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
@@ -18,7 +19,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::{self, Ballot};
-use ringfort_proto::kv::strong::operation::{Keeping, Request};
+use ringfort_proto::kv::strong::operation::{Keeping, Request, Surroundings};
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
 use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
 use ringfort_proto::message::WireKey;
@@ -242,14 +243,20 @@ impl Queue {
 
     /// None if the bucket is gone.
     fn start(&mut self) -> Option<()> {
-        let Strong { store, control, dots, counts, .. } = &*self.strong;
-        let (rules, epoch) = rules_of(&control.view(), &self.key)?;
+        let Strong { store, control, cluster, dots, counts, .. } = &*self.strong;
+        let view = control.view();
+        let (rules, epoch) = rules_of(&view, &self.key)?;
+        let around = Surroundings {
+            sink: view.logs.get(&self.key.bucket()).and_then(|log| log.sinks.last()),
+            time_ms: if view.bucket(self.key.bucket())?.kind == Kind::Queue { cluster.time_ms() } else { 0 },
+        };
         let partition = self.key.partition();
         let floor = store.floor(partition);
         let own = store.newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(own.as_deref());
         let start = Start {
             rules,
+            around,
             dot: Dot { actor: store.actor(), counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
             wall_ms: time::wall_ms(),
             above: store.purged(partition).max(Some(promised.stamp)),

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::queue::options::JobOptions;
+
 /// The index that finds objects by their alarms.
 pub const ALARMS_INDEX: &str = "alarms";
 /// The alarm of an object whose timer keeps failing. No alarm of a manifest begins so.
@@ -53,8 +55,12 @@ pub struct Row {
 #[serde(deny_unknown_fields)]
 pub struct Put {
     pub bucket: String,
+    /// Of a job it is the `Idempotency-Key`.
     pub key: String,
     pub value: Value,
+    /// The bucket is a queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobOptions>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -22,6 +22,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::cluster::clock::Time;
 use crate::kv::object::{Content, Memory, Object, Sibling};
+use crate::kv::strong::outbox;
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
@@ -95,16 +96,22 @@ fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
     }
 }
 
-/// Whether an object may be purged: it has no live value and no operation that must still be remembered.
+/// Whether an object may be purged: it has no live value, no outbox and no operation that must still be remembered.
 #[must_use]
 pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
     let is_dead = |sibling: &Sibling| dead_in_ms(sibling, time) == Some(0);
-    !memory.just_begun && object.siblings.iter().all(is_dead) && !object.ops.iter().any(|op| memory.holds(op))
+    !memory.just_begun
+        && !outbox::keeps(object)
+        && object.siblings.iter().all(is_dead)
+        && !object.ops.iter().any(|op| memory.holds(op))
 }
 
 /// The time until an object may be purged if nobody writes to it; `None` if one of its values never expires.
 #[must_use]
 pub fn goes_in_ms(object: &Object, memory: Memory, time: Time) -> Option<u64> {
+    if outbox::keeps(object) {
+        return None;
+    }
     let mut in_ms = 0;
     for sibling in &object.siblings {
         in_ms = in_ms.max(dead_in_ms(sibling, time)?);

@@ -47,6 +47,9 @@ impl State {
         if definition.kind == Kind::Register {
             self.add_register(id, &definition);
         }
+        if definition.kind == Kind::Queue {
+            self.sections.schemas.entry(id).or_default().indexes = crate::queue::indexes();
+        }
         if definition.kind == Kind::File {
             self.add_chunks_bucket(id, &definition);
         }

@@ -64,7 +64,7 @@ impl Command {
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
                 Kind::Strong | Kind::Register | Kind::Map => Level::ONE,
-                Kind::File => Level::TWO,
+                Kind::File | Kind::Queue => Level::TWO,
             },
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,

@@ -14,6 +14,7 @@ pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
     let majority = n / 2 + 1;
     match ttl_ms {
         _ if !kind.is_strong() => Ok(()),
+        Some(_) if kind == Kind::Queue => Err(Reason::Invalid.because("ttl: a queue has none; give each job its own")),
         Some(_) => Err(Reason::Invalid.because(format!("ttl: {NO_TTL}"))),
         None if (r, w) == (majority, majority) => Ok(()),
         None => Err(Reason::Invalid.because(format!(
@@ -23,15 +24,16 @@ pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
     }
 }
 
-/// An owner stores a proposal before it knows whether that is chosen, so it cannot log it as a change.
+/// Refuses all strong keys. A sink makes an exception for the kind `strong`.
 pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
-    if kind.is_strong() {
-        let instead = if kind == Kind::File { "copy its files with `ringfort file`" } else { "watch or export it" };
-        let why =
-            format!("bucket `{name}` is of kind {}, which no sink or second site can send; {instead}", kind.name());
-        return Err(Reason::Invalid.because(why));
-    }
-    Ok(())
+    let why = match kind {
+        Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
+        Kind::Strong => "no second site can share; send it with a sink",
+        Kind::Register => "no sink or second site can send; watch or export it",
+        Kind::File => "no sink or second site can send; copy its files with `ringfort file`",
+        Kind::Queue => "no sink or second site can send; take its jobs with `ringfort queue work`",
+    };
+    Err(Reason::Invalid.because(format!("bucket `{name}` is of kind {}, which {why}", kind.name())))
 }
 
 fn refused_like(register: &Definition) -> Definition {
@@ -39,13 +41,18 @@ fn refused_like(register: &Definition) -> Definition {
 }
 
 impl State {
-    pub fn check_no_register(&self, name: &str) -> Result<(), Refused> {
-        if self.buckets.get(name).is_some_and(|bucket| bucket.definition.kind == Kind::Register) {
-            let why =
-                format!("`{name}` is a register, and only the holder of an id writes it; use /v1/register/{name}/ID");
-            return Err(Reason::Conflict.because(why));
-        }
-        Ok(())
+    /// Refuses a write that would bypass the fences of a register or the steps of a queue.
+    pub fn check_takes_values(&self, name: &str) -> Result<(), Refused> {
+        let why = match self.buckets.get(name).map(|bucket| bucket.definition.kind) {
+            Some(Kind::Register) => {
+                format!("`{name}` is a register, and only the holder of an id writes it; use /v1/register/{name}/ID")
+            }
+            Some(Kind::Queue) => {
+                format!("`{name}` is a queue, which takes only jobs; use `ringfort queue` or /v1/queue/{name}")
+            }
+            _ => return Ok(()),
+        };
+        Err(Reason::Conflict.because(why))
     }
 
     pub(super) fn add_register(&mut self, id: BucketId, definition: &Definition) {

@@ -132,6 +132,11 @@ impl State {
     }
 
     pub(super) fn apply_to_schemas(&mut self, command: SchemaCommand) -> Result<Applied, Refused> {
+        if let SchemaCommand::PutIndex { bucket, .. } | SchemaCommand::RemoveIndex { bucket, .. } = &command
+            && self.user_bucket(bucket)?.definition.kind == Kind::Queue
+        {
+            return Err(Reason::Conflict.because(format!("`{bucket}` is a queue, and its indexes cannot be changed")));
+        }
         match command {
             SchemaCommand::PutMap { name, definition, strong } => self.put_map(name, definition, strong),
             SchemaCommand::PutIndex { bucket, name, index } => self.put_index(&bucket, name, &index),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::format::Level;
 use super::rejection::Reason;
 use super::secret::Secret;
 use super::{Applied, Bucket, Refused, State};
@@ -102,8 +103,12 @@ impl State {
         if let Some(missing) = buckets.iter().find(|it| !self.visible_buckets().any(|(name, _)| name == *it)) {
             return Err(Refused::NotFound { what: "bucket", name: missing.clone() });
         }
-        for (name, bucket) in buckets.iter().filter_map(|name| self.buckets.get_key_value(name)) {
-            super::registers::check_may_be_sent(name, bucket.definition.kind)?;
+        for (bucket_name, bucket) in buckets.iter().filter_map(|name| self.buckets.get_key_value(name)) {
+            if bucket.definition.kind == Kind::Strong && name != SITE {
+                self.check_level(Level::TWO)?;
+            } else {
+                super::registers::check_may_be_sent(bucket_name, bucket.definition.kind)?;
+            }
         }
         let (mut feeds, paused, old_secret) =
             known.map_or((BTreeMap::new(), paused, None), |it| (it.feeds, it.paused, it.secret));

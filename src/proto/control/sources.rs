@@ -61,7 +61,7 @@ impl State {
         if known.is_none() && self.sections.sources.len() >= SOURCES_MAX {
             return Err(Reason::Full.because(format!("there are {SOURCES_MAX} sources already; remove one first")));
         }
-        self.check_no_register(&definition.bucket)?;
+        self.check_takes_values(&definition.bucket)?;
         self.check_no_files(&definition.bucket)?;
         self.check_target(&name, &definition)?;
         let put_task = TaskCommand::Put { name: name.clone(), definition: Box::new(task), fence_floor: 0, at_ms };

@@ -445,6 +445,8 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::AppFailing
         | Code::AppAlarm
         | Code::AppBehind
+        | Code::JobsDead
+        | Code::QueueUnattended
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
@@ -533,6 +535,8 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::AppFailing
         | Code::AppAlarm
         | Code::AppBehind
+        | Code::JobsDead
+        | Code::QueueUnattended
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed

@@ -21,12 +21,14 @@ pub enum Kind {
     Map,
     /// Strong keys that name the chunks of large values: see `files`.
     File,
+    /// Strong keys that hold jobs: see `queue`.
+    Queue,
 }
 
 impl Kind {
     #[must_use]
     pub fn is_strong(self) -> bool {
-        matches!(self, Self::Strong | Self::Register | Self::File)
+        matches!(self, Self::Strong | Self::Register | Self::File | Self::Queue)
     }
 
     #[must_use]
@@ -38,6 +40,7 @@ impl Kind {
             Self::Register => "register",
             Self::Map => "map",
             Self::File => "file",
+            Self::Queue => "queue",
         }
     }
 }

@@ -37,6 +37,11 @@ impl<'b> Json<'b> {
     }
 }
 
+/// Reads an optional field, and tells JSON's `null` from a missing one.
+pub fn even_null<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Box<RawValue>>, D::Error> {
+    serde::Deserialize::deserialize(from).map(Some)
+}
+
 /// Replaces line ends by spaces. Valid JSON has them only between tokens.
 #[must_use]
 pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {

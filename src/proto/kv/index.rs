@@ -174,6 +174,28 @@ pub fn key_of(position: &[u8]) -> Option<&[u8]> {
     position.get(position.windows(2).position(|pair| pair == [0, 0])? + 2..)
 }
 
+/// In an index of numbers.
+#[must_use]
+pub fn position_of_time(time_ms: u64, key: &[u8]) -> Vec<u8> {
+    position(&number(&time_ms.to_string()).unwrap_or_default(), key)
+}
+
+/// Reverses [`position_of_time`].
+#[must_use]
+pub fn time_and_key_of(position: &[u8]) -> Option<(u64, Blob)> {
+    let mut term = position.iter().copied();
+    let mut bits = 0;
+    for _ in 0..size_of::<f64>() {
+        let byte = term.next()?;
+        bits = bits << 8 | u64::from(byte);
+        if byte == 0 {
+            term.next();
+        }
+    }
+    let time_ms = f64::from_bits(bits ^ 1 << 63).to_string().parse().ok()?;
+    Some((time_ms, Blob(key_of(position)?.to_vec().into())))
+}
+
 /// Which keys a query wants. Values are as [`Type::value`] gives them, and all conditions must hold for one of them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selection {

@@ -242,7 +242,7 @@ impl Entry {
         }
         match kind {
             // The highest stamp or ballot wins regardless of the context. Records are merged only whole.
-            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Map => {
+            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
                 object = Object { siblings: object.siblings, ..Object::default() }
             }
             Kind::Siblings => {

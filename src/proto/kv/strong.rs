@@ -12,6 +12,7 @@
 
 pub mod cell;
 pub mod operation;
+pub mod outbox;
 pub mod proposer;
 pub mod read;
 pub mod wire;

@@ -37,6 +37,13 @@ impl Change {
         Self { key, version, replaces: Vec::new(), cause, logged_ms }
     }
 
+    /// A version of a strong key. A retry makes no second version there, so the version stands for the operation.
+    #[must_use]
+    pub fn of_strong(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
+        let op = xxhash_rust::xxh3::xxh3_128(&postcard::to_stdvec(&(version.stamp, version.dot)).unwrap_or_default());
+        Self { key: Blob(key.to_vec().into()), version, replaces: Vec::new(), cause: Cause::Write(OpId(op)), logged_ms }
+    }
+
     /// The size of its key and value.
     #[must_use]
     pub fn bytes(&self) -> usize {

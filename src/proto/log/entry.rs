@@ -223,10 +223,16 @@ impl Sinks {
         self.present.iter().copied()
     }
 
+    /// The newest that is not removed.
+    #[must_use]
+    pub fn last(&self) -> Option<SinkId> {
+        self.present.last().copied()
+    }
+
     /// The addressees of a new change; `None` if it needs no entry.
     #[must_use]
     pub fn addressees(&self) -> Option<Addressees> {
-        self.present.last().copied().map(Addressees::UpTo)
+        self.last().map(Addressees::UpTo)
     }
 
     /// Whether this node knows all these sinks. If not, it cannot tell which of them still need the entry.

@@ -63,6 +63,11 @@ pub enum SinkRequest {
         sink: String,
         lease: u64,
     },
+    /// The next keys of a strong bucket that have an outbox in the node's copy.
+    Outboxes {
+        bucket: BucketId,
+        after: Blob,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +86,8 @@ pub enum SinkResponse {
     },
     Done,
     UnknownLease,
+    /// Empty at the end.
+    Outboxes(Vec<Blob>),
 }
 
 /// The logs on one node, and the backlog of the partitions that it sends.

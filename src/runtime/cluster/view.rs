@@ -135,17 +135,18 @@ impl View {
         }
     }
 
-    /// Refuses a write that would bypass the fences of a register.
-    pub fn check_no_register(&self, bucket: &str) -> Result<(), NodeError> {
-        if self.state.sections.fences.floors.is_empty() {
+    /// Refuses a write that would bypass the fences of a register or the steps of a queue.
+    pub fn check_takes_values(&self, bucket: &str) -> Result<(), NodeError> {
+        // Each register has a floor, and each queue a schema.
+        if self.state.sections.fences.floors.is_empty() && self.state.sections.schemas.is_empty() {
             return Ok(());
         }
-        Ok(self.state.check_no_register(bucket)?)
+        Ok(self.state.check_takes_values(bucket)?)
     }
 
-    /// Refuses a client's write to a register, or to a mirror's bucket, where a later run would undo it.
+    /// Refuses a client's write to a register or queue, or to a mirror's bucket, where a later run would undo it.
     pub fn check_writable(&self, bucket: &str) -> Result<(), NodeError> {
-        self.check_no_register(bucket)?;
+        self.check_takes_values(bucket)?;
         let Some(source) = self.mirrors.get(bucket) else { return Ok(()) };
         let why = format!("bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file");
         Err(Reason::Conflict.because(why).into())
@@ -160,6 +161,17 @@ impl View {
     #[must_use]
     pub fn assignment(&self, partition: PartitionId) -> &Assignment {
         self.state.layout.assignment(partition)
+    }
+
+    /// Fails unless these nodes include a read quorum of each partition of a bucket.
+    pub fn check_read_quorums(&self, bucket: BucketId, nodes: &[NodeId]) -> Result<(), NodeError> {
+        let known =
+            self.bucket(bucket).ok_or_else(|| NodeError::NoSuchBucket { name: format!("number {}", bucket.0) })?;
+        self.state.layout.assignments().try_for_each(|(_, assignment)| {
+            let layout::Quorum { owners, need } = assignment.reads(known.numbers);
+            let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
+            if answered >= need { Ok(()) } else { Err(NodeError::TooFewOwners { answered, need }) }
+        })
     }
 
     /// A bucket whose values may be read and written. Fails like [`Self::of_any_kind`], and for a file bucket.

@@ -17,6 +17,8 @@ use ringfort_proto::watch::feed::{Cursor, Feed};
 
 /// The limit on watched buckets, across all nodes of the cluster.
 const FEEDS_MAX: usize = 256;
+/// The poller of [`Feeds::drain`]. No node has this id.
+const OWN: NodeId = NodeId(u64::MAX);
 
 #[derive(Default)]
 pub struct Feeds {
@@ -58,12 +60,25 @@ impl Feeds {
         self.is_used.store(!all.is_empty(), Ordering::SeqCst);
     }
 
+    /// All changes after the cursor, for the one subsystem of this node that follows a queue or a strong bucket.
+    pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<Polled> {
+        let mut all = self.poll(bucket, OWN, after)?;
+        let mut may_have_more = !all.keys.is_empty();
+        while may_have_more {
+            let mut page = self.poll(bucket, OWN, Some(all.next))?;
+            may_have_more = !page.keys.is_empty();
+            all.keys.append(&mut page.keys);
+            all = Polled { keys: all.keys, has_gap: all.has_gap || page.has_gap, ..page };
+        }
+        Some(all)
+    }
+
     /// Starts the bucket's feed if needed. Returns `None` if there are too many feeds.
     pub fn poll(&self, bucket: BucketId, poller: NodeId, after: Option<Cursor>) -> Option<Polled> {
         let mut all = self.all.lock();
         if !all.contains_key(&bucket) {
             self.forget_unpolled(&mut all);
-            let id = rng::nonzero_u64().ok().filter(|_| all.len() < FEEDS_MAX)?;
+            let id = rng::nonzero_u64().ok().filter(|_| all.len() < FEEDS_MAX || poller == OWN)?;
             all.insert(bucket, (Feed::new(id), watch::Sender::new(())));
             self.is_used.store(true, Ordering::SeqCst);
         }

@@ -94,6 +94,10 @@ pub enum Code {
     AppAlarm,
     /// Timers of the app's objects are late or keep failing.
     AppBehind,
+    /// A queue has dead jobs.
+    JobsDead,
+    /// Jobs wait, and no worker asks for them.
+    QueueUnattended,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -103,7 +107,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 53] = [
+pub const CODES: [Code; 55] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -154,6 +158,8 @@ pub const CODES: [Code; 53] = [
     Code::AppFailing,
     Code::AppAlarm,
     Code::AppBehind,
+    Code::JobsDead,
+    Code::QueueUnattended,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -356,6 +362,8 @@ impl Code {
             Self::FileBucketFailing => warning(49, "file_bucket_failing", "has a problem with a file bucket"),
             Self::AppFailing => warning(50, "app_failing", "has an app that fails"),
             Self::AppBehind => warning(52, "app_behind", "has an app whose timers are late"),
+            Self::JobsDead => warning(53, "jobs_dead", "has a queue with dead jobs"),
+            Self::QueueUnattended => warning(54, "queue_unattended", "has a queue that no worker takes from"),
             Self::AppAlarm => warning(51, "app_alarm", "has an alarm from its app"),
             Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),

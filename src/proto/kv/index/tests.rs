@@ -103,3 +103,10 @@ let object = object(&json!({ "f": list }));
         }
     }
 }
+
+#[test]
+fn the_position_of_a_time_gives_it_back() {
+    for time_ms in [0, 1, 256, 1 << 40, 1_798_500_000_123] {
+        assert_eq!(super::time_and_key_of(&super::position_of_time(time_ms, b"k")), Some((time_ms, Blob("k".into()))));
+    }
+}

@@ -163,7 +163,7 @@ fn is_flooded(old: &Object, memory: Memory) -> bool {
 /// anyway.
 fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     match kind {
-        Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Map => Vec::new(),
+        Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => Vec::new(),
         Kind::Siblings => {
             let is_read = |sibling: &&Sibling| copies(&old.ops, sibling.dot).iter().any(|dot| read.covers(*dot));
             old.siblings.iter().filter(|sibling| !is_read(sibling)).cloned().collect()

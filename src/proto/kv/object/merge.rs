@@ -39,7 +39,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
             let both = a.siblings.iter().chain(&b.siblings);
             both.max_by_key(|sibling| (sibling.stamp, sibling.dot)).cloned().into_iter().collect()
         }
-        Kind::Strong | Kind::Register | Kind::File => return cell::merge(a, b),
+        Kind::Strong | Kind::Register | Kind::File | Kind::Queue => return cell::merge(a, b),
         Kind::Siblings | Kind::Map => concurrent(a, b, &ops),
     };
     if Mutant::MergeDropsASibling.is_on() {

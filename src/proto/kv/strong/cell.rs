@@ -1,13 +1,14 @@
 //! What an owner holds of a strong key, and how it answers a proposer. A cell is stored as an object:
 //!
 //! ```text
-//! siblings = [promised ballot] [accepted ballot, with `forgotten` as its expiry] [the value, if there is one]
+//! siblings = [promised ballot] [accepted ballot, with `forgotten` as its expiry] [the value, if any] [the outbox]…
 //! ```
 //! The ballots are tombstones. So the object's fingerprint covers both, its top stamp covers the promise, its ETag names only
-//! the value, and a cell without a value can be purged.
+//! the value, and a cell without a value or an outbox can be purged.
 
 use serde::{Deserialize, Serialize};
 
+use super::outbox::{self, Outbox};
 use crate::kv::causal::{Actor, Context, Dot};
 use crate::kv::object::{Content, Object, SeenOp, Sibling, Stamp};
 use crate::mutant::Mutant;
@@ -30,7 +31,7 @@ impl Ballot {
         sibling.map_or(Self::ZERO, |sibling| Self { stamp: sibling.stamp, dot: sibling.dot })
     }
 
-    fn as_sibling(self, expires_ms: Option<u64>) -> Sibling {
+    pub(super) fn as_sibling(self, expires_ms: Option<u64>) -> Sibling {
         Sibling { dot: self.dot, stamp: self.stamp, expires_ms, content: Content::Tombstone }
     }
 }
@@ -44,6 +45,7 @@ pub struct State {
     pub ops: Vec<SeenOp>,
     /// A proposal up to this stamp may have taken effect without being among `ops`.
     pub forgotten: Stamp,
+    pub outbox: Outbox,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +62,11 @@ pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
     (Ballot::of(siblings.first()), Ballot::of(siblings.get(1)))
 }
 
+#[must_use]
+pub fn value(object: &Object) -> Option<&Sibling> {
+    object.siblings.get(2).filter(|third| !outbox::is_stored(third))
+}
+
 impl Cell {
     #[must_use]
     pub fn of(object: Option<&Object>) -> Self {
@@ -67,14 +74,17 @@ impl Cell {
         let siblings = object.map_or(&[][..], |object| &object.siblings);
         let forgotten = Stamp(siblings.get(1).and_then(|accepted| accepted.expires_ms).unwrap_or(0));
         let ops = object.map(|object| object.ops.clone()).unwrap_or_default();
-        Self { promised, accepted, state: State { value: siblings.get(2).cloned(), ops, forgotten } }
+        let value = object.and_then(value);
+        let outbox = Outbox::of(siblings.get(2..).unwrap_or_default(), value);
+        Self { promised, accepted, state: State { value: value.cloned(), ops, forgotten, outbox } }
     }
 
     #[must_use]
     pub fn into_object(self) -> Object {
-        let State { value, ops, forgotten } = self.state;
+        let State { value, ops, forgotten, outbox } = self.state;
+        let outbox = outbox.into_stored(value.as_ref().map(|value| value.dot));
         let ballots = [self.promised.as_sibling(None), self.accepted.as_sibling(Some(forgotten.0))];
-        Object { context: Context::new(), siblings: ballots.into_iter().chain(value).collect(), ops }
+        Object { context: Context::new(), siblings: ballots.into_iter().chain(value).chain(outbox).collect(), ops }
     }
 }
 
@@ -96,7 +106,7 @@ pub fn plain(value: Sibling) -> Object {
 /// watch would mistake it for the previous one.
 #[must_use]
 pub fn report(object: &Object) -> Option<Context> {
-    let version = object.siblings.get(2).or(object.siblings.get(1).filter(|_| !object.ops.is_empty()))?;
+    let version = value(object).or(object.siblings.get(1).filter(|_| !object.ops.is_empty()))?;
     Some(context_of(version.dot))
 }
 

@@ -4,11 +4,16 @@ use ringfort_base::codec::Blob;
 use serde::{Deserialize, Serialize};
 
 use super::cell::{Ballot, State};
+use super::outbox::Trim;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::object::apply::{Refusal, digest_of};
 use crate::kv::object::{Action, Condition, Content, Memory, Object, SeenOp, Sibling, Stamp};
+use crate::log::entry::SinkId;
 use crate::mutant::Mutant;
+use crate::queue::id::Tag;
+use crate::queue::row::Row;
+use crate::queue::step::{Reply, Step};
 use ringfort_base::id::OpId;
 
 /// Idempotency keys that one key remembers.
@@ -26,6 +31,10 @@ pub enum Operation {
         condition: Condition,
         name: Option<OpId>,
     },
+    /// Needs format level 2.
+    Trim(Trim),
+    /// Needs format level 2.
+    Queue(Box<Step>),
 }
 
 /// Sent between nodes: variants are appended, never reordered.
@@ -39,6 +48,16 @@ pub enum Outcome {
     },
     /// With the current version.
     Refused(Refusal, Option<Dot>),
+    /// After a trim. It is empty unless the trim only reads.
+    Outbox(Vec<Sibling>),
+    /// The write has had no effect.
+    OutboxFull,
+    /// `dot` orders the steps of one proposal, and `at_ms` is the time of the group.
+    Stepped {
+        reply: Box<Reply>,
+        dot: Dot,
+        at_ms: u64,
+    },
 }
 
 /// An operation with what is known of its earlier tries.
@@ -55,6 +74,15 @@ pub struct Keeping {
     pub memory: Memory,
     pub proposal_ms: u64,
     pub name_ms: u64,
+}
+
+/// What the proposer knows of the cluster.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Surroundings {
+    /// The bucket's newest sink, in the view that gave the proposal its epoch.
+    pub sink: Option<SinkId>,
+    /// The cluster's time. Only a queue needs it.
+    pub time_ms: u64,
 }
 
 /// What a state shows about a request's earlier tries.
@@ -111,16 +139,83 @@ impl State {
         }
     }
 
-    /// Applies an operation, which makes the version `dot` if it writes. Returns also whether it changed the state.
-    pub(super) fn apply(&mut self, operation: &Operation, dot: Dot, stamp: Stamp, keeping: Keeping) -> (Outcome, bool) {
-        let present = self.value.as_ref().map(|value| value.dot);
-        let Operation::Write { action, condition, name } = operation else {
-            return (Outcome::Found(self.value.clone()), false);
+    /// Applies an operation, which makes `version` if it writes. Returns also whether it changed the state.
+    pub(super) fn apply(
+        &mut self,
+        operation: &Operation,
+        version: Ballot,
+        keeping: Keeping,
+        around: Surroundings,
+    ) -> (Outcome, bool) {
+        if around.sink.is_none() {
+            self.outbox.0.clear();
+        }
+        match operation {
+            Operation::Read => (Outcome::Found(self.value.clone()), false),
+            // A trim may be repeated, so the state need not remember it.
+            Operation::Trim(trim) => {
+                self.outbox.trim(trim, around.sink);
+                (Outcome::Outbox(if trim.logged.is_empty() { self.outbox.0.clone() } else { Vec::new() }), false)
+            }
+            Operation::Queue(step) => self.step(step, version, keeping, around.time_ms),
+            Operation::Write { action, condition, name } => {
+                let (outcome, is_changed) = self.write(action, condition, *name, version, keeping);
+                if is_changed && around.sink.is_some() {
+                    self.outbox.0.push(self.value.clone().unwrap_or_else(|| version.as_sibling(None)));
+                }
+                (outcome, is_changed)
+            }
+        }
+    }
+
+    fn named(&self, name: Option<OpId>, keeping: Keeping) -> Option<&SeenOp> {
+        self.ops.iter().find(|seen| !is_proposal(seen) && Some(seen.id) == name && keeping.memory.holds(seen))
+    }
+
+    fn remember(&mut self, name: Option<OpId>, digest: u64, Ballot { stamp, dot }: Ballot, keeping: Keeping) {
+        let until_ms = keeping.memory.now_ms.saturating_add(keeping.name_ms);
+        self.ops.extend(name.map(|id| SeenOp { id, dot, stamp, digest, until_ms, answer: Some(Context::new()) }));
+    }
+
+    fn set(&mut self, value: Option<(String, Blob)>, version: Ballot) {
+        let content = value.map(|(content_type, body)| Content::Value { content_type, body });
+        self.value = content.map(|content| Sibling { content, ..version.as_sibling(None) });
+    }
+
+    fn step(&mut self, step: &Step, version: Ballot, keeping: Keeping, time_ms: u64) -> (Outcome, bool) {
+        let outcome = |reply, at_ms| Outcome::Stepped { reply: Box::new(reply), dot: version.dot, at_ms };
+        let stored = self.value.as_ref().and_then(|value| value.live(0));
+        let Some(mut row) = stored.map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0)) else {
+            return (outcome(Reply::Unreadable, time_ms), false);
         };
+        let has_advanced = row.advance(time_ms);
+        let (name, digest) =
+            if let Step::Put(new) = step { (new.name, new.name.map_or(0, |_| new.digest())) } else { (None, 0) };
+        // The row knows a name while its job is there, and the state also for a while after it is done.
+        let reply = match self.named(name, keeping) {
+            Some(seen) if seen.digest == digest => Reply::Duplicate(Tag::of(seen.stamp, seen.dot)),
+            Some(_) => Reply::NameReused,
+            None => row.apply(step, Tag::of(version.stamp, version.dot)),
+        };
+        self.remember(name.filter(|_| reply.is_a_change()), digest, version, keeping);
+        let is_changed = has_advanced || reply.is_a_change();
+        if is_changed {
+            self.set(row.encode().map(|json| (map::JSON.to_owned(), Blob(json.into()))), version);
+        }
+        (outcome(reply, row.at), is_changed)
+    }
+
+    fn write(
+        &mut self,
+        action: &Action,
+        condition: &Condition,
+        name: Option<OpId>,
+        version: Ballot,
+        keeping: Keeping,
+    ) -> (Outcome, bool) {
+        let present = self.value.as_ref().map(|value| value.dot);
         let digest = name.map_or(0, |_| digest_of(action));
-        if let Some(seen) =
-            self.ops.iter().find(|seen| !is_proposal(seen) && Some(seen.id) == *name && keeping.memory.holds(seen))
-        {
+        if let Some(seen) = self.named(name, keeping) {
             let repeat = Outcome::Written { dot: seen.dot, stamp: seen.stamp };
             return (if seen.digest == digest { repeat } else { Outcome::Refused(Refusal::OpReused, present) }, false);
         }
@@ -134,6 +229,9 @@ impl State {
         if !holds {
             return (Outcome::Refused(Refusal::ConditionFailed, present), false);
         }
+        if self.outbox.is_full() {
+            return (Outcome::OutboxFull, false);
+        }
         let value = match action {
             Action::Put { content_type, body, .. } => Some((content_type.clone(), body.clone())),
             Action::Delete => None,
@@ -145,15 +243,9 @@ impl State {
                 }
             }
         };
-        self.value = value.map(|(content_type, body)| Sibling {
-            dot,
-            stamp,
-            expires_ms: None,
-            content: Content::Value { content_type, body },
-        });
-        let until_ms = keeping.memory.now_ms.saturating_add(keeping.name_ms);
-        self.ops.extend(name.map(|id| SeenOp { id, dot, stamp, digest, until_ms, answer: Some(Context::new()) }));
-        (Outcome::Written { dot, stamp }, true)
+        self.set(value, version);
+        self.remember(name, digest, version, keeping);
+        (Outcome::Written { dot: version.dot, stamp: version.stamp }, true)
     }
 
     /// Records that this proposal has changed the state, and forgets entries beyond the limits on age and count.

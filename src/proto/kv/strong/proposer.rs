@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rules;
 use super::cell::{Ballot, Cell};
-use super::operation::{Keeping, Operation, Outcome, Past, Request};
+use super::operation::{Keeping, Operation, Outcome, Past, Request, Surroundings};
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Owners;
@@ -35,6 +35,7 @@ pub struct Start {
     /// The highest stamp that this node has promised or purged, which saves a rejection.
     pub above: Option<Stamp>,
     pub keeping: Keeping,
+    pub around: Surroundings,
 }
 
 /// An owner's answer.
@@ -139,6 +140,12 @@ impl<T> Proposer<T> {
         self.queue.len()
     }
 
+    /// The operations of the proposal that is in its second round, each with its end if that is chosen.
+    #[cfg(feature = "mutants")]
+    pub fn proposed(&self) -> impl Iterator<Item = (&Operation, &End)> {
+        self.queue.iter().filter_map(|it| Some((&it.request.operation, it.proposed.as_ref()?)))
+    }
+
     fn go_on(&mut self) {
         if !self.queue.is_empty() && self.until_ms.is_none() && !self.is_starting {
             self.is_starting = true;
@@ -197,7 +204,7 @@ impl<T> Proposer<T> {
 
     /// Applies the waiting requests to the state that the first round has found, and begins the second.
     fn propose(&mut self, now_ms: u64) {
-        let Some(Proposal { start, ballot, best, agreed, .. }) = &mut self.proposal else { return };
+        let Some(Proposal { start, ballot, best, agreed, began_ms, .. }) = &mut self.proposal else { return };
         let Some(Cell { mut state, .. }) = best.take() else { return };
         let ballot = *ballot;
         let found = state.clone();
@@ -209,10 +216,12 @@ impl<T> Proposer<T> {
         // None has been answered, so every order is linearizable. In the order of arrival the nearest client would win every
         // compare-and-set. Reads come last, so that their clients get the newest value.
         batch.sort_by_cached_key(|(nth, it)| (it.request.operation == Operation::Read, draw(ballot, *nth)));
-        for (nth, Waiting { request, proposed, .. }) in batch {
+        let around = Surroundings { time_ms: start.around.time_ms + now_ms.saturating_sub(*began_ms), ..start.around };
+        // Versions rise in the order in which they take effect, because a sink's receiver keeps the highest.
+        for (nth, (_, Waiting { request, proposed, .. })) in (0..).zip(batch) {
             let dot = Dot { counter: ballot.dot.counter + nth, ..ballot.dot };
             let (outcome, changes) = match found.past_of(request) {
-                Past::NoEffect => state.apply(&request.operation, dot, ballot.stamp, start.keeping),
+                Past::NoEffect => state.apply(&request.operation, Ballot { dot, ..ballot }, start.keeping, around),
                 Past::TookEffect(outcome) => (outcome, true),
                 Past::Unknown => {
                     *proposed = Some(End::Unknown);

@@ -63,9 +63,31 @@ mod tests {
     use crate::kv::key::{IndexKey, Key};
     use crate::kv::object::{Action, Condition, Memory};
     use crate::kv::strong::cell::Cell;
-    use crate::kv::strong::operation::{Keeping, Operation, Request};
+    use crate::kv::strong::operation::{Keeping, Operation, Request, Surroundings};
+    use crate::log::entry::SinkId;
     use ringfort_base::codec::{self, Blob};
     use ringfort_base::id::{BucketId, Incarnation, OpId};
+
+    #[test]
+    fn an_outbox_keeps_its_bytes_and_shows_no_value() {
+        let keeping = Keeping { memory: Memory { now_ms: 0, just_begun: false }, proposal_ms: 0, name_ms: 0 };
+        let put =
+            |body: &'static str| Action::Put { content_type: String::new(), body: Blob(body.into()), ttl_ms: None };
+        let mut cell = Cell::of(None);
+        for (counter, action) in (1..).zip([put("a"), Action::Delete, put("b")]) {
+            let version = Ballot { stamp: Stamp(9), dot: Dot { counter, ..Ballot::ZERO.dot } };
+            let write = Operation::Write { action, condition: Condition::None, name: None };
+            cell.state.apply(&write, version, keeping, Surroundings { sink: Some(SinkId(1)), time_ms: 0 });
+            let object = cell.clone().into_object();
+            assert_eq!(Cell::of(Some(&object)), cell);
+            assert!(object.live(0).eq(&cell.state.value));
+        }
+        let stored = cell.into_object().siblings.split_off(2);
+        assert_eq!(
+            stored.iter().map(|it| codec::hex(&postcard::to_stdvec(it).unwrap())).collect::<Vec<_>>(),
+            ["000003090000000162", "00000109010000000161", "00000209010001", "00000309010001"]
+        );
+    }
 
     #[test]
     fn a_stored_cell_and_the_messages_keep_their_bytes() {
@@ -76,7 +98,7 @@ mod tests {
         let operation = Operation::Write { action, condition: Condition::Absent, name: Some(OpId(6)) };
         let keeping = Keeping { memory: Memory { now_ms: 7, just_begun: false }, proposal_ms: 8, name_ms: 9 };
         let mut cell = Cell { promised: ballot, accepted: ballot, ..Cell::of(None) };
-        let (outcome, _) = cell.state.apply(&operation, dot, ballot.stamp, keeping);
+        let (outcome, _) = cell.state.apply(&operation, ballot, keeping, Surroundings::default());
         cell.state.note(ballot, keeping);
         let stored = cell.clone().into_object().encode(&key);
         assert_eq!(

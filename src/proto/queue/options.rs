@@ -1,0 +1,79 @@
+//! What a producer may choose for a job, with the defaults and limits. The row of an object stores it for `me.enqueue`.
+
+use serde::{Deserialize, Serialize};
+
+use super::row::Body;
+use super::step::NewJob;
+use super::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX, NO_GROUP};
+
+pub const TRIES_MAX: u32 = 1000;
+const TRIES: u32 = 5;
+const BACKOFF_MS: u64 = 1000;
+const TIME_MS_MAX: u64 = 366 * 86_400_000;
+
+/// Times are in milliseconds.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JobOptions {
+    pub group: Option<String>,
+    pub delay: Option<u64>,
+    pub ttl: Option<u64>,
+    pub tries: Option<u32>,
+    pub backoff: Option<u64>,
+    /// When an object enqueued it. `delay` and `ttl` count from then, however late the job reaches its queue.
+    pub since: Option<u64>,
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{field}: {rule}")]
+pub struct Unfit {
+    pub field: &'static str,
+    pub rule: &'static str,
+}
+
+fn check(holds: bool, field: &'static str, rule: &'static str) -> Result<(), Unfit> {
+    if holds { Ok(()) } else { Err(Unfit { field, rule }) }
+}
+
+pub fn check_group(group: &str) -> Result<(), Unfit> {
+    let fits = (1..=GROUP_NAME_BYTES_MAX).contains(&group.len())
+        && !group.starts_with(NO_GROUP)
+        && !group.contains(char::is_control);
+    check(fits, "group", "it has 1 to 256 bytes, no control character, and does not begin with `~`")
+}
+
+pub fn check_time(field: &'static str, ms: Option<u64>) -> Result<(), Unfit> {
+    check(ms <= Some(TIME_MS_MAX), field, "it is at most 366d")
+}
+
+pub fn check_lease(lease_ms: u64) -> Result<(), Unfit> {
+    check((1000..=12 * 3_600_000).contains(&lease_ms), "lease", "it is between 1s and 12h")
+}
+
+impl JobOptions {
+    pub fn job(&self, content_type: String, body: &[u8], now_ms: u64) -> Result<NewJob, Unfit> {
+        self.group.as_deref().map_or(Ok(()), check_group)?;
+        check(body.len() <= JOB_BYTES_MAX, "job", "it has at most 64 KiB; store the rest in a bucket")?;
+        check_time("delay", self.delay)?;
+        check_time("ttl", self.ttl)?;
+        check_time("backoff", self.backoff)?;
+        let delay_ms = self.delay.unwrap_or(0);
+        check(
+            self.ttl.is_none_or(|ttl| ttl > delay_ms),
+            "ttl",
+            "it counts from the put, so it must be above 0 and above `delay`",
+        )?;
+        let tries = self.tries.unwrap_or(TRIES);
+        check((1..=TRIES_MAX).contains(&tries), "tries", "it is between 1 and 1000")?;
+        let since_ms = self.since.unwrap_or(now_ms);
+        Ok(NewJob {
+            content_type,
+            body: Body::of(body),
+            delay_ms: delay_ms.saturating_sub(now_ms.saturating_sub(since_ms)),
+            ttl_ms: self.ttl.map(|ttl| ttl.saturating_sub(now_ms.abs_diff(since_ms))),
+            tries,
+            backoff_ms: self.backoff.unwrap_or(BACKOFF_MS),
+            name: None,
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! The next ready rows of one queue on one node. The driver fills it from the index of `ready`, and reports every change
+//! of a row. So it holds exactly the rows up to its end, and later rows cost no memory.
+
+use std::collections::BTreeMap;
+
+use super::request::Offer;
+use super::row::{Head, SKEW_MS};
+use crate::kv::rows::Partitions;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::PartitionId;
+
+const ROWS_MAX: usize = 4096;
+/// Rows that one search of the index adds.
+pub const PAGE: u32 = 1024;
+/// How far a search looks ahead.
+pub const AHEAD_MS: u64 = 10 * SKEW_MS;
+/// A row that is offered, and does not change, is offered again after this time.
+const RESERVED_MS: u64 = 1_000;
+
+/// A row's `ready` and its key, as the index sorts them.
+pub type Position = (u64, Blob);
+
+#[derive(Debug)]
+struct Entry {
+    head: Head,
+    partition: PartitionId,
+    /// A hash of its value's version.
+    version: u64,
+    /// By the steady clock.
+    reserved_until_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct Window {
+    rows: BTreeMap<Position, Entry>,
+    ready_of: BTreeMap<Blob, u64>,
+    /// It holds all rows up to this position, inclusive.
+    end: Position,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Moment {
+    /// The cluster's time.
+    pub now_ms: u64,
+    pub steady_ms: u64,
+    /// The partitions whose first live owner this node is.
+    pub leads: Partitions,
+}
+
+impl Entry {
+    fn free_in_ms(&self, moment: &Moment) -> u64 {
+        self.head
+            .ready_in_ms(moment.now_ms)
+            .unwrap_or(u64::MAX)
+            .max(self.reserved_until_ms.saturating_sub(moment.steady_ms))
+    }
+}
+
+impl Window {
+    /// The position after which the index must be searched now.
+    #[must_use]
+    pub fn wanted(&self, now_ms: u64) -> Option<&Position> {
+        (self.rows.len() < PAGE as usize && self.end.0 <= now_ms + SKEW_MS).then_some(&self.end)
+    }
+
+    /// A search has got this far. Pass its rows to [`Self::note`] next.
+    pub fn extend_to(&mut self, end: Position) {
+        self.end = end;
+    }
+
+    /// Takes what this node holds under a key: a row's head and version, or nothing.
+    pub fn note(&mut self, key: Blob, partition: PartitionId, held: Option<(Head, u64)>) {
+        let old = self.ready_of.remove(&key).and_then(|ready| self.rows.remove(&(ready, key.clone())));
+        let Some((head @ Head { ready: Some(ready), .. }, version)) = held else { return };
+        if (ready, &key) > (self.end.0, &self.end.1) {
+            return;
+        }
+        // The taker's own first round rewrites the cell with the same value.
+        let reserved_until_ms = old.filter(|old| old.version == version).map_or(0, |old| old.reserved_until_ms);
+        self.ready_of.insert(key.clone(), ready);
+        self.rows.insert((ready, key), Entry { head, partition, version, reserved_until_ms });
+        if self.rows.len() > ROWS_MAX
+            && let Some(((_, last), _)) = self.rows.pop_last()
+        {
+            self.ready_of.remove(&last);
+            self.end = self.rows.last_key_value().map(|(position, _)| position.clone()).unwrap_or_default();
+        }
+    }
+
+    /// The oldest ready rows.
+    pub fn offer(&mut self, moment: &Moment, limit: usize) -> Offer {
+        let mut offer = Offer::default();
+        let near = self.rows.iter_mut().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        for ((ready, key), entry) in near.filter(|(_, entry)| entry.free_in_ms(moment) == 0) {
+            if moment.leads.contains(entry.partition) {
+                entry.reserved_until_ms = moment.steady_ms + RESERVED_MS;
+                offer.own.push(key.clone());
+            } else if offer.others.len() < limit {
+                offer.others.push((key.clone(), *ready));
+            }
+            if offer.own.len() >= limit {
+                offer.others.clear();
+                break;
+            }
+        }
+        offer
+    }
+
+    /// How long until [`Self::offer`] has a row of this node's own, at most [`SKEW_MS`].
+    #[must_use]
+    pub fn next_in_ms(&self, moment: &Moment) -> u64 {
+        let near = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        let own = near.filter(|(_, entry)| moment.leads.contains(entry.partition));
+        own.map(|(_, entry)| entry.free_in_ms(moment)).fold(SKEW_MS, u64::min)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const NOW: Moment = Moment { now_ms: 100, steady_ms: 0, leads: Partitions::ALL };
+
+    fn note(window: &mut Window, (ready, key): &Position, version: u64) {
+        window.note(key.clone(), PartitionId(0), Some((Head { ready: Some(*ready), at: 0 }, version)));
+    }
+
+    #[test]
+    fn a_backlog_larger_than_the_window_is_offered_once_and_in_order() {
+        let all: Vec<Position> = (0..10_000_u64).map(|it| (it * 7 % 5, Blob(it.to_string().into()))).collect();
+        let mut window = Window::default();
+        window.extend_to((AHEAD_MS, Blob::default()));
+        all.iter().for_each(|row| note(&mut window, row, 0));
+        assert_eq!((window.rows.len(), window.ready_of.len()), (ROWS_MAX, ROWS_MAX));
+        let index = BTreeSet::from_iter(all);
+        for (_, key) in &index {
+            if let Some(after) = window.wanted(NOW.now_ms).cloned() {
+                let page: Vec<_> = index.iter().filter(|it| **it > after).take(PAGE as usize).collect();
+                window.extend_to(page.last().map_or((AHEAD_MS, Blob::default()), |last| (*last).clone()));
+                page.into_iter().for_each(|row| note(&mut window, row, 0));
+            }
+            assert_eq!(window.offer(&NOW, 1).own, std::slice::from_ref(key));
+            window.note(key.clone(), PartitionId(0), None);
+        }
+        assert_eq!(window.offer(&NOW, 1), Offer::default());
+    }
+
+    #[test]
+    fn an_offered_row_is_reserved_until_it_changes() {
+        let row = (5, Blob("a".into()));
+        let mut window = Window::default();
+        window.extend_to((AHEAD_MS, Blob::default()));
+        note(&mut window, &row, 1);
+        assert_eq!(window.offer(&Moment { leads: Partitions::default(), ..NOW }, 9).others, [(row.1.clone(), 5)]);
+        assert_eq!(window.offer(&NOW, 9).own.len(), 1);
+        note(&mut window, &row, 1);
+        assert_eq!(window.next_in_ms(&NOW), RESERVED_MS);
+        note(&mut window, &row, 2);
+        assert_eq!(window.next_in_ms(&NOW), 0);
+    }
+}
