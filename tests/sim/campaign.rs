@@ -7,6 +7,7 @@ use crate::check::Promise;
 use crate::faults::Fault;
 use crate::world::files::FileCounts;
 use crate::world::objects::ObjectCounts;
+use crate::world::queues::QueueCounts;
 use crate::world::{Plan, Report, run};
 use ringfort_proto::mutant::Mutant;
 
@@ -45,6 +46,11 @@ pub struct Campaign {
     has_files: bool,
     pub objects: ObjectCounts,
     has_objects: bool,
+    pub queues: QueueCounts,
+    has_queues: bool,
+    pub leftovers: u64,
+    pub lost_versions: usize,
+    has_outboxes: bool,
     is_strong: bool,
     has_maps: bool,
 }
@@ -81,6 +87,8 @@ impl Campaign {
             has_maps: plan.maps,
             has_files: plan.files,
             has_objects: plan.objects,
+            has_queues: plan.queues,
+            has_outboxes: plan.strong && plan.sinks,
             ..Self::default()
         };
         let from = plan.seed;
@@ -98,6 +106,9 @@ impl Campaign {
             campaign.cached += report.cached;
             campaign.files.add(report.files);
             campaign.objects.add(report.objects);
+            campaign.queues.add(report.queues);
+            campaign.leftovers += report.leftovers;
+            campaign.lost_versions += report.lost_versions;
             campaign.delivered += report.delivered;
             campaign.outlived_a_removal += report.outlived_a_removal;
             campaign.refused_payments += report.refused_payments;
@@ -158,8 +169,18 @@ impl Campaign {
         if self.has_objects {
             text += &format!("; {:?}", self.objects);
         }
+        if self.has_queues {
+            text += &format!("; {:?}", self.queues);
+        }
+        if self.has_outboxes {
+            text += &format!("; {} versions logged by owners, {} never chosen", self.leftovers, self.lost_versions);
+        }
         if let Some((seed, report)) = &self.violation {
-            let watched = if self.is_strong {
+            let watched = if self.has_outboxes {
+                " --strong --sinks"
+            } else if self.has_queues {
+                " --queues"
+            } else if self.is_strong {
                 " --strong"
             } else if self.has_objects {
                 " --objects"
@@ -226,6 +247,8 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .chain(MAP_MUTANTS)
         .chain(SITE_MUTANTS)
         .chain(FILE_MUTANTS)
+        .chain(QUEUE_MUTANTS)
+        .chain(OUTBOX_MUTANTS.map(|(mutant, _)| mutant))
         .chain(OBJECT_MUTANTS.map(|(mutant, _)| mutant))
         .find(|mutant| format!("{mutant:?}") == name)
 }
@@ -240,7 +263,7 @@ pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
     [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance, Linearizable]
         .into_iter()
-        .chain([Merged, Bounded, Whole, Promise::Woken])
+        .chain([Merged, Bounded, Whole, Woken, Queued, Chosen])
         .find(|promise| format!("{promise:?}") == name)
 }
 
@@ -303,4 +326,15 @@ pub const OBJECT_MUTANTS: [(Mutant, Promise); 5] = [
     (Mutant::ForgetAOnceKey, Promise::Linearizable),
     (Mutant::ClearPutsEarly, Promise::Delivered),
     (Mutant::LoseAFailedTimer, Promise::Woken),
+];
+
+/// Those that only a world with a queue can catch.
+pub const QUEUE_MUTANTS: [Mutant; 4] =
+    [Mutant::TakeFromTheOwnCopy, Mutant::CountAStaleReceipt, Mutant::SkipTheFirstJob, Mutant::PutRenewsTheLease];
+
+/// Those that only a world with strong keys and sinks can catch, each with the promise that it breaks.
+pub const OUTBOX_MUTANTS: [(Mutant, Promise); 3] = [
+    (Mutant::LogWhatIsOnlyAccepted, Promise::Chosen),
+    (Mutant::TrimWhatIsNotLogged, Promise::Delivered),
+    (Mutant::PurgeWithAnOutbox, Promise::Delivered),
 ];

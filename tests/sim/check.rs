@@ -58,6 +58,10 @@ pub enum Promise {
     Whole,
     /// An object's timer fires, and not before its time.
     Woken,
+    /// A queue answers as a sequential one does, and loses no job.
+    Queued,
+    /// A sink gets only versions that a majority has chosen.
+    Chosen,
 }
 
 /// A promise that was broken, and how, in words.

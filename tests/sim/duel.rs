@@ -305,6 +305,7 @@ impl Duel {
             End::Done(Outcome::Written { dot, .. }) => self.last_seen = step.writes.flatten().map(|op| (op, dot)),
             End::Done(Outcome::Refused(_, None)) => (step.expects, step.writes) = (Some(None), None),
             End::Done(Outcome::Refused(..)) | End::Failed => (step.expects, step.writes) = (None, None),
+            End::Done(other) => unreachable!("{other:?}"),
             End::Unknown => {}
         }
         self.queue.after(self.rng.within(1, self.weather.think), Event::Request);
@@ -327,9 +328,17 @@ impl Duel {
                     };
                     let keeping = Keeping { memory, proposal_ms: self.weather.think, name_ms: 0 };
                     owner.basis = basis;
-                    owner
-                        .proposer
-                        .start(Start { rules, dot, wall_ms: now + owner.clock_ms, above: None, keeping }, now);
+                    owner.proposer.start(
+                        Start {
+                            rules,
+                            dot,
+                            wall_ms: now + owner.clock_ms,
+                            above: None,
+                            keeping,
+                            around: Default::default(),
+                        },
+                        now,
+                    );
                 }
                 Effect::Prepare { ballot, .. } => self.send_all(at, &Message::Prepare(basis, ballot)),
                 Effect::Accept { proposal, .. } => self.send_all(at, &Message::Accept(basis, proposal)),

@@ -30,6 +30,7 @@ pub struct Histories {
     pub stragglers: u32,
     pub handed_over: u64,
     pub short_reads: u64,
+    pub lineage: crate::lineage::Lineage,
 }
 
 /// The first step that no order explains; none if one explains all.

@@ -12,11 +12,13 @@ pub mod duel;
 mod faults;
 mod history;
 mod io;
+mod lineage;
 mod log;
 mod marks;
 mod net;
 mod node;
 mod queue;
+mod queue_model;
 mod records;
 mod rng;
 pub mod sites;
@@ -26,7 +28,9 @@ mod words;
 mod world;
 
 pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
-pub use campaign::{FILE_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS};
+pub use campaign::{
+    FILE_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS,
+};
 pub use check::Promise;
 pub use faults::Fault;
 pub use ringfort_proto::mutant::Mutant;

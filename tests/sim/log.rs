@@ -8,6 +8,7 @@ use crate::rng::Rng;
 use ringfort_base::id::OpId;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::log::delivery::Answer;
 use ringfort_proto::log::entry::{Addressees, EntryId, Segment, SinkId};
 use ringfort_proto::log::progress::Progress;
@@ -29,6 +30,9 @@ pub enum About {
     Change(OpId, Dot),
     /// What a quorum held of the key.
     Copy(Context),
+    /// Of a strong key.
+    Version(Dot),
+    CopyOfVersion(Option<(Stamp, Dot)>),
 }
 
 impl Entry {
@@ -53,6 +57,12 @@ pub struct ChangeLog {
     pub acked: Vec<(KeyId, OpId, Dot)>,
     /// Until when some sender has work, or pauses.
     pub busy_until: Us,
+    /// The keys below this one have outboxes.
+    pub strong_keys: KeyId,
+    pub acked_versions: Vec<(KeyId, Stamp, Dot)>,
+    /// How long an owner waits before it finishes an outbox, and how many versions owners have logged so.
+    pub leftover_ms: u64,
+    pub leftovers: u64,
 }
 
 impl ChangeLog {

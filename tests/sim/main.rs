@@ -1,7 +1,8 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --objects | --duels | --sites] [--trace]`:
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --files | --objects | --queues |  --duels | --sites] [--trace]`:
 //! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
 //! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`;
 //! `--maps` has records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`.
+//! `--strong --sinks` together have outboxes.
 
 use std::process::ExitCode;
 
@@ -22,6 +23,7 @@ fn main() -> ExitCode {
     let mut maps = false;
     let mut files = false;
     let mut objects = false;
+    let mut queues = false;
     let mut duels = false;
     let mut sites = false;
     let mut arguments = std::env::args().skip(1);
@@ -34,6 +36,7 @@ fn main() -> ExitCode {
             ("--maps", &mut maps),
             ("--files", &mut files),
             ("--objects", &mut objects),
+            ("--queues", &mut queues),
             ("--duels", &mut duels),
             ("--sites", &mut sites),
             ("--calm", &mut calm),
@@ -55,7 +58,7 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --objects, --duels, --sites, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --files, --objects, --queues, --duels, --sites, --trace"
             );
             return ExitCode::from(64);
         }
@@ -91,13 +94,14 @@ fn main() -> ExitCode {
             maps,
             files,
             objects,
+            queues,
         });
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
     let campaign = Campaign::like(
-        &Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files, objects },
+        &Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files, objects, queues },
         count,
     );
     println!("{}", campaign.in_words());

@@ -26,6 +26,7 @@ mod coordinate;
 mod handoff;
 mod job;
 mod log;
+mod outbox;
 mod refill;
 mod repair;
 mod replica;
@@ -541,6 +542,7 @@ impl Node {
         self.purge(io, &view);
         self.tick_watch(io);
         self.tick_log(io, &view);
+        self.tick_outboxes(io, &view);
     }
 
     /// Tells the log how far this node is, until the log shows it.

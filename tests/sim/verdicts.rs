@@ -5,7 +5,9 @@ use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
 };
-use ringfort_sim::{FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, SITE_MUTANTS, Stall, sites};
+use ringfort_sim::{
+    FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, Stall, sites,
+};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
@@ -115,6 +117,13 @@ fn every_mutant_is_caught() {
         | Mutant::ForgetAOnceKey
         | Mutant::ClearPutsEarly
         | Mutant::LoseAFailedTimer
+        | Mutant::TakeFromTheOwnCopy
+        | Mutant::CountAStaleReceipt
+        | Mutant::SkipTheFirstJob
+        | Mutant::PutRenewsTheLease
+        | Mutant::LogWhatIsOnlyAccepted
+        | Mutant::TrimWhatIsNotLogged
+        | Mutant::PurgeWithAnOutbox
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| RARE.iter().all(|(rare, _)| rare != mutant)) {
@@ -351,6 +360,40 @@ fn calls_of_objects_have_one_order_and_no_put_or_timer_is_lost() {
 fn every_mutant_of_objects_is_caught() {
     for (mutant, promise) in OBJECT_MUTANTS {
         let plan = Plan { objects: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
+        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn a_queue_answers_as_a_sequential_one_and_every_job_ends() {
+    let campaign = Campaign::like(&Plan { queues: true, ..Plan::default() }, 30);
+    assert!(campaign.violation.is_none() && campaign.accepted == 30, "{}", campaign.in_words());
+    let counts = campaign.queues;
+    let all =
+        [counts.puts, counts.duplicates, counts.further_tries, counts.stale_receipts, counts.dead, counts.taken_over];
+    assert!(all.iter().all(|count| *count >= 5), "{counts:?}");
+}
+
+#[test]
+fn every_mutant_of_queues_is_caught() {
+    for mutant in QUEUE_MUTANTS {
+        let plan = Plan { queues: true, mutant: Some(mutant), looks_for: Some(Promise::Queued), ..Plan::default() };
+        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn each_sink_gets_exactly_the_chosen_versions_of_strong_keys() {
+    let campaign = Campaign::like(&Plan { strong: true, sinks: true, ..Plan::default() }, 20);
+    assert!(campaign.violation.is_none() && campaign.accepted == 20, "{}", campaign.in_words());
+    assert!(campaign.leftovers > 20 && campaign.lost_versions > 20 && campaign.purged > 20, "{}", campaign.in_words());
+}
+
+#[test]
+fn every_mutant_of_outboxes_is_caught() {
+    for (mutant, promise) in OUTBOX_MUTANTS {
+        let plan =
+            Plan { strong: true, sinks: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
         assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
     }
 }

@@ -60,7 +60,7 @@ pub struct Plan {
     pub looks_for: Option<Promise>,
     /// Whether every node runs a caching program.
     pub watched: bool,
-    /// Whether the buckets have sinks. Such a world also loses disks, and purges no tombstones.
+    /// Whether the buckets have sinks. Such a world also loses disks, and purges only the tombstones of strong keys.
     pub sinks: bool,
     /// Whether the buckets are strong. Such a world also loses disks.
     pub strong: bool,
@@ -70,6 +70,8 @@ pub struct Plan {
     pub files: bool,
     /// Whether a strong bucket holds the objects of an app. Such a world also loses disks.
     pub objects: bool,
+    /// Whether a bucket is a queue. Such a world also loses disks.
+    pub queues: bool,
 }
 
 /// How a run ended.
@@ -113,6 +115,11 @@ pub struct Report {
     pub refused_payments: u64,
     pub files: files::FileCounts,
     pub objects: objects::ObjectCounts,
+    pub queues: queues::QueueCounts,
+    /// Versions that an owner logged for another node.
+    pub leftovers: u64,
+    /// Versions that were proposed and never chosen.
+    pub lost_versions: usize,
     /// The last lines, where the run was traced.
     pub trace: Vec<String>,
 }
@@ -139,6 +146,8 @@ pub struct World {
     has_maps: bool,
     has_files: bool,
     files: files::Files,
+    has_queues: bool,
+    queues: queues::Queues,
     has_objects: bool,
     objects: objects::Objects,
     /// Takes the place of all drawn faults.
@@ -156,6 +165,7 @@ mod devices;
 pub mod files;
 mod nemesis;
 pub mod objects;
+pub mod queues;
 mod rest;
 mod sinks;
 pub mod stalls;
@@ -199,6 +209,9 @@ fn run_world(mut world: World, plan: &Plan) -> Report {
         refused_payments: world.balances.refused,
         files: world.files.counts,
         objects: world.objects.counts,
+        queues: world.queues.counts,
+        leftovers: world.io.changes.leftovers,
+        lost_versions: world.io.strong.lineage.lost_versions(),
         delivered: world.io.changes.receivers.values().map(|receiver| receiver.table.len() as u64).sum(),
         trace: world.io.take_trace(),
     }
@@ -219,11 +232,11 @@ fn map_buckets() -> Vec<Bucket> {
 impl World {
     fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed);
-        let is_strong = plan.strong || plan.objects;
-        let draw = if is_strong || plan.files {
-            Faults::draw_for_strong_keys
-        } else if plan.sinks {
+        let is_strong = plan.strong || plan.objects || plan.queues;
+        let draw = if plan.sinks {
             Faults::draw_for_sinks
+        } else if is_strong || plan.files {
+            Faults::draw_for_strong_keys
         } else {
             Faults::draw
         };
@@ -250,8 +263,8 @@ impl World {
         let (clients, pause) =
             if faults.enabled().is_empty() { CROWD } else { (CLIENTS, if plan.maps { PAUSE / 3 } else { PAUSE }) };
         let clients = (0..clients).map(|_| Client::new(bucket_of.len(), pause)).collect();
-        let last_reads = vec![plan.files || plan.objects; bucket_of.len()];
-        let tombstones = rng.chance(500_000) && !plan.sinks;
+        let last_reads = vec![plan.files || plan.objects || plan.queues; bucket_of.len()];
+        let tombstones = rng.chance(500_000) && (is_strong || !plan.sinks);
         let memory = if tombstones { MEMORY_MS * 1000 } else { Us::MAX };
         let reference = Reference::new(&kinds, memory);
         let mut io = Io::new(net, rng, log, reference, faults, hosts, partition_of, bucket_of, plan.traced);
@@ -274,6 +287,8 @@ impl World {
             first_machines,
             has_sinks: plan.sinks,
             is_strong,
+            has_queues: plan.queues,
+            queues: queues::Queues::default(),
             has_objects: plan.objects,
             objects: objects::Objects::default(),
             has_maps: plan.maps,
@@ -456,6 +471,9 @@ impl World {
             }
             if self.has_files {
                 self.io.check(self.check_files());
+            }
+            if self.has_queues {
+                self.io.check(self.check_queues());
             }
             if self.has_objects {
                 self.io.check(self.check_objects());

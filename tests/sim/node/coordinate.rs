@@ -75,7 +75,7 @@ impl Node {
         let reads_first = match bucket.kind {
             Kind::Siblings => wanted.replaces_all(),
             Kind::Map => true,
-            Kind::Lww | Kind::Strong | Kind::Register | Kind::File => wanted.keyed,
+            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => wanted.keyed,
         };
         if reads_first || wanted.basis.as_ref().is_some_and(misses) {
             // The device has seen what has not come here, or replaces what the cluster has, or may repeat what was done elsewhere.

@@ -19,6 +19,8 @@ use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::apply::{self, Outcome};
 use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
 use ringfort_proto::kv::quorum::write::{self, Write};
+use ringfort_proto::kv::strong::operation::Operation;
+use ringfort_proto::kv::strong::outbox::Trim;
 use ringfort_proto::log::delivery::{Answer, Delivery};
 use ringfort_proto::log::entry::{Addressees, EntryId, Segment, SinkId};
 use ringfort_proto::log::progress::{Ledger, Progress};
@@ -43,6 +45,7 @@ pub struct Sender {
 pub enum Purpose {
     Save(Segment, Progress),
     Copy(SinkId, KeyId),
+    Trim(KeyId, Trim),
 }
 
 /// The entry that goes with a write.
@@ -69,7 +72,7 @@ impl Node {
         }
     }
 
-    fn new_entry(&mut self, io: &mut Io, key: KeyId, addressees: Addressees, about: About) -> Logged {
+    pub(super) fn new_entry(&mut self, io: &mut Io, key: KeyId, addressees: Addressees, about: About) -> Logged {
         let bucket = io.bucket_of[usize::from(key)];
         let partition = io.partition_of[usize::from(key)];
         let counter = self.sender.numbers.entry((self.actor, bucket, partition, addressees)).or_default();
@@ -99,7 +102,7 @@ impl Node {
     }
 
     /// Whether this node is the first owner that it believes alive. Two may believe so.
-    fn sends(&self, io: &Io, view: &View, key: KeyId) -> bool {
+    pub(super) fn sends(&self, io: &Io, view: &View, key: KeyId) -> bool {
         let numbers = view.buckets[io.bucket_of[usize::from(key)]].numbers;
         let owners = Self::assignment(view, io.partition_of[usize::from(key)]).reads(numbers).owners;
         owners.iter().find(|owner| io.lives[host_of(**owner)].1 && io.net.is_up(host_of(**owner), self.host))
@@ -175,7 +178,9 @@ impl Node {
             self.write_own(io, (index_key, object), Purpose::Save(segment, progress));
         }
         for (sink, key) in view.to_copy.iter().copied() {
-            if self.sends(io, view, key) {
+            if self.sends(io, view, key) && key < io.changes.strong_keys {
+                self.strong_request(io, ReplyTo::Copy { sink, key }, key, Operation::Read);
+            } else if self.sends(io, view, key) {
                 self.read(io, ReplyTo::Copy { sink, key }, key, false);
             }
         }
@@ -190,7 +195,7 @@ impl Node {
         }
     }
 
-    fn write_own(&mut self, io: &mut Io, (key, object): Logged, purpose: Purpose) {
+    pub(super) fn write_own(&mut self, io: &mut Io, (key, object): Logged, purpose: Purpose) {
         let view = self.view(io);
         let now = io.queue.now();
         let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
@@ -218,6 +223,9 @@ impl Node {
             (write::Effect::Hint { to }, _) => drop(self.hints.insert((to, index_key))),
             (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Save(segment, progress)) => {
                 self.sender.ledger.saved(segment, &progress)
+            }
+            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Trim(key, trim)) => {
+                self.strong_request(io, ReplyTo::Nobody, key, Operation::Trim(trim))
             }
             (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Copy(sink, key)) => {
                 io.queue.after(1000, Event::Change(Change::Copied(sink, key)))

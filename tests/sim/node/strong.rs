@@ -15,7 +15,7 @@ use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request};
+use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request, Surroundings};
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Start};
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
@@ -29,6 +29,10 @@ pub struct Proposers {
     jobs: BTreeMap<KeyId, u64>,
     contended_until_ms: BTreeMap<KeyId, u64>,
     dots: u64,
+    /// The last proposal for each key that reached its second round.
+    sent: BTreeMap<KeyId, Dot>,
+    /// Of each outbox, with the time at which this node logs it.
+    pub(super) oldest_versions: BTreeMap<KeyId, (Dot, u64)>,
 }
 
 impl Node {
@@ -112,6 +116,7 @@ impl Node {
             wall_ms: self.wall_ms(io),
             above: purged.max(Some(promised)),
             keeping: Keeping { memory: self.memory(io), proposal_ms: io.strong.proposal_ms, name_ms },
+            around: Surroundings { sink: self.view(io).sinks.last(), time_ms: self.wall_ms(io) },
         }
     }
 
@@ -122,6 +127,7 @@ impl Node {
             match core.poll_effect() {
                 Some(Effect::Start) => {
                     let start = self.start_of(io, id, key);
+                    io.strong.lineage.begin(start.dot, start.around.sink);
                     if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
                         core.start(start, io.now_ms());
                     }
@@ -129,9 +135,12 @@ impl Node {
                 Some(Effect::Prepare { to, ballot }) => {
                     to.into_iter().for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Prepare(key, ballot)));
                 }
-                Some(Effect::Accept { to, proposal, .. }) => {
+                Some(Effect::Accept { to, proposal, ballot }) => {
+                    let checked = io.strong.lineage.send(&Cell::of(Some(&proposal)), core.proposed());
+                    io.check(checked);
+                    self.proposers.sent.insert(key, ballot.dot);
                     io.strong.writers.extend(
-                        proposal.siblings.get(2).and_then(|it| Some((it.dot, crate::world::strong::value_of(it)?))),
+                        cell::value(&proposal).and_then(|it| Some((it.dot, crate::world::strong::value_of(it)?))),
                     );
                     io.trace(|| format!("n{} proposes for k{key} {}", self.id, crate::words::object(Some(&proposal))));
                     to.into_iter()
@@ -141,7 +150,12 @@ impl Node {
                     self.proposers.contended_until_ms.insert(key, io.now_ms() + CONTENDED_MS);
                     self.hand_over(io, ticket, key, request, deadline_ms);
                 }
-                Some(Effect::End(ticket, end)) => self.end_request(io, &ticket, end),
+                Some(Effect::End(ticket, end)) => {
+                    if let (End::Done(_), Some(ballot)) = (&end, self.proposers.sent.get(&key)) {
+                        io.strong.lineage.choose(*ballot);
+                    }
+                    self.end_request(io, &ticket, key, end);
+                }
                 None if core.poll_timeout().is_some() => return self.set_timer(io, id),
                 None => {
                     self.proposers.jobs.remove(&key);
@@ -151,7 +165,10 @@ impl Node {
         }
     }
 
-    fn end_request(&mut self, io: &mut Io, reply: &ReplyTo, end: End) {
+    fn end_request(&mut self, io: &mut Io, reply: &ReplyTo, key: KeyId, end: End) {
+        if let End::Done(outcome) = &end {
+            self.after_strong(io, reply, key, outcome);
+        }
         match reply {
             ReplyTo::Node { node, job } => self.tell(io, *node, *job, Tell::Decided(Box::new(end))),
             ReplyTo::Client { client, turn } => {
@@ -171,6 +188,9 @@ impl Node {
             (Work::Propose { core, key }, Some((from, floor, tell))) => {
                 // An owner that does not serve names no ballot. The patience of the round covers that.
                 let Tell::Vote(ballot, input) = tell else { return };
+                if let Input::Promised(held) = &input {
+                    io.strong.lineage.promised(ballot.dot, cell::ballots(Some(held)).1);
+                }
                 core.handle(from, ballot, input, now_ms);
                 let partition = io.partition_of[usize::from(*key)];
                 self.raise_floor(partition, floor);
@@ -189,9 +209,11 @@ impl Node {
                     return self.route(io, reply, key, Operation::Read.into(), deadline_ms);
                 };
                 io.strong.short_reads += 1;
+                io.strong.lineage.choose(cell::ballots(object.as_deref()).1.dot);
                 return self.end_request(
                     io,
                     &reply,
+                    key,
                     End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)),
                 );
             }
@@ -200,9 +222,9 @@ impl Node {
                 let again = (request.clone(), *deadline_ms);
                 self.jobs.remove(&id);
                 return match answer {
-                    Some((.., Tell::Decided(end))) => self.end_request(io, &reply, *end),
+                    Some((.., Tell::Decided(end))) => self.end_request(io, &reply, key, *end),
                     Some(_) => self.propose(io, reply, key, again, true),
-                    None => self.end_request(io, &reply, End::Unknown),
+                    None => self.end_request(io, &reply, key, End::Unknown),
                 };
             }
             _ => return,

@@ -26,6 +26,9 @@ impl World {
         if self.clients[client].turn != turn {
             return;
         }
+        if self.has_queues {
+            return self.queue_turn(client);
+        }
         if self.has_objects {
             return self.object_turn(client);
         }
@@ -179,6 +182,7 @@ impl World {
         let device = &mut self.clients[client];
         if let Word::Decided { turn, end } = word {
             return match device.turn == turn {
+                true if self.has_queues => self.queue_end(client, *end),
                 true if self.has_objects => self.object_end(client, *end),
                 true if self.has_files => self.file_end(client, *end),
                 true if self.has_maps => self.balance_end(client, *end),

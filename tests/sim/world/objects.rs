@@ -199,6 +199,7 @@ impl World {
             bucket: String::new(),
             key: it.to_string(),
             value: Value::Json(Json::default()),
+            job: None,
         }));
         if self.goes_wrong(300_000) {
             change.wake_at = Some((now_ms + self.io.rng.below(8000)).saturating_sub(2000));
@@ -253,7 +254,7 @@ impl World {
                 self.objects.counts.conflicts += 1;
                 Some(actor.turn.conflicted())
             }
-            End::Failed | End::Unknown => None,
+            End::Done(_) | End::Failed | End::Unknown => None,
         };
         let row = actor.turn.row();
         if let Some((_, put, expected)) = state_of(row).filter(|_| is_chosen) {

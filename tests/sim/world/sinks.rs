@@ -11,12 +11,23 @@ use crate::net::Host;
 use crate::node::Node;
 use crate::world::{ROUGH, World};
 use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::log::entry::SinkId;
 use ringfort_proto::log::progress::Outcome;
 
 impl World {
     pub(super) fn make_sinks(&mut self) {
-        self.change(&Change::Sink(SINKS[0], self.last_reads.len()));
-        let later = self.io.rng.within(1_000_000, ROUGH);
+        let first = Change::Sink(SINKS[0], self.last_reads.len());
+        let mut begin = 0;
+        if self.is_strong {
+            self.io.changes.strong_keys = self.last_reads.len() as u16;
+            self.io.changes.leftover_ms = *self.io.rng.pick(&[300, 2000, 8000]);
+            // The first sink meets proposals that have no outbox.
+            begin = self.io.rng.below(ROUGH / 3);
+            self.io.queue.after(begin, Event::Change(first));
+        } else {
+            self.change(&first);
+        }
+        let later = self.io.rng.within(begin + 1_000_000, ROUGH);
         self.io.queue.after(later, Event::Change(Change::Sink(SINKS[1], self.last_reads.len())));
     }
 
@@ -46,6 +57,28 @@ impl World {
         }
     }
 
+    /// A sink gets exactly the chosen versions of strong keys. One from before its time may come as a copy, or not at all
+    /// if a later version has replaced it.
+    fn check_versions(&self, sink: SinkId, arrived: &[&Entry]) -> Result<(), Violation> {
+        let lineage = &self.io.strong.lineage;
+        let version_of = |entry: &&Entry| if let About::Version(dot) = entry.about { Some(dot) } else { None };
+        let got: BTreeSet<_> = arrived.iter().filter_map(version_of).collect();
+        if let Some(dot) = got.difference(&lineage.chosen).next() {
+            return Err(Violation(Promise::Chosen, format!("{sink:?} got {dot:?}, which was never chosen")));
+        }
+        let is_copied = |key, version| {
+            arrived.iter().any(|entry| {
+                entry.key == key
+                    && matches!(entry.about, About::CopyOfVersion(copy) if copy.is_none_or(|it| it >= version))
+            })
+        };
+        let acked = self.io.changes.acked_versions.iter().filter(|(.., dot)| !got.contains(dot));
+        let uncopied = acked.filter(|(key, stamp, dot)| !is_copied(*key, (*stamp, *dot))).map(|(.., dot)| dot);
+        let mut missing =
+            lineage.chosen.difference(&got).filter(|dot| lineage.sink_at(**dot) >= Some(sink)).chain(uncopied);
+        missing.next().map_or(Ok(()), |dot| Err(Violation(Promise::Delivered, format!("{sink:?} never got {dot:?}"))))
+    }
+
     pub(super) fn check_deliveries(&self) -> Result<(), Violation> {
         let log = &self.io.changes;
         let copies = |index_key: u16| {
@@ -62,10 +95,12 @@ impl World {
                 table.contains(&entry.id) || entry.is_poison(sink) && copies(**index_key).count() > 0
             };
             let arrived: Vec<&Entry> = log.entries.iter().filter(is_there).map(|(_, entry)| entry).collect();
+            self.check_versions(sink, &arrived)?;
             for (key, op, dot) in &log.acked {
                 let tells_of_it = |entry: &&&Entry| match &entry.about {
                     About::Change(of, version) => (of, version) == (op, dot),
                     About::Copy(context) => entry.key == *key && context.covers(*dot),
+                    About::Version(_) | About::CopyOfVersion(_) => false,
                 };
                 let outcomes: Vec<_> = arrived.iter().filter(tells_of_it).map(|entry| outcome(sink, entry)).collect();
                 if outcomes.is_empty() {

@@ -45,7 +45,7 @@ impl World {
             (self.io.strong.proposal_ms, self.io.strong.stragglers) = (3000, 0);
         }
         // A slow clock makes ballots that are lower than earlier ones.
-        let skew_ms = *rng.pick(&[1, 20_000, 600_000]);
+        let skew_ms = *rng.pick(&[1, if self.has_queues { 1000 } else { 20_000 }, 600_000]);
         self.nodes.iter_mut().for_each(|node| node.clock_ms = rng.below(skew_ms) as i64);
     }
 
@@ -154,6 +154,7 @@ impl World {
                 }
                 steps.push(Step { expects, writes: None, ..ended });
             }
+            End::Done(other) => assert_eq!(other, Outcome::OutboxFull),
             End::Failed | End::Unknown if self.is_crowded() && wish.step.began > FORMED => {
                 return self
                     .io

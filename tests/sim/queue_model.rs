@@ -1,0 +1,114 @@
+//! One group of a queue as the manual describes it, without replicas or rows. It says what each step must answer.
+
+use crate::check::{Promise, Violation};
+use ringfort_proto::queue::DEAD_MAX;
+use ringfort_proto::queue::id::Tag;
+use ringfort_proto::queue::row::SKEW_MS;
+use ringfort_proto::queue::step::{Order, Reply, Report, Step, Which};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    New,
+    Held(Tag),
+    Failed(Tag),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Job {
+    id: Tag,
+    put_ms: u64,
+    ttl_ms: Option<u64>,
+    tries: u32,
+    backoff_ms: u64,
+    used: u32,
+    phase: Phase,
+    /// When its delay, lease or back-off began, from when that counts by the present clock, and its length.
+    pause: (u64, u64, u64),
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Model {
+    line: Vec<Job>,
+    dead: Vec<Job>,
+}
+
+impl Job {
+    fn pauses(&self, now: u64) -> bool {
+        self.pause.2 > 0 && now < self.pause.1 + self.pause.2
+    }
+
+    fn is_over(&self, now: u64) -> bool {
+        let is_young = |ttl| (self.put_ms.saturating_sub(ttl + SKEW_MS)..self.put_ms + ttl).contains(&now);
+        let runs = matches!(self.phase, Phase::Held(_)) && self.pauses(now);
+        !runs && (self.used >= self.tries || !self.ttl_ms.is_none_or(is_young))
+    }
+}
+
+impl Model {
+    pub fn follow(&mut self, step: &Step, reply: &Reply, now: u64) -> Result<(), Violation> {
+        self.pass_time(now);
+        if !self.allows(step, reply, now) {
+            return Err(Violation(Promise::Queued, format!("{step:?} at {now} got {reply:?}, in {self:?}")));
+        }
+        self.pass_time(now);
+        Ok(())
+    }
+
+    fn pass_time(&mut self, now: u64) {
+        for Job { pause: (began, counts, _), .. } in &mut self.line {
+            *counts = [*began, *counts].into_iter().find(|at| *at <= now + SKEW_MS).unwrap_or(now);
+        }
+        self.dead.extend(self.line.extract_if(.., |job| job.is_over(now)));
+        self.dead.drain(..self.dead.len().saturating_sub(DEAD_MAX));
+    }
+
+    fn allows(&mut self, step: &Step, reply: &Reply, now: u64) -> bool {
+        let next = self.line.first_mut().filter(|job| !job.pauses(now));
+        match (step, reply, next) {
+            (Step::Put(new), Reply::Put(id), _) => {
+                self.line.push(Job {
+                    id: *id,
+                    put_ms: now,
+                    ttl_ms: new.ttl_ms,
+                    tries: new.tries,
+                    backoff_ms: new.backoff_ms,
+                    used: 0,
+                    phase: Phase::New,
+                    pause: (now, now, new.delay_ms),
+                });
+                true
+            }
+            (Step::Put(new), Reply::Duplicate(_), _) => new.name.is_some(),
+            (Step::Take { lease_ms }, Reply::Taken(taken), Some(job)) => {
+                *job = Job { used: job.used + 1, phase: Phase::Held(taken.take), pause: (now, now, *lease_ms), ..*job };
+                (taken.job, taken.nth_try) == (job.id, job.used)
+            }
+            (Step::Take { .. }, Reply::Nothing, None) | (Step::Advance, Reply::Nothing, _) => true,
+            (Step::Report { job, take, report }, ..) => *reply == self.report(*job, *take, report, now),
+            (Step::Order(order, Which::All), Reply::Ordered { jobs, left: 0 }, _) => {
+                let dead = std::mem::take(&mut self.dead);
+                let anew = |job: &Job| Job { put_ms: now, used: 0, phase: Phase::New, pause: (0, 0, 0), ..*job };
+                self.line.extend(dead.iter().filter(|_| *order == Order::Retry).map(anew));
+                *jobs == dead.len()
+            }
+            _ => false,
+        }
+    }
+
+    fn report(&mut self, id: Tag, take: Tag, report: &Report, now: u64) -> Reply {
+        let is_dead = self.dead.iter().any(|job| job.id == id);
+        let list = if is_dead { &mut self.dead } else { &mut self.line };
+        match (list.iter_mut().find(|job| job.id == id), report) {
+            (None, Report::Done | Report::Fail { .. }) => return Reply::Nothing,
+            (Some(job), Report::Fail { .. }) if job.phase == Phase::Failed(take) => return Reply::Nothing,
+            (Some(job), _) if job.phase != Phase::Held(take) => return Reply::Stale,
+            (Some(_), Report::Done) => list.retain(|job| job.id != id),
+            (Some(job), Report::Extend { .. }) if !is_dead => job.pause = (now, now, job.pause.2),
+            (Some(job), Report::Fail { .. }) => {
+                *job = Job { phase: Phase::Failed(take), pause: (now, now, job.backoff_ms << (job.used - 1)), ..*job };
+            }
+            (_, Report::Extend { .. }) => return Reply::Stale,
+        }
+        Reply::Noted
+    }
+}
