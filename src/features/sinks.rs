@@ -7,6 +7,7 @@ mod copy;
 mod event;
 mod health;
 mod orders;
+mod outboxes;
 mod pull;
 mod push;
 mod records;
@@ -22,6 +23,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
+use ringfort_proto::control::format::Level;
+use ringfort_proto::kv::bucket::Kind;
 use tokio::sync::watch;
 
 pub use self::orders::{Listing, Order, Selection};
@@ -69,6 +72,7 @@ pub struct SinkService {
     disk: Arc<DataDisk>,
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
+    outboxes: Arc<outboxes::Outboxes>,
     backlog: Mutex<Backlog>,
     /// The members that were up when the backlog was last arranged.
     arranged_for: Mutex<Vec<NodeId>>,
@@ -133,6 +137,7 @@ impl SinkService {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
+            outboxes: Arc::new(outboxes::Outboxes::new(runtime, keys.clone())),
             keys,
             app,
             store: runtime.store.clone(),
@@ -174,6 +179,9 @@ impl SinkService {
                 self.check_delivered(name, &fed).await?;
             }
         }
+        if document.buckets.iter().any(|bucket| view.named(bucket).is_ok_and(|it| it.definition.kind == Kind::Strong)) {
+            self.control.require_level(caller, Level::TWO).await?;
+        }
         let name = name.to_owned();
         let buckets = document.buckets;
         let secret = document.secret.or(made.clone().map(Secret::new));
@@ -201,6 +209,14 @@ impl SinkService {
 
     async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
         let mut open = 0;
+        // Outboxes come first, because their versions move to the log. A delivered version stays in its outbox for a moment.
+        for pause_ms in [0, 100, 1000] {
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            open = self.keys_with_outboxes(&fed.bucket).await?.len() as u64;
+            if open == 0 {
+                break;
+            }
+        }
         for (node, answer) in self.ask_all(SinkRequest::Open { feed: fed.id, log: fed.log }).await {
             let SinkResponse::Open(count, up) = answer else { return Err(not_told(node)) };
             if up != self.members_up() {
@@ -295,6 +311,9 @@ impl SinkService {
                 self.lease_here(&sink, limit, bytes_max, lease_ms).await
             }
             SinkRequest::Confirm { sink, lease, refused } => self.confirm_here(&sink, lease, &refused).await,
+            SinkRequest::Outboxes { bucket, after } => {
+                self.outboxes.page(bucket, after).await.map_or(SinkResponse::NotNow, SinkResponse::Outboxes)
+            }
             SinkRequest::Release { sink, lease } => {
                 self.backlog().end_lease(&sink, lease, now_ms());
                 SinkResponse::Done

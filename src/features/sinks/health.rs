@@ -20,6 +20,7 @@ use ringfort_runtime::telemetry::Gauge;
 
 /// A younger backlog says little about how fast the log grows.
 const FORECAST_AFTER_MS: u64 = 10_000;
+const OUTBOX_STUCK_MS: u64 = 60_000;
 
 fn called(sink: &str) -> String {
     if sink == SITE { "the second site".to_owned() } else { format!("sink `{sink}`") }
@@ -144,6 +145,11 @@ impl Subsystem for SinkService {
             gauge("ringfort_sink_oldest_seconds", "Age of the oldest waiting change.", oldest_s),
             gauge("ringfort_sink_delivered_total", "Changes that this machine delivered.", delivered),
             gauge("ringfort_sink_failed_requests_total", "Requests to receivers that failed.", failed),
+            gauge(
+                "ringfort_sink_leftovers_total",
+                "Strong writes that this machine logged for their writer.",
+                self.outboxes.logged(),
+            ),
             gauge("ringfort_change_log_bytes", "Bytes of the change logs on this machine.", status.bytes),
             gauge("ringfort_change_log_bytes_max", "Their limit; 0 without a sink.", status.bytes_max),
         ]
@@ -175,6 +181,14 @@ impl Subsystem for SinkService {
                 show_command(&worst.sink)
             );
             found.push(Finding::new(Code::SinkBehind, me, told.chain(left).collect::<Vec<_>>().join(" "), to_do));
+        } else if self.outboxes.left_for_ms() > OUTBOX_STUCK_MS {
+            let cause = "Changes of a strong bucket have not reached the change log for a minute.".to_owned();
+            found.push(Finding::new(
+                Code::SinkBehind,
+                me,
+                cause,
+                "Mend the alarms of disks and machines. Nothing is lost meanwhile.",
+            ));
         }
         if let Some(it) = status.sinks.iter().find(|it| it.parked > 0) {
             let to_do = format!(

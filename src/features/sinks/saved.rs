@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ringfort_proto::kv::key::IndexKey;
 use serde::{Deserialize, Serialize};
 
 use super::{AT_ONCE, Fed, SinkService, feeds_of};
@@ -35,6 +36,8 @@ pub struct SavedChange {
 pub struct Undelivered {
     sink: String,
     fed: Fed,
+    /// The strong keys whose outboxes are still to be saved. None at the start.
+    outboxes: Option<Vec<IndexKey>>,
     /// None at the end.
     after: Option<Vec<u8>>,
     /// The walk's current hour and its progress.
@@ -53,17 +56,38 @@ pub fn walks(state: &State) -> Vec<Undelivered> {
     let walk = |sink: &String, fed| Undelivered {
         sink: sink.clone(),
         fed,
+        outboxes: None,
         after: Some(Vec::new()),
         progress: Default::default(),
     };
     sinks.flat_map(|(name, sink)| feeds_of(state, sink).into_iter().map(move |fed| walk(name, fed))).collect()
 }
 
+impl Undelivered {
+    fn saved(&self, change: &Change) -> SavedChange {
+        SavedChange {
+            sink: self.sink.clone(),
+            bucket: self.fed.bucket.clone(),
+            entry: codec::base64(&change.encode().0),
+        }
+    }
+}
+
 impl SinkService {
     /// The next waiting and parked changes; none at the end. Copies are left out, because a restored sink makes a new one.
     pub async fn undelivered(&self, walk: &mut Undelivered) -> Result<Option<Vec<SavedChange>>, NodeError> {
+        // Before the log, so that a version which moves there meanwhile is not missed.
+        if walk.outboxes.is_none() {
+            walk.outboxes = Some(self.keys_with_outboxes(&walk.fed.bucket).await?);
+        }
+        if let Some(key) = walk.outboxes.as_mut().and_then(Vec::pop) {
+            let versions = self.keys.strong().outbox(&key).await?.into_iter();
+            return Ok(Some(
+                versions.map(|it| walk.saved(&Change::of_strong(key.user_key(), it, time::wall_ms()))).collect(),
+            ));
+        }
         let Some(after) = walk.after.take() else { return Ok(None) };
-        let Fed { bucket, id: feed, log } = &walk.fed;
+        let Fed { id: feed, log, .. } = &walk.fed;
         let mut page = Vec::new();
         let mut bytes = 0;
         let collect = |key: &[u8], object: &Object| {
@@ -86,11 +110,7 @@ impl SinkService {
             }
             let progress = walk.progress.1.get(&id.segment).unwrap_or(&nothing);
             if !progress.lacking(*feed, Outcome::Dropped, &Tally::from_iter([id.number])).is_empty() {
-                saved.push(SavedChange {
-                    sink: walk.sink.clone(),
-                    bucket: bucket.clone(),
-                    entry: codec::base64(&change.encode().0),
-                });
+                saved.push(walk.saved(&change));
             }
         }
         Ok(Some(saved))

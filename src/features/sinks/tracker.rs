@@ -45,7 +45,8 @@ impl SinkService {
                 tokio::select! {
                     () = self.until_sinks(false) => {}
                     _never = async {
-                        tokio::join!(self.keep_arranged(started_ms), self.keep_saved(), self.keep_swept(), self.keep_pushing(), self.keep_copying())
+                        let outboxes = async { tokio::join!(self.outboxes.keep_looking(), self.outboxes.keep_finishing()) };
+                        tokio::join!(self.keep_arranged(started_ms), self.keep_saved(), self.keep_swept(), self.keep_pushing(), self.keep_copying(), outboxes)
                     } => {}
                 }
             };
