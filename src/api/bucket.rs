@@ -62,7 +62,7 @@ pub(crate) const ROUTES: Routes = Routes {
 #[schemars(rename = "Bucket")]
 pub struct BucketView {
     pub name: String,
-    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file"]))]
+    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file", "queue"]))]
     pub kind: String,
     pub n: u8,
     pub r: u8,
@@ -91,7 +91,7 @@ pub enum Consistency {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "BucketWish")]
 pub struct BucketDocument {
-    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file"]))]
+    #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file", "queue"]))]
     pub kind: Option<String>,
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub n: Option<u8>,
@@ -191,6 +191,7 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
         "register" => Ok(Kind::Register),
         "map" => Ok(Kind::Map),
         "file" => Ok(Kind::File),
+        "queue" => Ok(Kind::Queue),
         "counter" | "set" | "flag" => {
             let detail =
                 format!("a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed");
@@ -199,7 +200,7 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
         }
         other => {
             let detail = format!(
-                "kind is `{}`; it is siblings, lww, map, strong, register or file; nothing was changed",
+                "kind is `{}`; it is siblings, lww, map, strong, register, file or queue; nothing was changed",
                 other.escape_default()
             );
             Err(Problem::unprocessable("out_of_range", detail))

@@ -373,7 +373,7 @@ pub fn read_request(uri: &Uri, headers: &HeaderMap) {
 }
 
 /// One caller's keys are not another's: a user and a token may have one name, so it counts how they came in as well.
-fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Vec<u8>>, Problem> {
+pub(crate) fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Vec<u8>>, Problem> {
     // The gate has put it there.
     let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else { return Ok(None) };
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {

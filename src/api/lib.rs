@@ -31,6 +31,7 @@ pub mod nodes;
 mod openapi;
 mod parameter;
 pub mod presence;
+pub mod queues;
 mod ranges;
 pub mod register;
 pub mod rescue;

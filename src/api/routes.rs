@@ -6,7 +6,6 @@ use axum::{Json, routing};
 use serde_json::Value;
 
 use crate::endpoint::{Endpoint, Routes};
-use crate::files;
 use crate::openapi::Document;
 use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents,
@@ -14,6 +13,7 @@ use crate::{
     ring, routing as route_table, settings, shared, sinks, site, sources, status, tasks, timeline, topics, transfer,
     update,
 };
+use crate::{files, queues};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;
@@ -26,6 +26,8 @@ const FILES: &[&Routes] = &[
     &lists::ROUTES,
     &batch::ROUTES,
     &register::ROUTES,
+    &queues::ROUTES,
+    &queues::orders::ROUTES,
     &files::ROUTES,
     &app::calls::ROUTES,
     &app::ROUTES,

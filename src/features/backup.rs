@@ -198,10 +198,12 @@ impl Backups {
 }
 
 /// Objects come first. Otherwise a put could be delivered after its bucket was saved, and cleared before its object is.
+/// Queues come next, so that a job which is done meanwhile has its result in the backup.
 fn in_order_of_saving(state: &State) -> Vec<(&String, &Bucket)> {
     let mut buckets: Vec<_> = state.visible_buckets().collect();
     buckets.sort_by_key(|(_, bucket)| {
-        !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || bucket.definition.kind != Kind::Strong
+        let kind = bucket.definition.kind;
+        (!state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || kind != Kind::Strong, kind != Kind::Queue)
     });
     buckets
 }
@@ -214,7 +216,8 @@ fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
         columns: bucket.columns.clone(),
         fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
         strong_fields: strong,
-        indexes,
+        // A queue gets its own when it is created.
+        indexes: if bucket.definition.kind == Kind::Queue { Default::default() } else { indexes },
     }
 }
 

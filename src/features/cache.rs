@@ -125,7 +125,7 @@ impl Cache {
             return Err(caller.out_of_reach("a source of this result is outside"));
         }
         let kind = self.control.view_with(&bucket).await?.named(&bucket)?.definition.kind;
-        if matches!(kind, Kind::Map | Kind::Register) {
+        if matches!(kind, Kind::Map | Kind::Register | Kind::Queue) {
             let why = format!("bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww", kind.name());
             return Err(NodeError::Unsuitable(why));
         }

@@ -14,7 +14,7 @@ use ringfort_base::id::BucketId;
 use ringfort_base::tick;
 use ringfort_kv::Keys;
 use ringfort_proto::due::{self, Cursor};
-use ringfort_proto::kv::index::{self, Index, IndexResponse, Search, Selection, Type};
+use ringfort_proto::kv::index::{self, Candidates, Index, IndexResponse, Search, Selection, Type};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::{Partitions, Way};
@@ -82,16 +82,34 @@ impl DueRows {
         }
     }
 
-    /// Returns the rows with their times, and the rest of the search. Blocks.
-    fn page(&self, mut search: Search) -> Option<Page> {
-        let found = loop {
-            match self.store.search(&search) {
-                IndexResponse::Found(found) => break found,
+    /// The search for these times in one field, in the partitions that this node owns.
+    pub(crate) fn search_for(&self, bucket: BucketId, field: &str, times: &RangeInclusive<u64>) -> Option<Search> {
+        let view = self.control.view();
+        let numbers = view.bucket(bucket)?.numbers;
+        let me = self.cluster.who.node;
+        let partitions = Partitions::ALL.iter().filter(|it| view.assignment(*it).is_owner(me, numbers)).collect();
+        let [from, before] = [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
+        let span = Selection { from, before, ..Selection::default() }.span(Way::Forward);
+        let index = Index::new(bucket, &due::index_of(field));
+        let partitions = self.store.fields().built(&index).common(partitions);
+        Some(Search { index, partitions, prefix: Blob::default(), span, limit: PAGE })
+    }
+
+    /// `None` while the index is being built. Blocks.
+    pub(crate) fn candidates(&self, search: &mut Search) -> Option<Candidates> {
+        loop {
+            match self.store.search(search) {
+                IndexResponse::Found(found) => return Some(found),
                 // Their other owners find those rows.
                 IndexResponse::Without(lost) => lost.iter().for_each(|it| search.partitions.remove(it)),
                 IndexResponse::Building(_) | IndexResponse::Progress(..) => return None,
             }
-        };
+        }
+    }
+
+    /// Returns the rows with their times, and the rest of the search. Blocks.
+    fn page(&self, mut search: Search) -> Option<Page> {
+        let found = self.candidates(&mut search)?;
         // The index follows the rows with a delay.
         let current = |position: &Blob| {
             let key = IndexKey::new(search.index.bucket, &Key::new(index::key_of(&position.0)?.to_vec()).ok()?);
@@ -129,18 +147,6 @@ impl Finder {
         }
     }
 
-    fn search_for(&self, times: &RangeInclusive<u64>) -> Option<Search> {
-        let view = self.rows.control.view();
-        let numbers = view.bucket(self.bucket)?.numbers;
-        let me = self.rows.cluster.who.node;
-        let partitions = Partitions::ALL.iter().filter(|it| view.assignment(*it).is_owner(me, numbers)).collect();
-        let [from, before] = [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
-        let span = Selection { from, before, ..Selection::default() }.span(Way::Forward);
-        let index = Index::new(self.bucket, &due::index());
-        let partitions = self.rows.store.fields().built(&index).common(partitions);
-        Some(Search { index, partitions, prefix: Blob::default(), span, limit: PAGE })
-    }
-
     /// `None` if the search broke off.
     async fn round<F: Future<Output = ()> + Send + 'static>(
         &self,
@@ -148,7 +154,7 @@ impl Finder {
         handle: &(impl Fn(&IndexKey) -> F + Sync),
     ) -> Option<()> {
         let times = cursor.advance(self.rows.cluster.time_ms());
-        let mut next = self.search_for(&times);
+        let mut next = self.rows.search_for(self.bucket, due::FIELD, &times);
         while let Some(search) = next {
             let rows = self.rows.clone();
             let page = worker::block("finding due rows", move || Ok::<_, NodeError>(rows.page(search)));

@@ -236,9 +236,13 @@ impl Imports {
                     restore a backup instead, or first create a bucket of another kind";
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
+            Err(_missing) if survey.options().kind == Some(Kind::Queue) => {
+                let why = "this is the export of a queue; nothing was stored; restore a backup instead, or first create a bucket of another kind";
+                return Err(NodeError::Unsuitable(why.to_owned()));
+            }
             Err(_missing) => self.control.put_bucket(caller, name, survey.options()).await?,
         };
-        self.control.view().check_no_register(name)?;
+        self.control.view().check_takes_values(name)?;
         let bucket = self.control.view_with(name).await?.named(name)?.clone();
         let report = ImportReport {
             bucket: name.to_owned(),

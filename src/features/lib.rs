@@ -12,6 +12,7 @@ pub mod fleets;
 pub mod import;
 pub mod indexes;
 pub mod presence;
+pub mod queues;
 pub mod register;
 pub mod sinks;
 pub mod site;

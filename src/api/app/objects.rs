@@ -6,8 +6,9 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
+use ringfort_proto::kv::embed::even_null;
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
@@ -83,10 +84,6 @@ pub struct MethodResult {
     /// Null if the method has returned nothing.
     #[schemars(with = "Value")]
     pub result: Box<RawValue>,
-}
-
-fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Box<RawValue>>, D::Error> {
-    Deserialize::deserialize(from).map(Some)
 }
 
 fn with_refusals(described: Described) -> Described {

@@ -1,0 +1,262 @@
+//! `/v1/queue`: what producers and workers send. `orders` has the routes of operators. Each handler checks the caller's
+//! access itself, because the group is in the query or in a receipt.
+
+pub mod orders;
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::kv;
+use crate::parameter::{self, Form, Parameter};
+use ringfort_base::schema;
+use ringfort_features::queues::check_access;
+use ringfort_features::queues::take::{LIMIT_MAX, Wish};
+use ringfort_features::queues::view::{JobPut, Jobs};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::duration_ms;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, long_poll, path};
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::object::coding;
+use ringfort_proto::queue::id::Receipt;
+use ringfort_proto::queue::options::{JobOptions, TRIES_MAX};
+use ringfort_proto::queue::step::Report;
+use ringfort_proto::queue::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::telemetry::Operation;
+
+const LEASE_MS: u64 = 60_000;
+const WORK: &[Need] = &[Need::ReadValues, Need::WriteValues];
+
+const fn of_workers(path: &'static str, summary: &'static str, handler: fn() -> routing::MethodRouter<Node>) -> Route {
+    Route::new("POST", path, Need::WriteValues, summary, handler).storing_nothing().touching(Touches::Each)
+}
+
+pub(crate) const ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("POST", "/v1/queue/{queue}", Need::WriteValues, "Put a job", || routing::post(put))
+                .counted_as(Operation::Put)
+                .touching(Touches::Each),
+            || {
+                describe_step()
+                    .taking(PUT)
+                    .body("application/octet-stream", describe::BYTES, json!("open"))
+                    .optional()
+                    .with(&[
+                        (200, "A majority has the job on disk", Content::json::<JobPut>()),
+                        (408, "The body came too slowly", Content::Problem),
+                        (
+                            409,
+                            "The bucket is no queue, or the Idempotency-Key belongs to another job",
+                            Content::Problem,
+                        ),
+                        (413, "The job is larger than 64 KiB", Content::Problem),
+                        (429, "The group is full, or the device has reached a limit", Content::Problem),
+                    ])
+            },
+        ),
+        Endpoint::new(of_workers("/v1/queue/{queue}/take", "Take jobs under a lease", || routing::post(take)), || {
+            describe_step().taking(TAKE).with(&[(200, "The jobs; none if none is ready", Content::json::<Jobs>())])
+        })
+        .without_body(),
+        Endpoint::new(
+            of_workers("/v1/queue/{queue}/done", "Report a job as done", || routing::post(report::<JobDone>)),
+            describe_report::<JobDone>,
+        ),
+        Endpoint::new(
+            of_workers("/v1/queue/{queue}/fail", "Report a try as failed", || routing::post(report::<JobFailure>)),
+            describe_report::<JobFailure>,
+        ),
+        Endpoint::new(
+            of_workers("/v1/queue/{queue}/extend", "Begin a lease anew", || routing::post(report::<JobExtension>)),
+            describe_report::<JobExtension>,
+        ),
+    ],
+    in_path: IN_PATH,
+};
+
+const IN_PATH: &[Parameter] = &[parameter::path("queue", "A bucket of kind `queue`", Form::BUCKET_NAME, "commands")];
+const GROUP: Parameter =
+    parameter::query("group", "Its jobs keep their order", Form::TextUpTo(GROUP_NAME_BYTES_MAX), "door-7");
+const PUT: &[Parameter] = &[
+    GROUP,
+    parameter::query("delay", "The job waits this long", Form::DURATION, "1s"),
+    parameter::query("ttl", "The job dies this long after the put", Form::DURATION, "1m"),
+    parameter::query("tries", "How often it is handed out at most; 5", Form::UpTo(TRIES_MAX as usize), "5"),
+    parameter::query("backoff", "The pause after its first failure, which then doubles; 1s", Form::DURATION, "1s"),
+    kv::ONCE,
+];
+const TAKE: &[Parameter] = &[
+    GROUP,
+    parameter::query("wait", "Waits for a job, up to 5m", Form::DURATION, "100ms"),
+    parameter::query("lease", "The job goes to another worker after this time; 60s", Form::DURATION, "60s"),
+    parameter::query("limit", "The most jobs; 1", Form::UpTo(LIMIT_MAX), "1"),
+];
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobDone {
+    pub receipt: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobFailure {
+    pub receipt: String,
+    /// The job keeps its first KiB.
+    pub error: Option<String>,
+    /// In place of the back-off.
+    #[schemars(transform = schema::duration)]
+    pub delay: Option<String>,
+    /// With false the job is dead at once.
+    pub retry: Option<bool>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobExtension {
+    pub receipt: String,
+    /// From now; by default as long as before.
+    #[schemars(transform = schema::duration)]
+    pub lease: Option<String>,
+}
+
+trait JobReport: DeserializeOwned + JsonSchema {
+    /// With its receipt.
+    fn read(self) -> Result<(String, Report), Problem>;
+}
+
+impl JobReport for JobDone {
+    fn read(self) -> Result<(String, Report), Problem> {
+        Ok((self.receipt, Report::Done))
+    }
+}
+
+impl JobReport for JobFailure {
+    fn read(self) -> Result<(String, Report), Problem> {
+        let delay_ms = duration_ms("delay", self.delay.as_deref())?;
+        Ok((
+            self.receipt,
+            Report::Fail { error: self.error.unwrap_or_default(), delay_ms, retry: self.retry != Some(false) },
+        ))
+    }
+}
+
+impl JobReport for JobExtension {
+    fn read(self) -> Result<(String, Report), Problem> {
+        Ok((self.receipt, Report::Extend { lease_ms: duration_ms("lease", self.lease.as_deref())? }))
+    }
+}
+
+fn with_refusals(described: Described) -> Described {
+    described.with(&[
+        (400, "The request cannot be read", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (409, "The bucket is no queue", Content::Problem),
+        (422, "A parameter or field is out of range", Content::Problem),
+        (500, "The stored group is damaged", Content::Problem),
+    ])
+}
+
+fn describe_step() -> Described {
+    with_refusals(describe::change())
+}
+
+fn describe_report<R: JobReport>() -> Described {
+    describe_step().document::<R>(json!({ "receipt": "5d41402abc4b2a76.ZG9vci03.b9719d911017c592" })).with(&[
+        (204, "A majority has the report on disk", Content::Nothing),
+        (409, "The receipt is no longer valid, or the bucket is no queue", Content::Problem),
+    ])
+}
+
+fn name_of(uri: &Uri) -> Result<String, Problem> {
+    path::segment(uri.path(), 2)
+}
+
+async fn put(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Json<JobPut>, Problem> {
+    let (parts, body) = request.into_parts();
+    let name = name_of(&parts.uri)?;
+    let query = parameter::parse(&parts.uri, PUT)?;
+    let duration = |name| duration_ms(name, query.text(name)?);
+    let options = JobOptions {
+        group: query.text("group")?.map(str::to_owned),
+        delay: duration("delay")?,
+        ttl: duration("ttl")?,
+        tries: query.number("tries")?,
+        backoff: duration("backoff")?,
+        since: None,
+    };
+    check_access(&caller, &[Need::WriteValues], &name, options.group.as_deref())?;
+    let content_type = kv::content_type(&parts.headers)?;
+    if !coding::split(&content_type).1.is_empty() {
+        return Err(Problem::bad_request("bad_header", "a job takes no Content-Encoding; nothing was changed"));
+    }
+    kv::check_whole(&parts.headers)?;
+    let once = kv::idempotency(&parts.headers, Some(&caller))?;
+    let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
+    Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref()).await?))
+}
+
+async fn take(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
+    let name = name_of(&uri)?;
+    let query = parameter::parse(&uri, TAKE)?;
+    let wait = long_poll::wanted(&query, &headers)?.filter(|_| !caller.is_app());
+    let wish = Wish {
+        group: query.text("group")?.map(str::to_owned),
+        lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(LEASE_MS),
+        limit: query.bytes("limit").map_or(Ok(1), |_| kv::limit(&query, LIMIT_MAX))?,
+        waits: wait.is_some(),
+    };
+    check_access(&caller, WORK, &name, wish.group.as_deref())?;
+    // Ignoring a `group` in the body would hand out the jobs of others.
+    if !body::small(body, 16).await.is_ok_and(|sent| matches!(sent.trim_ascii(), b"" | b"{}")) {
+        return Err(Problem::bad_request("bad_parameter", "a take has no body; give its options in the query"));
+    }
+    let queue = node.queues.named(&name).await?;
+    let jobs = node.queues.take(&queue, &wish).await?;
+    let answer = |jobs| Json(Jobs { jobs, next: None }).into_response();
+    let Some(wait) = wait.filter(|_| jobs.is_empty()) else { return Ok(answer(jobs)) };
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), answer(jobs), async move {
+        let end = async { tokio::time::timeout(wait, node.watches.dismissed(&caller)).await.unwrap_or(Ok(())) };
+        Ok(answer(node.queues.wait(&caller, &queue, &wish, end).await?))
+    }))
+}
+
+async fn report<R: JobReport>(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<StatusCode, Problem> {
+    let (parts, body) = request.into_parts();
+    let name = name_of(&parts.uri)?;
+    parameter::parse(&parts.uri, &[])?;
+    let (receipt, report) = body::document::<R>(&node, &parts.headers, body).await?.read()?;
+    let unknown =
+        || Problem::unprocessable("out_of_range", "receipt: give the `receipt` of a take; nothing was changed");
+    let receipt = Receipt::parse(&receipt).ok_or_else(unknown)?;
+    check_access(&caller, WORK, &name, receipt.id.group())?;
+    node.queues.report(&*node.queues.named(&name).await?, &receipt, report).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,119 @@
+//! Counts and lists the jobs of queues, and retries, drops or cancels them.
+
+use axum::extract::{Request, State};
+use axum::http::Uri;
+use axum::{Extension, Json, routing};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{GROUP, IN_PATH, describe_step, name_of, with_refusals};
+use crate::describe::{self, Content};
+use crate::endpoint::{Endpoint, Routes};
+use crate::kv;
+use crate::parameter::{self, Form, Parameter};
+use ringfort_features::queues::check_access;
+use ringfort_features::queues::orders::{JobSelection, JobsChanged, PAGE_GROUPS_MAX};
+use ringfort_features::queues::view::{Jobs, QueueView};
+use ringfort_http::body;
+use ringfort_http::problem::Problem;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::queue::step::Order;
+use ringfort_runtime::caller::Caller;
+
+const fn of_order(path: &'static str, summary: &'static str, handler: fn() -> routing::MethodRouter<Node>) -> Endpoint {
+    Endpoint::new(Route::new("POST", path, Need::Data, summary, handler).touching(Touches::Each), || {
+        let changed = (200, "How many jobs were changed", Content::json::<JobsChanged>());
+        describe_step().document::<JobSelection>(json!({ "group": "door-7" })).with(&[changed])
+    })
+}
+
+pub(crate) const ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/queue", Need::Observe, "Count the jobs of all queues", || routing::get(list))
+                .touching(Touches::Each),
+            || describe::ok::<QueueList>("The queues that the caller reaches"),
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/queue/{queue}", Need::Observe, "Count the jobs of a queue", || routing::get(count))
+                .touching(Touches::Bucket),
+            || with_refusals(describe::ok::<QueueView>("The counts")),
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/queue/{queue}/jobs", Need::ReadData, "List the jobs of a group", || {
+                routing::get(jobs)
+            })
+            .touching(Touches::Each),
+            || {
+                with_refusals(describe::ok::<Jobs>("The jobs in their order, then the dead ones"))
+                    .taking(&[GROUP.required()])
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/queue/{queue}/dead", Need::ReadData, "List dead jobs", || routing::get(dead))
+                .touching(Touches::Bucket),
+            || with_refusals(describe::ok::<Jobs>("A page, the latest deaths first")).taking(PAGE),
+        ),
+        of_order("/v1/queue/{queue}/dead/retry", "Retry dead jobs", || {
+            routing::post(|node, caller, request| order(node, caller, request, Order::Retry))
+        }),
+        of_order("/v1/queue/{queue}/dead/drop", "Remove dead jobs", || {
+            routing::post(|node, caller, request| order(node, caller, request, Order::Drop))
+        }),
+        of_order("/v1/queue/{queue}/cancel", "Remove jobs that are not dead", || {
+            routing::post(|node, caller, request| order(node, caller, request, Order::Cancel))
+        }),
+    ],
+    in_path: IN_PATH,
+};
+
+const PAGE: &[Parameter] = &[
+    parameter::query("after", "The `next` of the previous page", Form::Text, ""),
+    parameter::query("limit", "Groups of a page", Form::UpTo(PAGE_GROUPS_MAX), "100"),
+];
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct QueueList {
+    pub queues: Vec<QueueView>,
+}
+
+async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<QueueList>, Problem> {
+    let is_reached = |name: &str| check_access(&caller, &[Need::Observe], name, None).is_ok();
+    Ok(Json(QueueList { queues: node.queues.views(is_reached).await? }))
+}
+
+async fn count(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {
+    parameter::parse(&uri, &[])?;
+    Ok(Json(node.queues.view(&*node.queues.named(&name_of(&uri)?).await?).await?))
+}
+
+async fn jobs(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Json<Jobs>, Problem> {
+    let name = name_of(&uri)?;
+    let query = parameter::parse(&uri, &[GROUP])?;
+    let group = query.text("group")?;
+    check_access(&caller, &[Need::ReadData], &name, group)?;
+    let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
+    Ok(Json(node.queues.jobs_of(&*node.queues.named(&name).await?, group).await?))
+}
+
+async fn dead(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
+    let query = parameter::parse(&uri, PAGE)?;
+    let queue = node.queues.named(&name_of(&uri)?).await?;
+    Ok(Json(node.queues.dead(&queue, query.text("after")?, kv::limit(&query, PAGE_GROUPS_MAX)?).await?))
+}
+
+async fn order(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+    order: Order,
+) -> Result<Json<JobsChanged>, Problem> {
+    let (parts, body) = request.into_parts();
+    parameter::parse(&parts.uri, &[])?;
+    let selection = body::document(&node, &parts.headers, body).await?;
+    Ok(Json(node.queues.order(&caller, &name_of(&parts.uri)?, order, selection).await?))
+}

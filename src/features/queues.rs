@@ -1,0 +1,281 @@
+//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file puts jobs and takes the reports of workers; `take`
+//! finds jobs for them among the `offers` of the owners; `counts` feeds the console and the alarms; `orders` serves operators.
+
+mod counts;
+mod offers;
+pub mod orders;
+pub mod take;
+pub mod view;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+
+use crate::due::DueRows;
+use crate::indexes::Indexes;
+use crate::watch::Watches;
+use ringfort_base::id::{BucketId, NodeId, OpId};
+use ringfort_base::{checksum, rng};
+use ringfort_kv::Keys;
+use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::message::{Request, Response};
+use ringfort_proto::queue::id::{JobId, Receipt};
+use ringfort_proto::queue::options::{self, JobOptions};
+use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
+use ringfort_proto::queue::row::Row;
+use ringfort_proto::queue::step::{NewJob, Reply, Report, Step};
+use ringfort_proto::queue::{ERROR_BYTES_MAX, NO_GROUP};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_store::partition::open::DiskStore;
+use view::JobPut;
+
+pub struct Queues {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    store: Arc<DiskStore>,
+    disk: Arc<DataDisk>,
+    stopping: Stopping,
+    keys: Keys,
+    watches: Arc<Watches>,
+    indexes: Arc<Indexes>,
+    due: DueRows,
+    all: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
+    /// The last count of each queue in the whole cluster.
+    counted: Mutex<BTreeMap<String, Counts>>,
+    puts: AtomicU64,
+    takes: AtomicU64,
+    failures: AtomicU64,
+}
+
+/// What this node keeps in memory for one queue. None of it is needed after a restart.
+pub struct Queue {
+    name: String,
+    id: BucketId,
+    offers: tokio::sync::Mutex<offers::Offers>,
+    owners: Mutex<Arc<offers::Owners>>,
+    /// Waiting takers line up here, and only the first polls the owners.
+    line: tokio::sync::Mutex<take::Polls>,
+    /// Spreads takes over the owners.
+    turn: AtomicU64,
+    /// When a worker last asked this node for a job, by the cluster's time.
+    asked_ms: AtomicU64,
+    scan: Arc<tokio::sync::Mutex<Option<counts::Scan>>>,
+}
+
+impl Queue {
+    fn key(&self, key: &str) -> Result<IndexKey, NodeError> {
+        Ok(IndexKey::new(self.id, &Key::new(key.into())?))
+    }
+}
+
+/// Groups count as keys. A request without a group needs the whole queue.
+pub fn check_access(caller: &Caller, needs: &[Need], queue: &str, group: Option<&str>) -> Result<(), NodeError> {
+    let (target, why) = match group {
+        Some(group) => (Target::Key(group.as_bytes()), "this group is outside"),
+        None => (Target::Prefix(b""), "without a `group` this needs the whole queue"),
+    };
+    needs.iter().try_for_each(|need| {
+        caller.check(*need)?;
+        if caller.reaches(*need, queue, target) { Ok(()) } else { Err(caller.out_of_reach(why)) }
+    })
+}
+
+fn unreadable() -> NodeError {
+    NodeError::Corrupt { detail: "a value in this queue is no group of jobs".to_owned() }
+}
+
+impl Queues {
+    pub fn new(runtime: &Runtime, keys: Keys, watches: Arc<Watches>, indexes: Arc<Indexes>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            store: runtime.store.clone(),
+            disk: runtime.disk.clone(),
+            stopping: runtime.stopping.clone(),
+            due: DueRows::new(runtime, keys.clone(), |_, value| Row::decode(value).is_some()),
+            keys,
+            watches,
+            indexes,
+            all: Mutex::default(),
+            counted: Mutex::default(),
+            puts: AtomicU64::new(0),
+            takes: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+        }
+    }
+
+    pub async fn named(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
+        let view = self.control.view_with(name).await?;
+        let bucket = view.of_any_kind(name)?;
+        if bucket.definition.kind != Kind::Queue {
+            let kind = bucket.definition.kind.name();
+            let why = format!(
+                "bucket `{name}` is of kind {kind}; create a queue with `ringfort bucket create NAME --kind queue`"
+            );
+            return Err(Reason::Conflict.because(why).into());
+        }
+        Ok(self.queue(name, bucket.id))
+    }
+
+    fn queue(&self, name: &str, id: BucketId) -> Arc<Queue> {
+        let new = || Queue {
+            name: name.to_owned(),
+            id,
+            offers: Default::default(),
+            owners: Mutex::default(),
+            line: Default::default(),
+            turn: AtomicU64::new(0),
+            asked_ms: AtomicU64::new(self.cluster.time_ms()),
+            scan: Arc::default(),
+        };
+        Arc::clone(self.all.lock().entry(id).or_insert_with(|| Arc::new(new())))
+    }
+
+    /// Without those that are being restored.
+    fn open(&self) -> Vec<Arc<Queue>> {
+        let view = self.control.view();
+        let queues = view.state.visible_buckets().filter(|(_, bucket)| bucket.definition.kind == Kind::Queue);
+        queues.filter(|(name, _)| view.check_open(name).is_ok()).map(|(name, it)| self.queue(name, it.id)).collect()
+    }
+
+    /// A node that has just started waits until it knows that its clock is not the wrong one.
+    async fn time_ms(&self) -> u64 {
+        while !self.cluster.knows_time() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        self.cluster.time_ms()
+    }
+
+    async fn step(&self, key: &IndexKey, step: Step) -> Result<Reply, NodeError> {
+        if !self.cluster.knows_time() {
+            self.time_ms().await;
+        }
+        match self.keys.strong().step(key, step).await? {
+            Reply::Full => Err(NodeError::GroupFull),
+            Reply::Stale => Err(NodeError::StaleReceipt),
+            Reply::NameReused => Err(Refusal::OpReused.into()),
+            Reply::Unreadable => Err(unreadable()),
+            reply @ (Reply::Put(_)
+            | Reply::Duplicate(_)
+            | Reply::Taken(_)
+            | Reply::Noted
+            | Reply::Ordered { .. }
+            | Reply::Nothing) => Ok(reply),
+        }
+    }
+
+    /// `once` is an idempotency key together with its sender.
+    pub async fn put(
+        &self,
+        queue: &str,
+        options: &JobOptions,
+        (content_type, body): (String, &[u8]),
+        once: Option<&[u8]>,
+    ) -> Result<JobPut, NodeError> {
+        let queue = self.named(queue).await?;
+        let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
+        let job = NewJob { name, ..options.job(content_type, body, self.time_ms().await)? };
+        self.disk.check_space()?;
+        let random = || rng::u128().map_err(|source| NodeError::Io { doing: "naming a job", source });
+        let key = match &options.group {
+            Some(group) => group.clone(),
+            None => format!("{NO_GROUP}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
+        };
+        let reply = self.step(&queue.key(&key)?, Step::Put(job)).await?;
+        let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
+        self.puts.fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
+        Ok(JobPut { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
+    }
+
+    pub async fn report(
+        &self,
+        queue: &Queue,
+        Receipt { take, id }: &Receipt,
+        mut report: Report,
+    ) -> Result<(), NodeError> {
+        match &mut report {
+            Report::Fail { error, delay_ms, .. } => {
+                options::check_time("delay", *delay_ms)?;
+                error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+            }
+            Report::Extend { lease_ms } => lease_ms.map_or(Ok(()), options::check_lease)?,
+            Report::Done => {}
+        }
+        let fails = matches!(report, Report::Fail { .. });
+        let reply = self.step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
+        self.failures.fetch_add((fails && reply.is_a_change()).into(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Stores what time has done to a row.
+    async fn advance(self: Arc<Self>, key: IndexKey) {
+        let _else_it_is_found_again = self.step(&key, Step::Advance).await;
+    }
+
+    /// Runs until the node stops. Without a queue it only waits for one.
+    pub async fn run(self: Arc<Self>) {
+        let mut moved = self.control.moved();
+        loop {
+            let open = self.open();
+            self.all.lock().retain(|id, _| open.iter().any(|queue| queue.id == *id));
+            self.counted.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
+            let finders: Vec<_> = open.iter().map(|queue| self.due.of(queue.id)).collect();
+            let searches = finders.iter().map(|finder| finder.run(|key| Arc::clone(&self).advance(key.clone())));
+            let is_the_same = || self.open().iter().map(|it| it.id).eq(open.iter().map(|it| it.id));
+            tokio::select! {
+                () = self.stopping.begun() => return,
+                () = async { while is_the_same() && moved.changed().await.is_ok() {} } => {}
+                _ = join_all(searches), if !open.is_empty() => {}
+                () = Box::pin(self.keep_counting(&open)), if !open.is_empty() => {}
+            }
+        }
+    }
+
+    async fn ask(
+        self: &Arc<Self>,
+        node: NodeId,
+        queue: BucketId,
+        request: QueueRequest,
+        within: Duration,
+    ) -> QueueResponse {
+        if node == self.cluster.who.node {
+            return self.answer(queue, request).await;
+        }
+        match self.cluster.request(node, Request::Queue(queue, request), within).await {
+            Some(Response::Queue(answer)) => *answer,
+            _ => QueueResponse::NotNow,
+        }
+    }
+
+    /// Handles a request from another node or this one.
+    pub async fn answer(self: &Arc<Self>, id: BucketId, request: QueueRequest) -> QueueResponse {
+        let known = self.all.lock().get(&id).cloned();
+        let queue = known.or_else(|| self.open().into_iter().find(|queue| queue.id == id));
+        let Some(queue) = queue.filter(|_| self.cluster.is_serving()) else { return QueueResponse::NotNow };
+        let answer = match request {
+            QueueRequest::Offer { now_ms, limit } => self.offer(&queue, now_ms, limit).await.map(QueueResponse::Offer),
+            QueueRequest::Wait { now_ms } => self.wait_for_offer(&queue, now_ms).await.map(|()| QueueResponse::Waited),
+            QueueRequest::Count { partitions, is_wanted_now } => {
+                self.count_here(queue, partitions, is_wanted_now).await.map(QueueResponse::Counted)
+            }
+        };
+        answer
+            .inspect_err(|error| tracing::debug!(%error, "a queue cannot be read here"))
+            .unwrap_or(QueueResponse::NotNow)
+    }
+}

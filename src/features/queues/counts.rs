@@ -1,0 +1,223 @@
+//! Counts the jobs of each queue, for the console, the alarms, the metrics and the bundle. Each node reads the partitions whose
+//! first live owner it is. A counter would need a second key in every step.
+
+use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use serde_json::json;
+
+use super::view::QueueView;
+use super::{Queue, Queues};
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::{tick, time};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::rows::Partitions;
+use ringfort_proto::kv::strong::cell;
+use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
+use ringfort_proto::queue::row::{self, Row};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker;
+
+const COUNT_EVERY: Duration = Duration::from_secs(5);
+/// A scan serves for so many times its duration: for a person who looks, and for the alarms.
+const KEPT_FOR: [u32; 2] = [5, 100];
+/// A person always gets a new count if it takes less than this.
+const QUICK: Duration = Duration::from_millis(200);
+/// Twice the longest wait of a take.
+const UNATTENDED_MS: u64 = 10 * 60_000;
+/// Rows from the future that one scan sets right.
+const MENDED_MAX: usize = 10_000;
+
+pub(super) struct Scan {
+    partitions: Partitions,
+    counts: Counts,
+    ended: Instant,
+    took: Duration,
+}
+
+impl Scan {
+    fn serves(&self, partitions: Partitions, is_wanted_now: bool) -> bool {
+        let [for_a_person, for_alarms] = KEPT_FOR.map(|times| self.ended.elapsed() < self.took * times);
+        let is_recent = self.ended.elapsed() < COUNT_EVERY / 2;
+        self.partitions == partitions
+            && if is_wanted_now { for_a_person && self.took > QUICK } else { for_alarms || is_recent }
+    }
+}
+
+impl Queues {
+    pub async fn view(self: &Arc<Self>, queue: &Queue) -> Result<QueueView, NodeError> {
+        Ok(QueueView::of(&queue.name, self.count(queue, true).await?))
+    }
+
+    pub async fn views(self: &Arc<Self>, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<QueueView>, NodeError> {
+        let mut views = Vec::new();
+        for queue in self.open() {
+            if is_wanted(&queue.name) {
+                views.push(self.view(&queue).await?);
+            }
+        }
+        Ok(views)
+    }
+
+    pub(super) async fn keep_counting(self: &Arc<Self>, queues: &[Arc<Queue>]) {
+        loop {
+            tick::next(COUNT_EVERY).await;
+            for queue in queues {
+                let _else_the_last_count_stays = self.count(queue, false).await;
+            }
+        }
+    }
+
+    async fn count(self: &Arc<Self>, queue: &Queue, is_wanted_now: bool) -> Result<Counts, NodeError> {
+        let view = self.control.view();
+        let owners = self.owners(queue);
+        let led = |node| owners.leads.get(&node).copied().unwrap_or_default();
+        // A member that leads nothing may still have workers.
+        let is_asked = |node: &_| !led(*node).is_empty() || self.keys.strong().reaches(*node);
+        let nodes: Vec<_> = view.state.members.keys().copied().filter(is_asked).collect();
+        view.check_read_quorums(queue.id, &nodes)?;
+        let ask = |node| {
+            self.ask(node, queue.id, QueueRequest::Count { partitions: led(node), is_wanted_now }, OPERATION_BUDGET)
+        };
+        let mut all = Counts::default();
+        let mut counted = Partitions::default();
+        for (node, answer) in nodes.iter().zip(join_all(nodes.iter().copied().map(ask)).await) {
+            if let QueueResponse::Counted(counts) = answer {
+                all.add(counts);
+                counted.extend(led(*node));
+            } else if !led(*node).is_empty() {
+                return Err(NodeError::NotTold { node: *node, why: "it cannot count its part of the queue now" });
+            }
+        }
+        if counted != Partitions::ALL || self.control.view().bucket(queue.id).is_none() {
+            return Err(NodeError::Busy);
+        }
+        self.counted.lock().insert(queue.name.clone(), all);
+        Ok(all)
+    }
+
+    pub(super) async fn count_here(
+        self: &Arc<Self>,
+        queue: Arc<Queue>,
+        partitions: Partitions,
+        is_wanted_now: bool,
+    ) -> Result<Counts, NodeError> {
+        let now_ms = self.time_ms().await;
+        let asked_ms = Some(queue.asked_ms.fetch_min(now_ms, Ordering::Relaxed));
+        let this = Arc::clone(self);
+        let mut last = Arc::clone(&queue.scan).lock_owned().await;
+        if let Some(scan) = last.as_ref().filter(|scan| scan.serves(partitions, is_wanted_now)) {
+            return Ok(Counts { asked_ms, ..scan.counts });
+        }
+        let (counts, from_the_future) = worker::block("counting jobs", move || {
+            this.keys.wait_for_whole_index()?;
+            let began = time::mono();
+            let (counts, from_the_future) = this.scan(&queue, partitions)?;
+            *last = Some(Scan { partitions, counts, ended: time::mono(), took: began.elapsed() });
+            Ok((counts, from_the_future))
+        })
+        .await?;
+        let this = Arc::clone(self);
+        let mend = stream::iter(from_the_future).for_each_concurrent(64, move |key| Arc::clone(&this).advance(key));
+        worker::spawn_for_request("due row", mend);
+        Ok(Counts { asked_ms, ..counts })
+    }
+
+    /// Also returns rows that a clock wrote while it was ahead, which no search finds. Blocks.
+    fn scan(&self, queue: &Queue, partitions: Partitions) -> Result<(Counts, Vec<IndexKey>), NodeError> {
+        let mut counts = Counts::default();
+        let mut from_the_future = Vec::new();
+        for partition in partitions.iter() {
+            if self.stopping.has_begun() {
+                return Err(NodeError::Stopping);
+            }
+            let now_ms = self.cluster.time_ms();
+            self.store.scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
+                match cell::value(&object).and_then(|it| it.live(0)).map(|(_, body)| Row::decode(&body.0)) {
+                    Some(Some(mut row)) => {
+                        if row::is_in_the_future(row.at, now_ms) && from_the_future.len() < MENDED_MAX {
+                            from_the_future.push(key.clone());
+                        }
+                        row.advance(now_ms);
+                        counts.add(Counts::of(&row));
+                    }
+                    Some(None) => counts.unreadable += 1,
+                    None => {}
+                }
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok((counts, from_the_future))
+    }
+}
+
+impl Subsystem for Queues {
+    fn gauges(&self) -> Vec<Gauge> {
+        let mut all = Counts::default();
+        self.counted.lock().values().for_each(|counts| all.add(*counts));
+        let oldest_s = all.oldest_ms.map_or(0, |since| self.cluster.time_ms().saturating_sub(since) / 1000);
+        let total = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        [
+            ("ringfort_jobs_ready", "Jobs in all queues of the cluster that wait for a worker.", all.ready),
+            ("ringfort_jobs_running", "Jobs that a worker holds.", all.running),
+            ("ringfort_jobs_delayed", "Jobs that wait for a delay or back-off.", all.delayed),
+            ("ringfort_jobs_dead", "Dead jobs.", all.dead),
+            ("ringfort_jobs_oldest_seconds", "How long the oldest ready job has waited.", oldest_s),
+            ("ringfort_jobs_put_total", "Jobs that were put through this machine.", total(&self.puts)),
+            ("ringfort_jobs_taken_total", "Tries that this machine handed out.", total(&self.takes)),
+            ("ringfort_jobs_failed_total", "Failures that workers reported to this machine.", total(&self.failures)),
+        ]
+        .map(|(name, help, value)| Gauge { name, help, value })
+        .into()
+    }
+
+    /// No alarm names a group, or quotes an error.
+    fn findings(&self) -> Vec<Finding> {
+        let counted = self.counted.lock();
+        let is_long_ago =
+            |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms + UNATTENDED_MS <= self.cluster.time_ms());
+        let mut dead = Vec::new();
+        let mut unattended = Vec::new();
+        for (name, it) in counted.iter() {
+            let jobs = if it.dead == 1 { "job" } else { "jobs" };
+            dead.extend((it.dead > 0).then(|| format!("Queue `{name}` has {} dead {jobs}.", it.dead)));
+            dead.extend((it.unreadable > 0).then(|| format!("Queue `{name}` has values that are no jobs.")));
+            if it.running == 0 && is_long_ago(it.oldest_ms) && is_long_ago(it.asked_ms) {
+                unattended.push(format!("Jobs wait in queue `{name}`, and no worker has asked for one in 10 minutes."));
+            }
+        }
+        [
+            (
+                Code::JobsDead,
+                dead,
+                "See why on the queue's page or with `ringfort queue dead NAME`. Then retry or drop them.",
+            ),
+            (
+                Code::QueueUnattended,
+                unattended,
+                "Start the queue's workers, or check their tokens. Jobs stay until their TTL.",
+            ),
+        ]
+        .into_iter()
+        .filter(|(_, causes, _)| !causes.is_empty())
+        .map(|(code, causes, to_do)| Finding::new(code, Subject::Cluster, causes.join(" "), to_do))
+        .collect()
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        let queue = |(name, it): (&String, &Counts)| {
+            let since = it.oldest_ms.map(time::rfc3339);
+            json!({ "bucket": name, "waiting": it.ready, "running": it.running, "delayed": it.delayed, "dead": it.dead, "since": since })
+        };
+        let queues: Vec<_> = self.counted.lock().iter().map(queue).collect();
+        (!queues.is_empty()).then(|| BundlePart::new("queues", std::future::ready(json!({ "queues": queues }))))
+    }
+}

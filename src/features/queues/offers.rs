@@ -1,0 +1,172 @@
+//! Keeps an owner's [`Window`] in step with its disk. That work is done when a taker asks, so a queue without one costs nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::{Queue, Queues};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_proto::due;
+use ringfort_proto::kv::index::{self, Index};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::rows::Partitions;
+use ringfort_proto::kv::strong::cell;
+use ringfort_proto::queue::READY;
+use ringfort_proto::queue::id::Tag;
+use ringfort_proto::queue::request::Offer;
+use ringfort_proto::queue::row::Head;
+use ringfort_proto::queue::window::{AHEAD_MS, Moment, PAGE, Position, Window};
+use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
+use ringfort_runtime::cluster::view::now_ms as steady_ms;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+const OWNERS_KEPT_MS: u64 = 250;
+/// With more changed keys, a new search of the index costs less than reading them.
+const CHANGES_MAX: usize = 2048;
+/// The index of a new queue is built within this time.
+const BUILD_WAIT_MS: u64 = 1500;
+
+#[derive(Default)]
+pub(super) struct Offers {
+    window: Window,
+    cursor: Option<Cursor>,
+    /// The layout for which the window was filled, if the index was whole.
+    layout: Option<u64>,
+}
+
+/// All owners of a queue, each with the partitions whose first live owner it is.
+#[derive(Default)]
+pub(super) struct Owners {
+    pub(super) leads: BTreeMap<NodeId, Partitions>,
+    until_ms: u64,
+}
+
+/// The arguments of [`Window::note`].
+type Held = (Blob, PartitionId, Option<(Head, u64)>);
+
+impl Queues {
+    pub(super) fn owners(&self, queue: &Queue) -> Arc<Owners> {
+        let mut owners = queue.owners.lock();
+        if owners.until_ms <= steady_ms() {
+            let view = self.control.view();
+            let mut leads = BTreeMap::<_, Partitions>::new();
+            for (known, partition) in view.bucket(queue.id).into_iter().cycle().zip(PartitionId::all()) {
+                let first = self.keys.strong().first_owner(&IndexKey::in_partition(partition, queue.id, &[]));
+                for owner in view.assignment(partition).reads(known.numbers).owners.iter() {
+                    let partitions = leads.entry(*owner).or_default();
+                    if *owner == first.unwrap_or(self.cluster.who.node) {
+                        partitions.insert(partition);
+                    }
+                }
+            }
+            *owners = Arc::new(Owners { leads, until_ms: steady_ms() + OWNERS_KEPT_MS });
+        }
+        Arc::clone(&owners)
+    }
+
+    fn moment(&self, queue: &Queue, now_ms: u64) -> Moment {
+        let leads = self.owners(queue).leads.get(&self.cluster.who.node).copied().unwrap_or_default();
+        Moment { now_ms, steady_ms: steady_ms(), leads }
+    }
+
+    pub(super) async fn offer(self: &Arc<Self>, queue: &Queue, now_ms: u64, limit: usize) -> Result<Offer, NodeError> {
+        let mut offers = queue.offers.lock().await;
+        self.catch_up(queue.id, &mut offers, now_ms).await?;
+        Ok(offers.window.offer(&self.moment(queue, now_ms), limit))
+    }
+
+    pub(super) async fn wait_for_offer(self: &Arc<Self>, queue: &Queue, from_ms: u64) -> Result<(), NodeError> {
+        let began_ms = steady_ms();
+        loop {
+            let mut offers = queue.offers.lock().await;
+            let mut more = self.catch_up(queue.id, &mut offers, from_ms).await?;
+            let waited_ms = steady_ms() - began_ms;
+            let next_in_ms = offers.window.next_in_ms(&self.moment(queue, from_ms + waited_ms));
+            drop(offers);
+            let left_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
+            if left_ms == 0 {
+                return Ok(());
+            }
+            let _nothing_changed = timeout(Duration::from_millis(left_ms), more.changed()).await;
+        }
+    }
+
+    /// A damaged row counts as absent here. It raises its own alarm, and the other owners offer it.
+    fn held(&self, bucket: BucketId, key: &[u8]) -> Option<Held> {
+        let index_key = IndexKey::new(bucket, &Key::new(key.to_vec()).ok()?);
+        let cell = self.store.read(&index_key).ok().flatten();
+        let value = cell.as_deref().and_then(cell::value);
+        let held = value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::of(it.stamp, it.dot).0)));
+        Some((Blob(key.to_vec().into()), index_key.partition(), held))
+    }
+
+    /// Afterwards the window shows all that was durable here before. The result changes when more is.
+    async fn catch_up(
+        self: &Arc<Self>,
+        bucket: BucketId,
+        offers: &mut Offers,
+        now_ms: u64,
+    ) -> Result<watch::Receiver<()>, NodeError> {
+        let mut changed = self.store.feeds().drain(bucket, offers.cursor).ok_or(NodeError::Busy)?;
+        let layout = Some(self.control.view().state.layout.version);
+        changed.keys.sort_unstable();
+        changed.keys.dedup();
+        if changed.has_gap || changed.keys.len() > CHANGES_MAX || offers.layout != layout {
+            *offers = Offers { layout, ..Offers::default() };
+            changed.keys.clear();
+        }
+        offers.cursor = Some(changed.next);
+        for (key, partition, held) in changed.keys.iter().filter_map(|key| self.held(bucket, &key.0)) {
+            offers.window.note(key, partition, held);
+        }
+        while let Some(after) = offers.window.wanted(now_ms).cloned() {
+            if !Box::pin(self.has_whole_index(bucket)).await? {
+                offers.layout = None;
+            }
+            let this = Arc::clone(self);
+            let (end, rows) = worker::block("finding ready jobs", move || this.search(bucket, &after, now_ms)).await?;
+            offers.window.extend_to(end);
+            rows.into_iter().for_each(|(key, partition, held)| offers.window.note(key, partition, held));
+        }
+        Ok(changed.more)
+    }
+
+    /// False if damage keeps a part from being built. That has its own alarm, and must not stop the rest of the queue.
+    async fn has_whole_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
+        let index = Index::new(bucket, &due::index_of(READY));
+        let until_ms = steady_ms() + BUILD_WAIT_MS;
+        loop {
+            match self.store.fields().built(&index) {
+                built if built == Partitions::ALL => return Ok(true),
+                built if !built.is_empty() && self.store.fields().failure().is_some() => return Ok(false),
+                _ if steady_ms() >= until_ms => return Err(NodeError::IndexBuilding(READY.to_owned())),
+                _ => sleep(Duration::from_millis(10)).await,
+            }
+        }
+    }
+
+    /// The next rows of the index, and how far they reach. Blocks.
+    fn search(
+        &self,
+        bucket: BucketId,
+        (from_ms, after): &Position,
+        now_ms: u64,
+    ) -> Result<(Position, Vec<Held>), NodeError> {
+        self.keys.wait_for_whole_index()?;
+        let to_ms = now_ms + AHEAD_MS;
+        let mut search = self.due.search_for(bucket, READY, &(*from_ms..=to_ms)).ok_or(NodeError::Busy)?;
+        search.limit = PAGE;
+        search.span.pass(&index::position_of_time(*from_ms, &after.0));
+        let found = self.due.candidates(&mut search).ok_or(NodeError::Busy)?;
+        let end = match &found.reached {
+            Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::unreadable)?,
+            None => (to_ms + 1, Blob::default()),
+        };
+        Ok((end, found.positions.iter().filter_map(|it| self.held(bucket, index::key_of(&it.0)?)).collect()))
+    }
+}

@@ -1,0 +1,234 @@
+//! Finds jobs for a worker. A take proposes only for a row that looks ready, so an empty poll costs no sync.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use super::view::JobView;
+use super::{Queue, Queues, unreadable};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_proto::due;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Sibling;
+use ringfort_proto::queue::id::{JobId, Receipt};
+use ringfort_proto::queue::options;
+use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
+use ringfort_proto::queue::row::Head;
+use ringfort_proto::queue::step::{Reply, Report, Step};
+use ringfort_proto::watch::feed::POLL_WAIT_MS;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+pub const LIMIT_MAX: usize = 64;
+const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
+/// How long a take without `wait` goes on while rivals, or TTLs, take the rows that it finds.
+const SEARCH_TIME: Duration = Duration::from_secs(2);
+
+pub struct Wish {
+    pub group: Option<String>,
+    pub lease_ms: u64,
+    pub limit: usize,
+    /// The taker will wait if no job is ready.
+    pub waits: bool,
+}
+
+/// At most one poll is open at each owner. It outlives the taker that began it, and serves the next in line.
+pub(super) struct Polls {
+    open: BTreeSet<NodeId>,
+    end: mpsc::Sender<NodeId>,
+    ended: mpsc::Receiver<NodeId>,
+}
+
+impl Default for Polls {
+    fn default() -> Self {
+        let (end, ended) = mpsc::channel(64);
+        Self { open: BTreeSet::new(), end, ended }
+    }
+}
+
+impl Queues {
+    /// Takes jobs that are ready now.
+    pub async fn take(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<JobView>, NodeError> {
+        wish.group.as_deref().map_or(Ok(()), options::check_group)?;
+        options::check_lease(wish.lease_ms)?;
+        queue.asked_ms.store(self.time_ms().await, Ordering::Relaxed);
+        let began = ringfort_base::time::mono();
+        while began.elapsed() < SEARCH_TIME {
+            let keys = if let Some(group) = &wish.group {
+                let value = self.keys.strong().read(&queue.key(group)?).await?;
+                Vec::from_iter(self.ready_in(value.as_ref())?.is_zero().then(|| group.clone()))
+            } else {
+                self.candidates(queue, wish).await?
+            };
+            let jobs = self.lease(queue, wish, &keys).await?;
+            if keys.is_empty() || !jobs.is_empty() {
+                return Ok(jobs);
+            }
+        }
+        if wish.waits { Ok(Vec::new()) } else { Err(NodeError::Busy) }
+    }
+
+    /// After an empty [`Self::take`], waits for jobs until `end`. That never interrupts a step, which would lose its job for a lease.
+    pub async fn wait(
+        self: &Arc<Self>,
+        caller: &Caller,
+        queue: &Queue,
+        wish: &Wish,
+        end: impl Future<Output = Result<(), NodeError>>,
+    ) -> Result<Vec<JobView>, NodeError> {
+        let mut end = pin!(end);
+        loop {
+            let found = async {
+                match &wish.group {
+                    Some(group) => {
+                        Box::pin(self.wait_for_group(caller, queue, group)).await.map(|()| vec![group.clone()])
+                    }
+                    None => self.wait_for_any(queue, wish).await,
+                }
+            };
+            let keys = tokio::select! {
+                biased;
+                ended = &mut end => return ended.map(|()| Vec::new()),
+                keys = found => keys?,
+            };
+            let jobs = Box::pin(self.lease(queue, wish, &keys)).await?;
+            if !jobs.is_empty() {
+                return Ok(jobs);
+            }
+        }
+    }
+
+    fn ready_in(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
+        let head = value.and_then(|it| it.live(0)).map(|(_, body)| Head::decode(&body.0).ok_or_else(unreadable));
+        let in_ms = head.transpose()?.and_then(|head| head.ready_in_ms(self.cluster.time_ms()));
+        Ok(in_ms.map_or(Duration::MAX, Duration::from_millis))
+    }
+
+    async fn wait_for_group(&self, caller: &Caller, queue: &Queue, group: &str) -> Result<(), NodeError> {
+        let key = Key::new(group.into())?;
+        let mut waiter = self.watches.waiter(caller, &queue.name, &key).await?;
+        let mut known = Box::pin(self.keys.get_watched(&queue.name, &key)).await?;
+        loop {
+            let left = self.ready_in(known.as_ref().and_then(|value| value.object.live(0).next()))?;
+            if left.is_zero() || waiter.has_ended() {
+                return Ok(());
+            }
+            if let Ok(changed) = timeout(left, waiter.changed(known.as_ref())).await {
+                known = changed?;
+            }
+        }
+    }
+
+    async fn wait_for_any(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<String>, NodeError> {
+        let mut polls = queue.line.lock().await;
+        loop {
+            while let Ok(node) = polls.ended.try_recv() {
+                polls.open.remove(&node);
+            }
+            let keys = Box::pin(self.candidates(queue, wish)).await?;
+            if !keys.is_empty() {
+                return Ok(keys);
+            }
+            for node in self.owners(queue).leads.keys() {
+                if polls.open.insert(*node) {
+                    self.poll(*node, queue, polls.end.clone());
+                }
+            }
+            if let Ok(Some(node)) = timeout(2 * POLL_WAIT, polls.ended.recv()).await {
+                polls.open.remove(&node);
+            }
+        }
+    }
+
+    fn poll(self: &Arc<Self>, node: NodeId, &Queue { id, .. }: &Queue, end: mpsc::Sender<NodeId>) {
+        let this = Arc::clone(self);
+        worker::spawn_for_request("queue poll", async move {
+            let request = QueueRequest::Wait { now_ms: this.cluster.time_ms() };
+            if this.ask(node, id, request, POLL_WAIT + ANSWER_BUDGET).await != QueueResponse::Waited {
+                sleep(POLL_WAIT / 4).await;
+            }
+            let _queue_is_gone = end.send(node).await;
+        });
+    }
+
+    /// Keys of rows that look ready. It is empty only if a read quorum of every partition has answered.
+    async fn candidates(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<String>, NodeError> {
+        let view = self.control.view();
+        let mut owners: Vec<_> =
+            self.owners(queue).leads.keys().map(|node| (!self.keys.strong().reaches(*node), *node)).collect();
+        let turn = usize::try_from(queue.turn.fetch_add(1, Ordering::Relaxed)).unwrap_or(0) % owners.len().max(1);
+        owners.rotate_left(turn);
+        owners.sort_by_key(|(is_away, _)| *is_away);
+        let now_ms = self.cluster.time_ms();
+        let mut keys = Vec::new();
+        let mut others = BTreeSet::new();
+        let mut answered = Vec::new();
+        for (is_away, node) in owners.iter().copied() {
+            if keys.len() >= wish.limit || is_away && view.check_read_quorums(queue.id, &answered).is_ok() {
+                break;
+            }
+            let request = QueueRequest::Offer { now_ms, limit: wish.limit - keys.len() };
+            if let QueueResponse::Offer(offer) = self.ask(node, queue.id, request, ANSWER_BUDGET).await {
+                keys.extend(offer.own);
+                // The first owner's copy can be a moment behind a put. Only a taker that waits can leave it that moment.
+                others.extend(
+                    offer.others.into_iter().filter(|(_, since)| !wish.waits || due::takes(*since, now_ms, false)),
+                );
+                answered.push(node);
+            }
+        }
+        if keys.is_empty() || !wish.waits {
+            others.retain(|(key, _)| !keys.contains(key));
+            keys.extend(others.into_iter().map(|(key, _)| key).take(wish.limit.saturating_sub(keys.len())));
+        }
+        if keys.is_empty() && answered.len() < owners.len().max(1) {
+            view.of_any_kind(&queue.name)?;
+            view.check_read_quorums(queue.id, &answered)?;
+        }
+        keys.into_iter().map(|key| String::from_utf8(key.0.into()).map_err(|_no_text| unreadable())).collect()
+    }
+
+    /// An error counts only if no job is taken, because the worker must get those that are.
+    async fn lease(self: &Arc<Self>, queue: &Queue, wish: &Wish, keys: &[String]) -> Result<Vec<JobView>, NodeError> {
+        let take = |key| async move { self.step(&queue.key(key)?, Step::Take { lease_ms: wish.lease_ms }).await };
+        let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
+        let now_ms = self.cluster.time_ms();
+        let mut jobs = Vec::new();
+        let mut failure = None;
+        for (key, reply) in keys.iter().zip(replies) {
+            let Ok(Reply::Taken(taken)) = reply else {
+                failure = failure.or(reply.err());
+                continue;
+            };
+            let receipt = Receipt { take: taken.take, id: JobId { job: taken.job, key: key.clone() } };
+            if taken.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+                self.give_up(queue, &receipt)?;
+            } else {
+                jobs.push(JobView { receipt: Some(receipt.to_string()), ..JobView::of_taken(&receipt.id, taken) });
+            }
+        }
+        self.takes.fetch_add(jobs.len() as u64, Ordering::Relaxed);
+        failure.filter(|_| jobs.is_empty()).map_or(Ok(jobs), Err)
+    }
+
+    /// Frees the group of a job whose TTL has passed during a slow take.
+    fn give_up(self: &Arc<Self>, queue: &Queue, Receipt { take, id }: &Receipt) -> Result<(), NodeError> {
+        let report =
+            Report::Fail { error: "it expired before it reached its worker".to_owned(), delay_ms: None, retry: true };
+        let step = Step::Report { job: id.job, take: *take, report };
+        let key = queue.key(&id.key)?;
+        let this = Arc::clone(self);
+        worker::spawn_for_request("expired job", async move {
+            let _else_its_lease_ends = this.step(&key, step).await;
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,158 @@
+//! Queues and jobs as the API and the console show them.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use ringfort_base::{codec, schema, time};
+use ringfort_proto::kv::embed;
+use ringfort_proto::kv::object::coding;
+use ringfort_proto::queue::id::JobId;
+use ringfort_proto::queue::request::Counts;
+use ringfort_proto::queue::row::{Body, Cause, Job, Span, State};
+use ringfort_proto::queue::step::Taken;
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct JobPut {
+    pub id: String,
+    /// An earlier put with the same `Idempotency-Key` has made this job.
+    pub duplicate: bool,
+}
+
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Job")]
+pub struct JobView {
+    pub id: String,
+    pub group: Option<String>,
+    /// Only in the answer to a take.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub receipt: Option<String>,
+    /// How often it has been handed out.
+    #[serde(rename = "try")]
+    pub nth_try: u32,
+    pub tries: u32,
+    #[schemars(transform = schema::time)]
+    pub put_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::time)]
+    pub expires_at: Option<String>,
+    /// Only in lists: `ready`, `running`, `delayed` or `dead`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
+    /// The end of its delay, lease or back-off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::time)]
+    pub until: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::time)]
+    pub died_at: Option<String>,
+    /// Of its death: `expired`, `failed` or `abandoned`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The last that a worker has reported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    pub content_type: String,
+    /// The body, if it is JSON.
+    #[serde(default, deserialize_with = "embed::even_null", skip_serializing_if = "Option::is_none")]
+    pub value: Option<Box<RawValue>>,
+    /// The body, if it is other UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::base64)]
+    pub value_b64: Option<String>,
+}
+
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+pub struct Jobs {
+    pub jobs: Vec<JobView>,
+    /// The `after` of the next page of dead jobs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct QueueView {
+    pub name: String,
+    /// They wait for a worker, or for the running job of their group.
+    pub ready: u64,
+    pub running: u64,
+    /// They wait for their delay or back-off, or for that of a job ahead of them.
+    pub delayed: u64,
+    pub dead: u64,
+    /// Dead jobs that were deleted to make room for later ones of their group.
+    pub displaced: u64,
+    /// Since when the oldest job has waited that a worker could take.
+    #[schemars(transform = schema::time)]
+    pub oldest: Option<String>,
+}
+
+impl QueueView {
+    pub(super) fn of(name: &str, Counts { ready, running, delayed, dead, displaced, oldest_ms, .. }: Counts) -> Self {
+        Self { name: name.to_owned(), ready, running, delayed, dead, displaced, oldest: oldest_ms.map(time::rfc3339) }
+    }
+}
+
+impl JobView {
+    fn new(id: &JobId, content_type: String, body: Body) -> Self {
+        let mut view =
+            Self { id: id.to_string(), group: id.group().map(str::to_owned), content_type, ..Self::default() };
+        match body {
+            Body::Text(text) if coding::may_be_json(&view.content_type) => {
+                view.value = embed::Json::of(text.as_bytes()).portable().map(RawValue::to_owned);
+                view.text = view.value.is_none().then_some(text);
+            }
+            Body::Text(text) => view.text = Some(text),
+            Body::Base64(encoded) => {
+                view.text = codec::from_base64(&encoded).and_then(|bytes| String::from_utf8(bytes).ok());
+                view.value_b64 = view.text.is_none().then_some(encoded);
+            }
+        }
+        view
+    }
+
+    pub(super) fn of_taken(id: &JobId, taken: Taken) -> Self {
+        Self {
+            nth_try: taken.nth_try,
+            tries: taken.tries,
+            put_at: time::rfc3339(taken.put_ms),
+            expires_at: taken.expires_ms.map(time::rfc3339),
+            ..Self::new(id, taken.content_type, taken.body)
+        }
+    }
+
+    /// A dead job has no state.
+    pub(super) fn of_stored(key: &str, job: Job, state: Option<State>) -> Self {
+        let word = match state {
+            Some(State::Ready) => "ready",
+            Some(State::Running) => "running",
+            Some(State::Delayed) => "delayed",
+            None => "dead",
+        };
+        let cause = job.death.map(|death| match death.cause {
+            Cause::Expired => "expired",
+            Cause::Failed => "failed",
+            Cause::Abandoned => "abandoned",
+        });
+        Self {
+            nth_try: job.taken,
+            tries: job.tries,
+            put_at: time::rfc3339(job.put),
+            expires_at: job.expires_ms().map(time::rfc3339),
+            state: Some(word.to_owned()),
+            until: job.wait.filter(|_| state != Some(State::Ready)).map(Span::end).map(time::rfc3339),
+            died_at: job.death.map(|death| time::rfc3339(death.at)),
+            cause: cause.map(str::to_owned),
+            error: job.error,
+            ..Self::new(&JobId { job: job.id, key: key.to_owned() }, job.content_type, job.body)
+        }
+    }
+
+    /// `None` if it is missing or damaged.
+    #[must_use]
+    pub fn body(&self) -> Option<Vec<u8>> {
+        let text = self.value.as_deref().map(RawValue::get).or(self.text.as_deref());
+        text.map(Vec::from).or_else(|| codec::from_base64(self.value_b64.as_ref()?))
+    }
+}
