@@ -341,6 +341,7 @@ async fn serve(
     node.stopping.begin();
     let _nobody_left = stop.send(true);
     let _ended = serving.await;
+    node.app_workers.finish_jobs().await;
     node.objects.finish_calls().await;
     node.restarts.share_view().await;
     node.closing.begin();

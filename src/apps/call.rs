@@ -24,11 +24,12 @@ pub(crate) enum Role {
     Methods,
     Tasks,
     Consumers,
+    Workers,
 }
 
 impl Role {
     pub(crate) fn runs_jobs(self) -> bool {
-        matches!(self, Self::Tasks | Self::Consumers)
+        matches!(self, Self::Tasks | Self::Consumers | Self::Workers)
     }
 }
 
@@ -57,6 +58,7 @@ pub(crate) enum Work {
         input: String,
     },
     Job {
+        role: Role,
         export: String,
         input: String,
         lease: Option<LeaseWatch>,
@@ -68,8 +70,7 @@ impl Work {
         match self {
             Self::Fetch { .. } => Role::Handlers,
             Self::Method { .. } => Role::Methods,
-            Self::Job { lease: Some(_), .. } => Role::Tasks,
-            Self::Job { lease: None, .. } => Role::Consumers,
+            Self::Job { role, .. } => *role,
         }
     }
 

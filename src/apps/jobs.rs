@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use crate::call::Work;
+use crate::call::{Role, Work};
 use crate::host::{CallError, Host};
 use crate::package::Package;
 use crate::source::WITHHELD;
@@ -38,7 +38,8 @@ impl AppJobs for Host {
             let is_task = job.lease.is_some();
             let export = export_for(&package, &job).ok_or(JobError::NotBegun("app.toml names no such export"))?;
             let input = format!(r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#, job.input);
-            let outcome = current.queue(Work::Job { export, input, lease: job.lease }, None)?;
+            let role = if is_task { Role::Tasks } else { Role::Consumers };
+            let outcome = current.queue(Work::Job { role, export, input, lease: job.lease }, None)?;
             drop(current);
             let answer = String::from_utf8_lossy(outcome.await?.body()).into_owned();
             Ok(if is_task { public_note(package, &answer).await } else { answer })

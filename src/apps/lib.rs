@@ -20,6 +20,7 @@ mod source;
 pub mod status;
 pub mod store;
 mod version;
+pub mod workers;
 
 fn unsuitable(why: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{why}; nothing was changed"))

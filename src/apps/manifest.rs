@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::Read;
 
+use ringfort_base::units;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_path_to_error::Segment;
@@ -50,6 +51,7 @@ pub struct Manifest {
     pub(crate) sinks: BTreeMap<String, sink::Document>,
     pub(crate) alarms: BTreeMap<String, Alarm>,
     pub(crate) objects: BTreeMap<String, ObjectClass>,
+    pub(crate) queues: BTreeMap<String, Queue>,
     pub(crate) servers: BTreeMap<String, Server>,
     #[serde(skip)]
     pub(crate) body_bytes_max: usize,
@@ -98,6 +100,35 @@ pub(crate) struct ObjectClass {
     pub(crate) format: u32,
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub(crate) struct Queue {
+    to: Option<String>,
+    at_once: Option<usize>,
+    timeout: Option<String>,
+}
+
+/// How the app works on a queue.
+pub(crate) struct Worker {
+    pub(crate) export: String,
+    /// On each machine.
+    pub(crate) at_once: usize,
+    pub(crate) timeout_ms: u64,
+}
+
+impl Queue {
+    fn timeout_ms(&self) -> Option<u64> {
+        units::parse_duration_ms(self.timeout.as_deref().unwrap_or("5m"))
+            .ok()
+            .filter(|ms| (1000..=86_400_000).contains(ms))
+    }
+
+    pub(crate) fn worker(&self) -> Option<Worker> {
+        let export = export_of(self.to.as_ref()?)?.to_owned();
+        Some(Worker { export, at_once: self.at_once.unwrap_or(4), timeout_ms: self.timeout_ms()? })
+    }
+}
+
 fn first_format() -> u32 {
     1
 }
@@ -141,6 +172,7 @@ impl Manifest {
         manifest.body_bytes_max = manifest.body_limit()?;
         manifest.check_classes()?;
         manifest.add_buckets_of_classes();
+        manifest.add_buckets_of_queues()?;
         manifest.check().map(|()| manifest)
     }
 
@@ -172,7 +204,15 @@ impl Manifest {
     }
 
     pub(crate) fn job_exports(&self) -> impl Iterator<Item = &str> {
-        self.task_exports().chain(self.consumer_exports())
+        self.task_exports().chain(self.consumer_exports()).chain(self.worker_exports())
+    }
+
+    pub(crate) fn worker_exports(&self) -> impl Iterator<Item = &str> {
+        self.queues.values().filter_map(|queue| export_of(queue.to.as_ref()?))
+    }
+
+    pub(crate) fn takes_jobs(&self, bucket: &str) -> bool {
+        self.buckets.get(bucket).is_some_and(|it| it.kind == Some(Kind::Queue))
     }
 
     pub(crate) fn task_exports(&self) -> impl Iterator<Item = &str> {
@@ -226,6 +266,27 @@ impl Manifest {
             let indexes = [(due::FIELD.to_owned(), due::index()), (ALARMS_INDEX.to_owned(), alarms.clone())];
             self.indexes.entry(bucket.clone()).or_default().extend(indexes);
         }
+    }
+
+    fn add_buckets_of_queues(&mut self) -> Result<(), String> {
+        let mut workers = 0_usize;
+        for (name, queue) in &self.queues {
+            let kind = *self.buckets.entry(name.clone()).or_default().kind.get_or_insert(Kind::Queue);
+            workers = workers.saturating_add(queue.worker().map_or(0, |it| it.at_once));
+            let mistakes = [
+                (check_bucket_name(name).is_err(), NAME_RULE),
+                (kind != Kind::Queue, "a bucket of another kind has this name"),
+                (queue.to.as_ref().is_some_and(|to| export_of(to).is_none()), "to: write app:EXPORT"),
+                (queue.to.is_none() && (queue.at_once.is_some() || queue.timeout.is_some()), "missing field `to`"),
+                (queue.at_once.is_some_and(|it| !(1..=64).contains(&it)), "at_once: give 1 to 64"),
+                (workers > 256, "at_once: all queues together have at most 256"),
+                (queue.timeout_ms().is_none(), "timeout: give 1s to 24h"),
+            ];
+            if let Some((_, why)) = mistakes.iter().find(|(is_made, _)| *is_made) {
+                return Err(self.wrong(&["queues", name], why));
+            }
+        }
+        Ok(())
     }
 
     fn body_limit(&self) -> Result<usize, String> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ringfort_features::queues::Queues;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -62,6 +63,7 @@ pub struct Objects {
     cluster: Arc<Cluster>,
     keys: Keys,
     indexes: Arc<Indexes>,
+    job_queues: Arc<Queues>,
     host: Arc<Host>,
     due: DueRows,
     stopping: Stopping,
@@ -91,7 +93,7 @@ fn busy() -> ObjectError {
 }
 
 impl Objects {
-    pub fn new(runtime: &Runtime, keys: Keys, indexes: Arc<Indexes>, host: Arc<Host>) -> Self {
+    pub fn new(runtime: &Runtime, keys: Keys, indexes: Arc<Indexes>, job_queues: Arc<Queues>, host: Arc<Host>) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -100,6 +102,7 @@ impl Objects {
             }),
             keys,
             indexes,
+            job_queues,
             host,
             stopping: runtime.stopping.clone(),
             queues: Mutex::default(),

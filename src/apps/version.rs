@@ -119,6 +119,7 @@ impl Version {
             (Role::Methods, many, !manifest.objects.is_empty()),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
             (Role::Consumers, 1, manifest.consumer_exports().next().is_some()),
+            (Role::Workers, 1, manifest.worker_exports().next().is_some()),
         ];
         let mut queues = Queues::new();
         for (role, processes, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
@@ -178,6 +179,7 @@ impl Version {
             "alarms": alarms,
             "classes": classes,
             "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.takes_puts(bucket))),
+            "queues": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.takes_jobs(bucket))),
             "servers": Vec::from_iter(manifest.servers.keys()),
             "jobs": Vec::from_iter(manifest.job_exports()),
         })

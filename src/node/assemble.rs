@@ -13,6 +13,7 @@ use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
 use ringfort_apps::servers::Servers;
 use ringfort_apps::store::PackageStore;
+use ringfort_apps::workers::Workers;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::redact::Redacted;
 use ringfort_cluster::durability::{Durability, Opened};
@@ -55,6 +56,7 @@ use ringfort_features::fleets::Fleets;
 use ringfort_features::import::Imports;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::presence::Presence;
+use ringfort_features::queues::Queues;
 use ringfort_features::register::Registers;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::site::SiteService;
@@ -155,7 +157,9 @@ pub(crate) fn assemble(
     let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone(), files.clone()));
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
     let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
-    let objects = Arc::new(Objects::new(runtime, keys.clone(), indexes.clone(), app.clone()));
+    let queues = Arc::new(Queues::new(runtime, keys.clone(), watches.clone(), indexes.clone()));
+    let app_workers = Arc::new(Workers::new(runtime, queues.clone(), app.clone()));
+    let objects = Arc::new(Objects::new(runtime, keys.clone(), indexes.clone(), queues.clone(), app.clone()));
     let registers = Arc::new(Registers::new(runtime, keys.clone(), tasks.clone()));
     let cache = Arc::new(Cache::new(runtime, keys.clone()));
 
@@ -189,6 +193,7 @@ pub(crate) fn assemble(
         files.clone(),
         app.clone(),
         objects.clone(),
+        queues.clone(),
         fleets.clone(),
         indexes.clone(),
         keys.strong().clone(),
@@ -299,6 +304,8 @@ pub(crate) fn assemble(
         app,
         app_servers,
         objects,
+        queues,
+        app_workers,
         keys,
         replica,
         imports,

@@ -6,6 +6,7 @@ use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::update::Updates;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
+use ringfort_apps::workers::Workers;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
@@ -21,6 +22,7 @@ use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::presence::Presence;
+use ringfort_features::queues::Queues;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::site::SiteService;
 use ringfort_features::tasks::TaskService;
@@ -54,6 +56,8 @@ pub fn keep_all(node: &Node) {
     kept("files", &node.files, Files::run);
     kept("app", &node.app, Host::run);
     kept("timers", &node.objects, Objects::run);
+    kept("queues", &node.queues, Queues::run);
+    kept("app workers", &node.app_workers, Workers::run);
     kept("app failures", &(node.app.clone(), node.crash_reports.clone()), |(app, reports)| async move {
         while let Some(failure) = app.next_failure().await {
             reports.report_app(failure.reason, failure.backtrace, failure.log).await;

@@ -14,6 +14,7 @@ use ringfort_apps::deploy::Deployments;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
 use ringfort_apps::servers::Servers;
+use ringfort_apps::workers::Workers;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::join::Joins;
@@ -54,6 +55,7 @@ use ringfort_features::fleets::Fleets;
 use ringfort_features::import::Imports;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::presence::Presence;
+use ringfort_features::queues::Queues;
 use ringfort_features::register::Registers;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::site::SiteService;
@@ -128,6 +130,8 @@ pub struct Parts {
     pub app: Arc<Host>,
     pub app_servers: Arc<Servers>,
     pub objects: Arc<Objects>,
+    pub queues: Arc<Queues>,
+    pub app_workers: Arc<Workers>,
     pub deployments: Deployments,
 
     pub durability: Arc<Durability>,

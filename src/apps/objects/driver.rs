@@ -1,9 +1,10 @@
 //! Carries out the steps of one [`Turn`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::future::join_all;
+use ringfort_base::rng;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
@@ -52,6 +53,27 @@ fn weight(Put { key, value, .. }: &Put) -> u64 {
     (PUT_WEIGHT + key.len() + text.len()) as u64
 }
 
+fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
+    let (content_type, body) = match value {
+        Value::Json(json) => ("application/json", json.get().into()),
+        Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
+        Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
+    };
+    Ok((content_type.to_owned(), body))
+}
+
+/// Names each job, so that a repeated delivery puts it once. A job that no queue would take must fail before the commit.
+fn prepare_jobs(mut change: Change, now_ms: u64) -> Result<Change, String> {
+    for Put { key, value, job, .. } in &mut change.out {
+        let Some(options) = job else { continue };
+        let (content_type, body) = content_of(value)?;
+        options.since = Some(now_ms);
+        options.job(content_type, &body, now_ms).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
+        *key = format!("{:032x}", rng::u128().map_err(cause_of)?);
+    }
+    Ok(change)
+}
+
 impl Objects {
     pub(super) async fn drive(&self, call: &ObjectCall, began: Instant, reply: oneshot::Sender<ObjectAnswer>) {
         let mut reply = Some(reply);
@@ -97,15 +119,18 @@ impl Objects {
                     put_bytes = outcome.iter().flat_map(|change| &change.out).map(weight).sum();
                     turn.ran(outcome, now_ms())
                 }
-                Step::Deliver => {
-                    let all = join_all(turn.row().out.iter().map(|put| self.deliver(&object, put))).await;
-                    turn.delivered(all.into_iter().collect(), now_ms())
-                }
+                Step::Deliver => turn.delivered(Box::pin(self.deliver_all(&object, &turn.row().out)).await, now_ms()),
                 Step::Write(action, condition) => match self.write(&object, action, condition).await {
                     Ok(etag) => turn.written(etag, now_ms()),
                     Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.conflicted(),
                     Err(NodeError::DiskFull { .. } | NodeError::NoFiles { .. }) => return Err(ObjectError::DiskFull),
-                    Err(error @ (NodeError::TooFewOwners { .. } | NodeError::Busy | NodeError::Refused(_))) => {
+                    Err(
+                        error @ (NodeError::TooFewOwners { .. }
+                        | NodeError::Busy
+                        | NodeError::LogFull
+                        | NodeError::OutboxFull
+                        | NodeError::Refused(_)),
+                    ) => {
                         return Err(unavailable(error));
                     }
                     Err(_) => return Err(ObjectError::Unknown),
@@ -170,7 +195,8 @@ impl Objects {
         match outcome.map(http::Response::into_body) {
             Ok(json) => {
                 let change = serde_json::from_slice(&json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
-                Ok(change.ok_or_else(|| format!("{export} left a change that cannot be stored")))
+                let change = change.ok_or_else(|| format!("{export} left a change that cannot be stored"));
+                Ok(change.and_then(|change| prepare_jobs(change, now)))
             }
             Err(CallError::Failed(why)) => Ok(Err(why)),
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
@@ -187,17 +213,36 @@ impl Objects {
         Ok(self.keys.write_strong(&object.key, Update { condition, ..update }).await?.1)
     }
 
-    async fn deliver(&self, object: &Located, Put { bucket, key, value }: &Put) -> Result<(), String> {
+    /// The jobs of a group go one after the other, and none goes after one that has failed.
+    async fn deliver_all(&self, object: &Located, puts: &[Put]) -> Result<(), String> {
+        let mut lines = BTreeMap::<_, Vec<_>>::new();
+        for put in puts {
+            let group = put.job.as_ref().and_then(|job| job.group.as_ref());
+            lines.entry((&put.bucket, group.unwrap_or(&put.key))).or_default().push(put);
+        }
+        let lines = lines.values().map(|line| async move {
+            for put in line {
+                self.deliver(object, put).await?;
+            }
+            Ok(())
+        });
+        join_all(lines).await.into_iter().collect()
+    }
+
+    async fn deliver(&self, object: &Located, Put { bucket, key, value, job }: &Put) -> Result<(), String> {
+        let manifest = &object.package.manifest;
         // Whoever can write a row must not reach further than the app.
-        if !object.package.manifest.takes_puts(bucket) {
+        let is_allowed = if job.is_some() { manifest.takes_jobs(bucket) } else { manifest.takes_puts(bucket) };
+        if !is_allowed {
             return Err(format!("app.toml allows no puts into bucket `{}`", cut(bucket, 64).escape_debug()));
         }
-        let (content_type, body): (_, Vec<u8>) = match value {
-            Value::Json(json) => ("application/json", json.get().into()),
-            Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
-            Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
-        };
-        let action = Action::Put { content_type: content_type.to_owned(), body: Blob(body.into()), ttl_ms: None };
+        let (content_type, body) = content_of(value)?;
+        if let Some(options) = job {
+            let once = format!("object {key}");
+            let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()));
+            return put.await.map(drop).map_err(cause_of);
+        }
+        let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };
         let key = Key::new(key.as_str().into()).map_err(cause_of)?;
         self.keys.put(bucket, key, action, WriteOptions::default()).await.map(drop).map_err(cause_of)
     }

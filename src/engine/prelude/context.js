@@ -4,7 +4,7 @@ import { native } from "./native.js";
 import { Response, incomingResponse, responseParts } from "./response.js";
 import { URLSearchParams } from "./url.js";
 
-/** @typedef {{ name: string, version: string, alarms: string[], outputs: string[], classes: Record<string, number>, jobs: string[], servers: string[] }} About */
+/** @typedef {{ name: string, version: string, alarms: string[], outputs: string[], queues: string[], classes: Record<string, number>, jobs: string[], servers: string[] }} About */
 /** @typedef {{ resolve: (response: Response) => void, reject: (error: unknown) => void, send: () => boolean, lane: Lane }} Nested */
 /** @typedef {{ room: number, waiting: Map<number, Nested> }} Lane */
 /** @typedef {{ ttl?: string, ifMatch?: string, ifAbsent?: boolean, contentType?: string, idempotencyKey?: string }} WriteOptions */
@@ -134,6 +134,37 @@ export function toJson(value) {
   // A replacer is slow, so it runs only if something may be lost.
   if (json.includes("null") || json.includes("{}") || json.includes('{"0":')) JSON.stringify(value, refuseLosses);
   return json;
+}
+
+const DURATIONS = ["delay", "ttl", "backoff"];
+const UNITS = new Map([["ms", 1], ["s", 1000], ["m", 60_000], ["h", 3_600_000], ["d", 86_400_000]]);
+
+/** @type {(name: string, given: unknown) => string | number} */
+function jobOption(name, given) {
+  if (name === "group") {
+    // A missing id must not become a job that any worker may take.
+    if (typeof given === "string" && given.isWellFormed()) return given;
+    throw new TypeError("the group of a job must be a string");
+  }
+  if (name === "tries") {
+    if (typeof given === "number" && given === given >>> 0) return given;
+    throw new TypeError("the tries of a job must be a whole number");
+  }
+  if (!DURATIONS.includes(name)) throw new TypeError("the options of a job are group, delay, ttl, tries and backoff");
+  const [, count, unit = ""] = /^(\d+)(\w+)$/.exec(typeof given === "string" ? given : "") ?? [];
+  const ms = Number(count) * (UNITS.get(unit) ?? NaN);
+  if (Number.isSafeInteger(ms)) return ms;
+  throw new TypeError('a duration is a text such as "500ms", "30s" or "1d"');
+}
+
+/**
+ * Checks the names and types of a job's options, and gives its durations in milliseconds.
+ * @param {Record<string, unknown>} options
+ * @returns {Record<string, string | number>}
+ */
+export function jobOptions(options) {
+  const given = Object.entries(options).filter(([name, value]) => value !== undefined || name === "group");
+  return Object.fromEntries(given.map(([name, value]) => [name, jobOption(name, value)]));
 }
 
 export class Context {
@@ -269,6 +300,22 @@ export class Context {
     if (idempotencyKey !== undefined) headers["idempotency-key"] = idempotencyKey;
     const query = ttl === undefined ? "" : `?ttl=${encodeURIComponent(ttl)}`;
     return checked(this.request(method, `/v1/kv/${segment(bucket)}/${segment(key)}${query}`, value, headers));
+  }
+
+  /**
+   * @param {string} queue
+   * @param {unknown} value
+   * @param {Record<string, unknown>} options
+   * @returns {Promise<string | null>}
+   */
+  async enqueue(queue, value, options = {}) {
+    if (value === undefined) throw new TypeError("ctx.enqueue needs a value");
+    const { once, ...others } = options;
+    if ("once" in options && typeof once !== "string") throw new TypeError("once must be a string");
+    const pairs = Object.entries(jobOptions(others)).map(([name, given]) => `${name}=${encodeURIComponent(given)}${DURATIONS.includes(name) ? "ms" : ""}`);
+    const headers = typeof once === "string" ? { "idempotency-key": once } : undefined;
+    const response = await checked(this.request("POST", `/v1/queue/${segment(queue)}?${pairs.join("&")}`, value, headers));
+    return response && /** @type {{ id: string }} */ (await response.json()).id;
   }
 
   /**

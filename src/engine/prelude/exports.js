@@ -1,12 +1,15 @@
 // Checks the app's named exports against its manifest, and runs them.
 
 import { toJson } from "./context.js";
+import { native } from "./native.js";
 import { runMethod } from "./object.js";
+import { Response } from "./response.js";
 
 /** @typedef {import("./context.js").About} About */
 /** @typedef {import("./context.js").Context} Context */
 /** @typedef {import("./object.js").Class} Class */
 /** @typedef {{ export: string, is_task: boolean, input: unknown }} Job */
+/** @typedef {{ export: string, job: { content_type: string, value?: unknown, text?: string, value_b64?: string } }} QueuedJob */
 
 /**
  * Gives `Class.method` for all that can be called.
@@ -36,9 +39,19 @@ export function checkExports(exports, about) {
  * @returns {Promise<string>}
  */
 export async function runExport(exports, json, ctx, about) {
-  const call = /** @type {Job | Parameters<typeof runMethod>[1]} */ (JSON.parse(json));
+  const call = /** @type {Job | QueuedJob | Parameters<typeof runMethod>[1]} */ (JSON.parse(json));
   if ("class" in call) return runMethod(/** @type {Class} */ (exports[call.class]), call, ctx, about);
-  const result = await /** @type {Class[string]} */ (exports[call.export])(call.input, ctx);
+  const run = /** @type {Class[string]} */ (exports[call.export]);
+  if ("job" in call) {
+    const { text, value_b64: bytes, ...job } = call.job;
+    // Bytes that happen to be UTF-8 arrive as a text.
+    const plain = job.content_type === "application/octet-stream" ? native.encode(text ?? "") : text;
+    const answer = await run({ value: bytes === undefined ? plain : Uint8Array.fromBase64(bytes), ...job }, ctx);
+    // `return ctx.fetch(…)` must not take a refusal for success.
+    if (answer instanceof Response && !answer.ok) throw new Error(`the export returned a Response with status ${String(answer.status)}`);
+    return "";
+  }
+  const result = await run(call.input, ctx);
   if (call.is_task) return typeof result === "string" || typeof result === "number" ? JSON.stringify(result) : "";
   if (result === undefined || result === null) return "";
   // A failed Response or a bare list of refusals must not confirm the events.

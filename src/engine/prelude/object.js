@@ -1,6 +1,6 @@
 // Runs one method of an object on a copy of its state. The node commits the change that this returns.
 
-import { toJson } from "./context.js";
+import { jobOptions, toJson } from "./context.js";
 import { native } from "./native.js";
 
 /** @typedef {import("./context.js").About} About */
@@ -20,7 +20,7 @@ function within(text, kib, limit) {
 
 /** @type {(value: unknown) => string} */
 function encodeValue(value) {
-  if (value === undefined) throw new TypeError("me.put needs a value");
+  if (value === undefined) throw new TypeError("a put or a job needs a value");
   if (typeof value === "string") return JSON.stringify({ text: value.toWellFormed() });
   if (value instanceof ArrayBuffer) return encodeValue(new Uint8Array(value));
   if (!ArrayBuffer.isView(value)) return `{"json":${toJson(value)}}`;
@@ -84,6 +84,20 @@ class Me {
     const place = `"bucket":"${bucket}","key":${JSON.stringify(within(key, 1, "a key may have 1 KiB"))}`;
     if (puts.size >= PUTS_MAX && !puts.has(place)) throw new RangeError("a call may put 64 values");
     puts.set(place, `{${place},"value":${encodeValue(value)}}`);
+  }
+
+  /**
+   * The node checks the ranges of the options before the commit, and gives the job its key.
+   * @param {string} queue
+   * @param {unknown} value
+   * @param {Record<string, unknown>} options
+   */
+  enqueue(queue, value, options = {}) {
+    const { puts, isOver } = this.#effects;
+    if (isOver) throw new TypeError("the method has ended; await its work before you return");
+    if (!this.#about.queues.includes(queue)) throw new TypeError("app.toml declares no such queue");
+    if (puts.size >= PUTS_MAX) throw new RangeError("a call may put 64 values and jobs");
+    puts.set(String(puts.size), `{"bucket":"${queue}","key":"","value":${encodeValue(value)},"job":${JSON.stringify(jobOptions(options))}}`);
   }
 
   /**

@@ -24,6 +24,8 @@ declare namespace Ringfort {
     request(method: string, path: string, body?: unknown, headers?: Record<string, string>): Promise<Response>;
     /** Runs a method of an object. A repeat with the same `once` key returns the first result. */
     call<T = unknown>(className: string, id: string, method: string, argument?: unknown, options?: { once?: string | null }): Promise<T>;
+    /** Puts a job, and returns its id. A repeat with the same `once` key puts no second one. */
+    enqueue(queue: string, value: unknown, options?: JobOptions & { once?: string }): Promise<string>;
     /** Calls a server in app.toml. The body is a value as for `put`, or URLSearchParams. Any status is returned. */
     fetch(server: string, path?: string, init?: { method?: string; headers?: Record<string, string>; body?: unknown }): Promise<Response>;
     /** Raises or ends an alarm that app.toml declares, for the whole cluster. */
@@ -43,6 +45,8 @@ declare namespace Ringfort {
     set wakeAt(time: number | Date | null);
     /** Stores a value at least once after the commit. Give each value its own key. */
     put(bucket: string, key: string, value: unknown): void;
+    /** Puts a job if, and only if, this call commits. */
+    enqueue(queue: string, value: unknown, options?: JobOptions): void;
     /** Raises or ends an alarm that app.toml declares, for this object. */
     alarm(name: string, on: boolean): void;
   }
@@ -71,6 +75,27 @@ declare namespace Ringfort {
     datacontenttype?: string;
     data?: Data;
     data_base64?: string;
+  }
+
+  /** The first parameter of a queue's export. The try fails if that throws, or returns a Response that is not ok. */
+  interface Job<Value = unknown> {
+    id: string;
+    group: string | null;
+    /** From 1. */
+    try: number;
+    tries: number;
+    value: Value;
+  }
+
+  /** Durations are texts such as "30s". */
+  interface JobOptions {
+    /** Jobs of one group keep their order. */
+    group?: string;
+    delay?: string;
+    /** Includes the delay. */
+    ttl?: string;
+    tries?: number;
+    backoff?: string;
   }
 
   interface WriteOptions {

@@ -1,0 +1,183 @@
+//! Takes the jobs of the app's queues, and gives each to its export. Every node has `at_once` workers for each such queue.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringfort_features::app_jobs::JobError;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::call::{Role, Work};
+use crate::host::{CallError, Host};
+use crate::manifest::Worker;
+use ringfort_base::{time, units};
+use ringfort_features::queues::take::Wish;
+use ringfort_features::queues::view::JobView;
+use ringfort_features::queues::{Queue, Queues};
+use ringfort_proto::queue::id::Receipt;
+use ringfort_proto::queue::step::Report;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+
+/// The jobs of a machine that dies go to others after this time.
+const LEASE: Duration = Duration::from_secs(20);
+const WAIT: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long a node that stops lets its jobs run.
+const STOP_TIME: Duration = Duration::from_secs(3);
+
+pub struct Workers {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    stopping: Stopping,
+    queues: Arc<Queues>,
+    host: Arc<Host>,
+    /// Each running job holds it for reading.
+    busy: tokio::sync::RwLock<()>,
+}
+
+fn in_words(error: CallError) -> String {
+    if let CallError::Failed(why) = error {
+        return why;
+    }
+    let (JobError::NotBegun(why) | JobError::Failed(why) | JobError::Unknown(why)) = error.into();
+    why.to_owned()
+}
+
+impl Workers {
+    pub fn new(runtime: &Runtime, queues: Arc<Queues>, host: Arc<Host>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            stopping: runtime.stopping.clone(),
+            queues,
+            host,
+            busy: Default::default(),
+        }
+    }
+
+    /// A worker outlives a deployment, so that its job can finish. It idles while the manifest has no place for it.
+    pub async fn run(self: Arc<Self>) {
+        let mut switched = self.host.current.subscribe();
+        let mut started = BTreeMap::<_, JoinHandle<()>>::new();
+        loop {
+            for (name, queue) in self.host.package().iter().flat_map(|package| &package.manifest.queues) {
+                for place in 0..queue.worker().map_or(0, |it| it.at_once) {
+                    let this = Arc::clone(&self);
+                    let name = name.clone();
+                    let entry = started.entry((name.clone(), place));
+                    entry.or_insert_with(|| {
+                        worker::keep("queue worker", move || Arc::clone(&this).work(name.clone(), place))
+                    });
+                }
+            }
+            tokio::select! {
+                () = self.stopping.begun() => return,
+                _ = switched.changed() => {}
+            }
+        }
+    }
+
+    /// Lets running jobs report before this node stops.
+    pub async fn finish_jobs(&self) {
+        let _else_their_leases_end = timeout(STOP_TIME + PAUSE, self.busy.write()).await;
+    }
+
+    fn worker_of(&self, name: &str) -> Option<Worker> {
+        self.host.package()?.manifest.queues.get(name)?.worker()
+    }
+
+    async fn work(self: Arc<Self>, name: String, place: usize) {
+        let mut switched = self.host.current.subscribe();
+        while !self.stopping.has_begun() {
+            switched.mark_unchanged();
+            let is_wanted = self.worker_of(&name).is_some_and(|it| place < it.at_once);
+            let end = async {
+                tokio::select! {
+                    () = self.stopping.begun() => {}
+                    _ = switched.changed() => {}
+                    () = sleep(WAIT), if is_wanted => {}
+                }
+            };
+            if !is_wanted {
+                end.await;
+            } else if let Err(error) = Box::pin(self.work_once(&name, end)).await {
+                tracing::debug!(%error, "the app cannot work on a queue now");
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    async fn work_once(&self, name: &str, end: impl Future<Output = ()>) -> Result<(), NodeError> {
+        // A take uses a try, so a node that could not run the job leaves it to others.
+        if self.control.state().is_being_restored()
+            || self.cluster.sends_away()
+            || self.host.current.borrow().problem.is_some()
+        {
+            return Err(NodeError::Busy);
+        }
+        let queue = self.queues.named(name).await?;
+        let wish = Wish { group: None, lease_ms: time::millis(LEASE), limit: 1, waits: true };
+        let mut jobs = self.queues.take(&queue, &wish).await?;
+        if jobs.is_empty() {
+            jobs = self.queues.wait(&Caller::local(), &queue, &wish, futures_util::FutureExt::map(end, Ok)).await?;
+        }
+        let Some(mut job) = jobs.pop() else { return Ok(()) };
+        let _busy = self.busy.read().await;
+        let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
+        let outcome = tokio::select! {
+            outcome = self.call(name, &job) => outcome,
+            () = self.keep_lease(&queue, &receipt) => Err("the machine could not extend the lease".to_owned()),
+            () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => Err("the machine stopped".to_owned()),
+        };
+        let report =
+            outcome.map_or_else(|error| Report::Fail { error, delay_ms: None, retry: true }, |()| Report::Done);
+        self.report(&queue, &receipt, report, Instant::now() + LEASE).await
+    }
+
+    /// Repeats a report until it is taken or refused.
+    async fn report(&self, queue: &Queue, receipt: &Receipt, report: Report, until: Instant) -> Result<(), NodeError> {
+        let repeat = async {
+            loop {
+                match self.queues.report(queue, receipt, report.clone()).await {
+                    ended @ (Ok(()) | Err(NodeError::StaleReceipt | NodeError::NoSuchBucket { .. })) => return ended,
+                    Err(_) => sleep(PAUSE).await,
+                }
+            }
+        };
+        timeout_at(until, repeat).await.unwrap_or(Err(NodeError::Unknown))
+    }
+
+    /// Returns when the job is lost, or is about to be.
+    async fn keep_lease(&self, queue: &Queue, receipt: &Receipt) {
+        let mut extended = Instant::now();
+        loop {
+            sleep(LEASE / 4).await;
+            let until = std::mem::replace(&mut extended, Instant::now()) + LEASE - PAUSE;
+            if self.report(queue, receipt, Report::Extend { lease_ms: None }, until).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Dropping the future ends the call. The error stays with the job, so it may quote the app.
+    async fn call(&self, name: &str, job: &JobView) -> Result<(), String> {
+        // A job of a new version must not meet the old export.
+        self.host.wait_until_running().await.map_err(in_words)?;
+        let Worker { export, timeout_ms, .. } =
+            self.worker_of(name).ok_or("the app no longer takes from this queue")?;
+        let input = format!(
+            r#"{{"export":"{export}","job":{}}}"#,
+            serde_json::to_string(job).map_err(|error| error.to_string())?
+        );
+        let work = Work::Job { role: Role::Workers, export, input, lease: None };
+        let outcome = self.host.current.borrow().queue(work, None).map_err(in_words)?;
+        let too_slow = |_| format!("the try took longer than {}", units::short_duration(timeout_ms));
+        timeout(Duration::from_millis(timeout_ms), outcome).await.map_err(too_slow)?.map(drop).map_err(in_words)
+    }
+}
