@@ -253,7 +253,7 @@ impl TaskClient<'_> {
     }
 }
 
-fn is_temporary(failure: &Failure) -> bool {
+pub(crate) fn is_temporary(failure: &Failure) -> bool {
     matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io | Exit::Internal)
 }
 

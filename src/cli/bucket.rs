@@ -43,7 +43,7 @@ pub struct DefinitionArguments {
     name: String,
     /// If a key is written twice at the same moment: `lww` keeps the last write, `siblings` keeps both, `strong` puts
     /// them in one order, so compare-and-set holds. `map` merges the fields of JSON objects. `register` gives each id one holder.
-    /// `file` holds files of up to 1 GiB
+    /// `file` holds files of up to 1 GiB. `queue` hands jobs to workers
     #[arg(long)]
     kind: Option<String>,
     /// How many machines keep a copy of each value

@@ -2,7 +2,8 @@
 
 use crate::client::Client;
 use crate::{
-    cache, documents, files, fleets, indexes, machine, monitoring, presence, register, settings, sinks, site, watch,
+    cache, documents, files, fleets, indexes, machine, monitoring, presence, queues, register, settings, sinks, site,
+    watch,
 };
 use ringfort_base::exit::Exit;
 use tokio::runtime;
@@ -73,6 +74,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Route(command) => documents::route(&client()?, command, as_json).await,
         Command::Presence(command) => presence::presence(&client()?, command, as_json).await,
         Command::Register(command) => register::register(&client()?, command, as_json).await,
+        Command::Queue(command) => queues::run(&client, command, as_json).await,
         Command::Cache(options) => cache::cache(&client()?, options).await,
         Command::Task(command) => tasks::task(&client()?, command, as_json).await,
         Command::Programs => tasks::programs(&client()?, as_json).await,

@@ -44,6 +44,7 @@ pub mod place;
 pub mod plan;
 pub mod presence;
 pub mod prompt;
+pub mod queues;
 pub mod recover;
 pub mod register;
 pub mod rescue;
@@ -158,7 +159,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
-    ("App and tasks", &["app", "alone", "task", "programs"]),
+    ("App, queues and tasks", &["app", "queue", "alone", "task", "programs"]),
     ("Access", &["user", "token", "fleet", "audit", "ca", "certificate"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan", "update", "site"]),
     ("Repair", &["doctor", "rescue", "recover"]),
@@ -318,6 +319,9 @@ pub enum Command {
     Register(register::RegisterCommand),
     /// Print a cached result; on a miss, compute it with a command
     Cache(cache::CacheArguments),
+    /// Put jobs into a queue, work on them, and retry dead ones
+    #[command(subcommand)]
+    Queue(queues::QueueCommand),
     /// Run a command on one machine at a time; another takes over if it fails
     Alone(alone::AloneArguments),
     /// Jobs that run by a schedule, once for the whole cluster

@@ -25,6 +25,7 @@ pub mod indexes;
 pub mod keys;
 pub mod preview;
 pub mod promise;
+pub mod queue;
 pub mod record;
 pub mod register;
 pub mod snippets;

@@ -150,6 +150,8 @@ const ROUTES: &[Route] = &[
     Route::new("POST", data::DELETE, Need::Data, "Delete a key", || post(data::edit::delete)),
     Route::new("POST", data::files::UPLOAD, Need::Data, "Upload a file", || post(data::files::upload)).taking_a_file(),
     Route::new("POST", data::files::DELETE, Need::Data, "Delete a file", || post(data::files::delete)),
+    Route::new("POST", data::queue::PUT, Need::Data, "Put a job", || post(data::queue::put)),
+    Route::new("POST", data::queue::ORDER, Need::Data, "Retry, drop or cancel jobs", || post(data::queue::order)),
     Route::new("POST", data::register::RESTORE, Need::Operate, "Restore a refused state", || post(data::register::act)),
     Route::new("POST", data::register::FREE, Need::Operate, "Free an id of a register", || post(data::register::act)),
     Route::new("POST", data::register::DISCARD, Need::Data, "Discard a refused state", || post(data::register::act)),

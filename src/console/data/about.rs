@@ -96,7 +96,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         strong_fields: node.control.state().schema(view.id).strong.iter().cloned().collect(),
         said,
         import_lines: snippets::import(origin, bucket),
-        takes_imports: !matches!(definition.kind, Kind::Register | Kind::File),
+        takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
         holds_files: definition.kind == Kind::File,
         fields,
         is_strong: definition.kind.is_strong(),

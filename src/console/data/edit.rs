@@ -201,7 +201,10 @@ struct NewKey {
 pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let url = data::bucket_url(&bucket);
-    if register::is_one(&node, &bucket).await? || data::files::is_one(&node, &bucket).await? {
+    if register::is_one(&node, &bucket).await?
+        || data::files::is_one(&node, &bucket).await?
+        || data::queue::is_one(&node, &bucket).await?
+    {
         return Ok(page::see_other(&url));
     }
     let form = Form::default();

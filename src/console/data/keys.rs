@@ -108,6 +108,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     if data::files::is_one(&node, &bucket).await? {
         return Box::pin(data::files::list(&node, &visit, &uri, bucket)).await;
     }
+    if data::queue::is_one(&node, &bucket).await? {
+        return Box::pin(data::queue::show(&node, &visit, &uri, bucket)).await;
+    }
     if register::is_one(&node, &bucket).await? {
         return Box::pin(register::ids(&node, &visit, &uri, bucket)).await;
     }

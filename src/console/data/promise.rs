@@ -47,6 +47,7 @@ pub fn of(definition: &Definition) -> Promise {
             Kind::Strong => "If two devices write the same key at the same moment, the machines agree which is first. Compare-and-set holds across all machines.",
             Kind::Map => "If two devices write the same record at the same moment, its fields merge: counters add up, sets keep all that was put, and of plain values the later one stays.",
             Kind::File => "If two devices upload the same file at the same moment, the upload that ends last stays. A download gets one whole version.",
+            Kind::Queue => "Each job goes to one worker at a time, at least once. The jobs of a group keep their order.",
             Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
         },
         split: kind.is_strong().then_some(
@@ -60,6 +61,7 @@ pub fn of(definition: &Definition) -> Promise {
         life: match life(ttl_ms) {
             None if kind == Kind::Register => "An id and its last state stay until the register is removed.".to_owned(),
             None if kind == Kind::File => "A file stays until it is deleted. It cannot have a time to live.".to_owned(),
+            None if kind == Kind::Queue => "A job stays until it is done. A dead job stays until somebody retries or drops it.".to_owned(),
             None if kind == Kind::Strong => "A value stays until it is deleted. It cannot have a time to live.".to_owned(),
             None => "A value stays until it is deleted.".to_owned(),
             Some(life) => format!("A value is deleted {life} after it was written."),
@@ -93,6 +95,7 @@ pub fn kind_words(kind: Kind) -> &'static str {
         Kind::Strong => "the machines agree which is first",
         Kind::Register => "only the holder writes",
         Kind::File => "the later file stays",
+        Kind::Queue => "jobs wait for a worker",
         Kind::Map => "their fields merge",
     }
 }

@@ -29,7 +29,7 @@ struct Answers {
     loss: String,
     /// May a read be stale? `yes`, `no`.
     stale: String,
-    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong`, `register` or `file`.
+    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong`, `register`, `file` or `queue`.
     writers: String,
     /// The strong fields of a map, with commas.
     strong: String,
@@ -80,6 +80,7 @@ impl Answers {
             "register" => Kind::Register,
             "map" => Kind::Map,
             "file" => Kind::File,
+            "queue" => Kind::Queue,
             _ => Kind::Siblings,
         }
     }
@@ -149,6 +150,9 @@ fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
         Ok(()) => None,
     };
     let (ttl_ms, wrong_ttl) = match data::ttl_ms(&answers.ttl) {
+        Ok(Some(_)) if answers.kind() == Kind::Queue => {
+            (None, Some("Each job has its own time to live. Leave this empty.".to_owned()))
+        }
         Ok(Some(_)) if answers.kind().is_strong() => {
             (None, Some("A strong bucket or a register cannot delete values by time. Leave this empty.".to_owned()))
         }
@@ -185,7 +189,7 @@ mod tests {
     fn every_combination_of_answers_is_a_valid_bucket_and_weak_only_where_stale_is_fine() {
         for loss in ["yes", "no", "never"] {
             for stale in ["yes", "no"] {
-                for writers in ["nobody", "others", "strong", "register", "file"] {
+                for writers in ["nobody", "others", "strong", "register", "file", "queue"] {
                     let form = Form::parse(&format!("name=a&loss={loss}&stale={stale}&writers={writers}")).unwrap();
                     let definition = Answers::of(&form).definition(None);
                     assert_eq!(definition.check(), Ok(()), "{loss} {stale}");

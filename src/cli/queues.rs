@@ -1,0 +1,192 @@
+//! `ringfort queue`: puts, lists, retries and removes jobs. [`work`] runs a command for each.
+
+mod work;
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::json;
+
+use crate::client::{Answer, Client, escape};
+use crate::output::{self, Done, Failure};
+use crate::{kv, table};
+use ringfort_api::queues::orders::QueueList;
+use ringfort_base::exit::Exit;
+use ringfort_features::queues::orders::{JobSelection, JobsChanged};
+use ringfort_features::queues::view::{JobPut, JobView, Jobs, QueueView};
+use ringfort_net::client::full;
+
+#[derive(Subcommand, Debug)]
+pub enum QueueCommand {
+    /// Put a job, and print its id
+    Put(Put),
+    /// Run a command for each job, with the job on its standard input
+    Work(work::Work),
+    /// Count the jobs of all queues or of one, or list those of a group
+    Ls {
+        /// The queue
+        queue: Option<String>,
+        /// List the jobs of this group
+        #[arg(long, requires = "queue")]
+        group: Option<String>,
+    },
+    /// List dead jobs with their last errors
+    Dead {
+        /// The queue
+        queue: String,
+    },
+    /// Put dead jobs at the end of their group again, with all their tries and a new TTL
+    Retry(Selection),
+    /// Remove dead jobs
+    Drop(Selection),
+    /// Remove jobs that are not dead
+    #[command(mut_arg("all", |all| all.hide(true)))]
+    Cancel(Selection),
+}
+
+#[derive(Args, Debug)]
+pub struct Put {
+    /// A bucket of kind `queue`
+    queue: String,
+    /// The job; without it, or with `-`, the standard input
+    value: Option<String>,
+    /// Jobs of one group keep their order
+    #[arg(long)]
+    group: Option<String>,
+    /// The job waits this long, such as 10m
+    #[arg(long, value_name = "DURATION")]
+    delay: Option<String>,
+    /// The job dies this long after the put
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<String>,
+    /// How often it is handed out at most [default: 5]
+    #[arg(long)]
+    tries: Option<String>,
+    /// The pause after its first failure, which then doubles [default: 1s]
+    #[arg(long, value_name = "DURATION")]
+    backoff: Option<String>,
+    /// A repeat with this key puts no second job
+    #[arg(long, value_name = "KEY")]
+    once: Option<String>,
+    /// The job's content type
+    #[arg(long = "type", value_name = "TYPE")]
+    content_type: Option<String>,
+}
+
+#[derive(Args, Debug)]
+#[command(group = clap::ArgGroup::new("which").required(true).args(["id", "group", "all"]))]
+pub struct Selection {
+    /// The queue
+    queue: String,
+    /// One job
+    #[arg(long)]
+    id: Option<String>,
+    /// The jobs of one group
+    #[arg(long)]
+    group: Option<String>,
+    /// All dead jobs
+    #[arg(long)]
+    all: bool,
+}
+
+fn path(queue: &str, rest: &str, parameters: &[(&str, Option<&str>)]) -> String {
+    let given = parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape((*value)?.as_bytes()))));
+    format!("/v1/queue/{}{rest}?{}", escape(queue.as_bytes()), given.collect::<Vec<_>>().join("&"))
+}
+
+/// Not through a parsed tree, which would reorder the fields of a job and round its numbers.
+async fn jobs_in(answer: Answer) -> Result<Jobs, Failure> {
+    serde_json::from_slice(&answer.bytes().await?)
+        .map_err(|error| Failure::new(Exit::Internal, format!("the answer is not understood: {error}")))
+}
+
+pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueCommand, as_json: bool) -> Done {
+    match command {
+        QueueCommand::Put(job) => put(&connect()?, job, as_json).await,
+        QueueCommand::Work(options) => Box::pin(work::run(connect, options)).await,
+        QueueCommand::Ls { queue: Some(queue), group: group @ Some(_) } => {
+            list(&connect()?, queue, group.as_deref(), as_json).await
+        }
+        QueueCommand::Ls { queue, .. } => count(&connect()?, queue.as_deref(), as_json).await,
+        QueueCommand::Dead { queue } => list(&connect()?, queue, None, as_json).await,
+        QueueCommand::Retry(which) => order(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
+        QueueCommand::Drop(which) => order(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
+        QueueCommand::Cancel(which) => order(&connect()?, which, ("/cancel", "cancelled"), as_json).await,
+    }
+}
+
+async fn put(client: &Client, job: &Put, as_json: bool) -> Done {
+    let Put { queue, value, group, delay, ttl, tries, backoff, once, content_type } = job;
+    let options = [("group", group), ("delay", delay), ("ttl", ttl), ("tries", tries), ("backoff", backoff)];
+    let path = path(queue, "", &options.map(|(name, value)| (name, value.as_deref())));
+    let headers = [("idempotency-key", once), ("content-type", content_type)];
+    let headers: Vec<_> = headers.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
+    let answer = client.send(Method::POST, &path, &headers, full(kv::given(value.as_deref())?)).await?.json().await?;
+    output::answer(&answer, as_json, |JobPut { id, duplicate }| {
+        output::line(id);
+        if duplicate {
+            output::note("this job was put before");
+        }
+    })
+}
+
+async fn count(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
+    let answer = match queue {
+        Some(queue) => json!({ "queues": [client.ask(Method::GET, &path(queue, "", &[])).await?] }),
+        None => client.ask(Method::GET, "/v1/queue").await?,
+    };
+    let row = |it: QueueView| {
+        let displaced = if it.displaced > 0 { format!(" (and {} displaced)", it.displaced) } else { String::new() };
+        let [ready, running, delayed, dead] =
+            [it.ready, it.running, it.delayed, it.dead].map(|count| count.to_string());
+        [it.name, ready, running, delayed, dead + &displaced, table::text(it.oldest)]
+    };
+    let none = "There is no queue. Create one with `ringfort bucket create NAME --kind queue`.";
+    output::answer(&answer, as_json, |QueueList { queues }| {
+        table::print_table(queues, ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"], row, none);
+    })
+}
+
+/// The jobs of a group, or else all dead ones.
+async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) -> Done {
+    let mut all = Jobs::default();
+    loop {
+        let path = path(queue, group.map_or("/dead", |_| "/jobs"), &[("group", group), ("after", all.next.as_deref())]);
+        let page = jobs_in(client.send(Method::GET, &path, &[], full("")).await?).await?;
+        all.jobs.extend(page.jobs);
+        all.next = page.next;
+        if all.next.is_none() {
+            break;
+        }
+    }
+    let row = |job: JobView| {
+        let body = String::from_utf8_lossy(&job.body().unwrap_or_default()).into_owned();
+        let start = body.chars().take(40).chain(body.chars().nth(40).map(|_| '…')).collect();
+        let state = job.cause.map(|cause| format!("dead: {cause}")).or(job.state);
+        let tries = format!("{} of {}", job.nth_try, job.tries);
+        [job.id, table::text(job.group), table::text(state), tries, job.put_at, start, table::text(job.error)]
+    };
+    if as_json {
+        output::line(serde_json::to_string(&all).unwrap_or_default().replace(['\n', '\r', '\t'], " "));
+    } else {
+        let none = group.map_or("No job is dead.", |_| "This group has no job.");
+        table::print_table(all.jobs, ["ID", "GROUP", "STATE", "TRIES", "PUT", "JOB", "LAST ERROR"], row, none);
+    }
+    Ok(())
+}
+
+async fn order(client: &Client, which: &Selection, (rest, done): (&str, &str), as_json: bool) -> Done {
+    let selection = JobSelection { id: which.id.clone(), group: which.group.clone(), all: which.all };
+    let answer = client.tell(Method::POST, &path(&which.queue, rest, &[]), &selection).await?;
+    output::answer(&answer, as_json, |JobsChanged { jobs, .. }| {
+        output::line(format_args!("{jobs} {} {done}", if jobs == 1 { "job" } else { "jobs" }));
+    })?;
+    match output::read(&answer)? {
+        JobsChanged { left: left @ 1.., .. } => {
+            Err(Failure::new(Exit::TryAgain, format!("{left} stay dead, because their group is full")))
+        }
+        JobsChanged { jobs: 0, .. } if which.id.is_some() => {
+            Err(Failure::new(Exit::NoInput, format!("no job with this id can be {done}")))
+        }
+        JobsChanged { .. } => Ok(()),
+    }
+}

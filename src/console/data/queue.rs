@@ -1,0 +1,190 @@
+//! The page of a queue, in place of that of keys: its counts, its dead jobs or the jobs of one group, and a form for a new job.
+
+use askama::Template;
+use axum::extract::{Request, State};
+use axum::http::Uri;
+
+use crate::form::{Form, SMALL_BYTES_MAX};
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page, show};
+use ringfort_features::queues::orders::{JobSelection, JobsChanged};
+use ringfort_features::queues::view::{JobView, QueueView};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::{Query, duration_ms};
+use ringfort_node::Node;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::queue::JOB_BYTES_MAX;
+use ringfort_proto::queue::id::JobId;
+use ringfort_proto::queue::options::JobOptions;
+use ringfort_proto::queue::step::Order;
+use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::error::NodeError;
+
+pub const PUT: &str = "/data/{bucket}/put-job";
+pub const ORDER: &str = "/data/{bucket}/jobs";
+
+/// A page lists whole groups, so it asks for fewer until they have about this many dead jobs.
+const JOBS_ABOUT: usize = 40;
+
+const DONE: &[(&str, &str)] = &[
+    ("made", "The queue is made."),
+    ("put", "The job is in the queue."),
+    ("retry", "Retried. A job that fails again returns here."),
+    ("drop", "Dropped."),
+    ("cancel", "Cancelled."),
+];
+
+#[derive(Template)]
+#[template(path = "data/queue.html")]
+struct QueuePage {
+    page: Page,
+    bucket: String,
+    url: String,
+    counts: QueueView,
+    /// Empty on the page of dead jobs.
+    group: String,
+    jobs: Vec<JobView>,
+    first: Option<String>,
+    next: Option<String>,
+    done: &'static str,
+    wrong: Option<String>,
+    /// The fields of a refused job.
+    typed: Form,
+    /// Keeps a form that is sent twice from putting two jobs.
+    once: String,
+}
+
+pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+    Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::Queue)
+}
+
+/// `GET /data/{bucket}` of a queue.
+pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+    let query = Query::parse(uri, &["group", "after", "done"])?;
+    let read =
+        QueuePage::read(node, visit, bucket, query.text("group")?.unwrap_or_default(), query.text("after")?).await?;
+    page::render(&QueuePage { done: page::done_of(&query, DONE)?, ..read })
+}
+
+impl QueuePage {
+    async fn read(
+        node: &Node,
+        visit: &Visit,
+        bucket: String,
+        group: &str,
+        after: Option<&str>,
+    ) -> Result<Self, NodeError> {
+        let url = data::bucket_url(&bucket);
+        let queue = node.queues.named(&bucket).await?;
+        let mut groups = JOBS_ABOUT;
+        let found = loop {
+            if !group.is_empty() {
+                break node.queues.jobs_of(&queue, group).await?;
+            }
+            match node.queues.dead(&queue, after, groups).await? {
+                found if found.jobs.len() <= JOBS_ABOUT || groups == 1 => break found,
+                found => groups = (groups * JOBS_ABOUT / found.jobs.len()).max(1),
+            }
+        };
+        Ok(Self {
+            page: Page::new(node, visit, Section::Data, &bucket),
+            counts: node.queues.view(&queue).await?,
+            group: group.to_owned(),
+            jobs: found.jobs,
+            first: after.map(|_| url.clone()),
+            next: found.next.map(|next| format!("{url}?after={next}")),
+            bucket,
+            url,
+            done: "",
+            wrong: None,
+            typed: Form::default(),
+            once: draw().to_string(),
+        })
+    }
+
+    fn start_of(job: &JobView) -> String {
+        data::shown_short(&job.body().unwrap_or_default())
+    }
+
+    fn state_of(job: &JobView) -> &'static str {
+        match job.cause.as_deref().or(job.state.as_deref()) {
+            Some("ready") => "Ready",
+            Some("running") => "Running",
+            Some("delayed") => "Delayed",
+            Some("expired") => "Dead: its time to live passed",
+            Some("abandoned") => "Dead: its worker did not report",
+            _ => "Dead: it failed",
+        }
+    }
+}
+
+/// Goes back to the page of a group or of the dead jobs, or shows the problem.
+async fn answer(node: &Node, visit: &Visit, bucket: String, typed: Form, ended: Result<&str, Problem>) -> Answer {
+    match ended {
+        Ok(done) => {
+            let group = data::escape(typed.text("group").as_bytes());
+            Ok(page::see_other(&format!("{}?group={group}&done={done}", data::bucket_url(&bucket))))
+        }
+        Err(problem) => {
+            let read = QueuePage::read(node, visit, bucket, "", None).await.map_err(|_also| problem.clone())?;
+            let once = Some(typed.text("once")).filter(|once| !once.is_empty()).map_or(read.once, str::to_owned);
+            page::render_refused(
+                &problem,
+                &QueuePage { wrong: Some(show::sentence(&problem.detail)), typed, once, ..read },
+            )
+        }
+    }
+}
+
+pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let bucket = data::bucket_of(&parts.uri)?;
+    let form = Form::read(&node, &parts.headers, body, 8 * JOB_BYTES_MAX).await?;
+    let given = |name| Some(form.text(name)).filter(|text| !text.trim().is_empty());
+    let duration = |name| duration_ms(name, given(name).map(str::trim));
+    let put = async {
+        let no_number = |_| Problem::unprocessable("out_of_range", "tries: give a number; nothing was changed");
+        let options = JobOptions {
+            group: given("group").map(str::to_owned),
+            delay: duration("delay")?,
+            ttl: duration("ttl")?,
+            tries: given("tries").map(|tries| tries.trim().parse()).transpose().map_err(no_number)?,
+            ..JobOptions::default()
+        };
+        let value = form.text("value").replace("\r\n", "\n");
+        let once = given("once").map(|once| format!("console {once} {options:?} {value}"));
+        let put = node
+            .queues
+            .put(&bucket, &options, (String::new(), value.as_bytes()), once.as_deref().map(str::as_bytes))
+            .await?;
+        if let Some(key) = JobId::parse(&put.id).and_then(|id| Key::new(id.key.into()).ok()) {
+            node.control.note_by_hand(&visit.caller, "puts a job", &bucket, &key).await;
+        }
+        Ok("put")
+    };
+    let ended = Box::pin(put).await;
+    Box::pin(answer(&node, &visit, bucket, form, ended)).await
+}
+
+/// The name of the pressed button is the order, and its value a job's id or `all`.
+pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let bucket = data::bucket_of(&parts.uri)?;
+    let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
+    let orders = [("retry", Order::Retry), ("drop", Order::Drop), ("cancel", Order::Cancel)];
+    let pressed = orders.into_iter().find(|(name, _)| !form.text(name).is_empty());
+    let refusal = |why| Problem::unprocessable("unsuitable", why);
+    let (name, order) = pressed.ok_or_else(|| refusal("choose a job first"))?;
+    let id = Some(form.text(name).to_owned()).filter(|id| id != "all");
+    let selection = JobSelection { all: id.is_none(), id, group: None };
+    let ended = match Box::pin(node.queues.order(&visit.caller, &bucket, order, selection)).await {
+        Ok(JobsChanged { left: 1.., .. }) => Err(refusal("some jobs stay dead, because their group is full")),
+        Ok(JobsChanged { jobs: 0, .. }) => {
+            Err(refusal("the job has changed since this page was loaded; nothing was done"))
+        }
+        Ok(_) => Ok(name),
+        Err(error) => Err(error.into()),
+    };
+    Box::pin(answer(&node, &visit, bucket, form, ended)).await
+}
