@@ -6,8 +6,10 @@ from .client import Client, Document
 from .errors import ConditionFailed, Error, Fenced, HeldByOther, Refused, Siblings, Unavailable, UnknownOutcome
 from .files import FileInfo
 from .held import Held
+from .jobs import Job
 from .presence import Presence, Present
 from .program import Program, Run
+from .queues import Counts, DeadJob, Queue
 from .values import Entry
 from .watch import Event
 
@@ -16,6 +18,8 @@ __all__ = [
     "Cache",
     "Client",
     "ConditionFailed",
+    "Counts",
+    "DeadJob",
     "Document",
     "Entry",
     "Error",
@@ -24,9 +28,11 @@ __all__ = [
     "FileInfo",
     "Held",
     "HeldByOther",
+    "Job",
     "Presence",
     "Present",
     "Program",
+    "Queue",
     "Refused",
     "Run",
     "Siblings",

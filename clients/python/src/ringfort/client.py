@@ -26,6 +26,7 @@ from .nodes import Nodes, Retry
 from .presence import Presence, Present, present_ids
 from .process import this_process
 from .program import Program
+from .queues import Queue
 from .topics import message_ids, messages
 from .urls import Key, Query, Term, as_bytes, duration, instant, path_of, spelled
 from .values import Entry, encode, value_of
@@ -307,6 +308,10 @@ class Client:
 
     def delete_file(self, bucket: str, key: Key, *, if_match: str | None = None) -> None:
         self._nodes.ask("DELETE", path_of("files", bucket, key), "repeat", headers=files.condition(if_match))
+
+    def queue(self, name: str) -> Queue:
+        """The jobs of a bucket of kind `queue`. This call sends no request."""
+        return Queue(self._nodes, name)
 
     def program(self, name: str, url: str | None = None, patience: float = 10) -> Program:
         """Starts a heartbeat. After `patience` without one, others may take this program's ids and runs."""

@@ -43,7 +43,7 @@ class ConditionFailed(Refused):
 
 
 class Fenced(Refused):
-    """The id or the run is no longer yours. Stop working on it."""
+    """The id, the run or the job is no longer yours. Stop working on it."""
 
 
 class HeldByOther(Refused):
@@ -65,6 +65,6 @@ def refusal(response: httpx.Response) -> Refused:
         held = HeldByOther(response.status_code, problem)
         held.holder = response.headers.get("Ringfort-Holder", "")
         return held
-    if problem.get("code") in ("fenced", "life_over"):
+    if problem.get("code") in ("fenced", "life_over", "stale_receipt"):
         return Fenced(response.status_code, problem)
     return (ConditionFailed if response.status_code == 412 else Refused)(response.status_code, problem)

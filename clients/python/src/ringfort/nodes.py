@@ -28,6 +28,8 @@ PROBE_S = 1.0
 REPEAT_WITHIN_S = 20.0
 # These statuses promise that the request had no effect, and that another try may work.
 NOT_NOW = (408, 429, 503, 507)
+# Whatever their status, each node would refuse these alike.
+FINAL = ("method_failed", "group_full")
 NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 
 
@@ -99,8 +101,11 @@ class Nodes:
 
     def pause_after(self, error: Error) -> None:
         """For a loop that sends its request anew."""
-        until = time.monotonic() + max(error.retry_after, 0.1)
-        while not self.is_closed and time.monotonic() < until:
+        self.pause(error.retry_after)
+
+    def pause(self, seconds: float, is_over: Callable[[], bool] = lambda: False) -> None:
+        until = time.monotonic() + max(seconds, 0.1)
+        while not self.is_closed and not is_over() and time.monotonic() < until:
             time.sleep(0.05)
 
     def demote(self, url: str, others: Iterable[str] = ()) -> None:
@@ -189,7 +194,7 @@ class Nodes:
                     del headers["Idempotency-Key"]
                     retry = "once"
                     continue
-                if (refused.status < 500 and refused.status not in NOT_NOW) or refused.code == "method_failed":
+                if (refused.status < 500 and refused.status not in NOT_NOW) or refused.code in FINAL:
                     if is_in_doubt:
                         raise UnknownOutcome(f"{method} {path}: a repeat was refused with {refused}") from refused
                     raise refused

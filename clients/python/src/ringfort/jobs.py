@@ -1,0 +1,135 @@
+"""A job that was taken from a queue, and how a worker sees it through."""
+
+import inspect
+import logging
+import threading
+import time
+import traceback
+from collections.abc import AsyncGenerator, Callable, Generator
+from concurrent.futures import Future
+from typing import Any
+
+import httpx
+
+from .answers import read, sent_at
+from .errors import Fenced, Refused, Unavailable, UnknownOutcome
+from .nodes import Nodes, Retry
+from .process import this_process
+from .urls import duration
+from .values import encode_json, value_in
+
+log = logging.getLogger("ringfort")
+
+# A node keeps no more of an error.
+ERROR_BYTES_MAX = 1024
+NOT_PLAIN = "the function must finish its job before it returns; wrap an async one: lambda job: asyncio.run(handle(job))"
+
+
+class Job:
+    """One try of a job. Its methods raise `Fenced` if the job is no longer yours."""
+
+    def __init__(self, nodes: Nodes, path: str, row: dict[str, Any], lease: float) -> None:
+        self.id: str = row["id"]
+        self.group: str | None = row["group"]
+        self.try_: int = row["try"]
+        """From 1 to `tries`."""
+        self.tries: int = row["tries"]
+        self.value: Any = value_in(row)
+        self._nodes, self._path, self._receipt = nodes, path, row["receipt"]
+        self._lease, self._leased_at = lease, time.monotonic()
+        self._is_lost = self._is_reported = False
+
+    @property
+    def is_lost(self) -> bool:
+        """True for good once the lease has ended, or an extension was refused. Another worker may have the job."""
+        if time.monotonic() >= self._leased_at + self._lease:
+            self._is_lost = True
+        return self._is_lost
+
+    def done(self) -> None:
+        self._is_reported = True
+        self._report("done", "repeat", {})
+
+    def fail(self, error: BaseException | str = "", *, delay: float | None = None, retry: bool = True) -> None:
+        """The job is tried again after its back-off, or after `delay`. Without `retry` it is dead at once."""
+        self._is_reported = True
+        self._report("fail", "repeat", {"error": text_of(error), "delay": duration(delay), "retry": retry})
+
+    def extend(self, lease: float | None = None) -> None:
+        """Begins the lease anew, by default with the same length."""
+        lease = self._lease if lease is None else lease
+        # A frozen node must leave time to ask another.
+        response = self._report("extend", "safe", {"lease": duration(lease)}, each=min(5, self._lease / 3))
+        self._leased_at, self._lease = sent_at(response), lease
+
+    def _report(self, verb: str, retry: Retry, fields: dict[str, Any], each: float = 5) -> httpx.Response:
+        body, headers = encode_json({"receipt": self._receipt} | fields)
+        path = f"{self._path}/{verb}"
+        try:
+            return self._nodes.send("POST", path, retry, headers=headers, body=body, each=each, reader=read_no_content)
+        except Fenced:
+            self._is_lost = True
+            raise
+
+    def _run(self, handle: Callable[["Job"], object], stop: threading.Event) -> None:
+        ended, process = threading.Event(), this_process()
+        threading.Thread(target=self._keep, args=(ended,), daemon=True).start()
+        try:
+            result, failure = None, None
+            try:
+                result = handle(self)
+            except Exception as error:
+                log.exception("try %d of the job %s has failed", self.try_, self.id)
+                failure = error
+            if inspect.isawaitable(result) or isinstance(result, Generator | AsyncGenerator | Future):
+                self._finish(TypeError(NOT_PLAIN), stop)
+                # Going on would fail every job of the queue.
+                raise TypeError(NOT_PLAIN)
+            if this_process() == process:
+                self._finish(failure, stop)
+        finally:
+            ended.set()
+
+    def _keep(self, ended: threading.Event) -> None:
+        pause = 0.0
+        while not ended.wait(max(pause, self._leased_at + self._lease / 3 - time.monotonic())) and not self._is_lost:
+            try:
+                self.extend()
+                pause = 0
+            except Unavailable as error:
+                pause = max(error.retry_after, 0.1)
+            except Refused:
+                self._is_lost = True
+
+    def _finish(self, failure: Exception | None, stop: threading.Event) -> None:
+        if failure is None and self._is_reported:
+            return
+        # A function that has seen `is_lost` may have returned early. One that has not is done, however late.
+        if self._is_lost:
+            log.warning("the worker has lost the job %s", self.id)
+            return
+        while True:
+            try:
+                return self.done() if failure is None else self.fail(failure)
+            except (Refused, Unavailable, UnknownOutcome) as error:
+                log.warning("the report of the job %s has failed: %s", self.id, error)
+                if isinstance(error, Refused):
+                    return
+                self._nodes.pause(error.retry_after, stop.is_set)
+                if stop.is_set() or self._nodes.is_closed:
+                    return
+
+
+def text_of(error: BaseException | str) -> str:
+    text = "".join(traceback.format_exception_only(error)).strip() if isinstance(error, BaseException) else str(error)
+    # A node would refuse a NUL, even a spelled one, and half of a surrogate pair, which a file name can hold.
+    text = text.replace("\0", "\ufffd").replace("\\u0000", "\ufffd")
+    return text.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
+
+
+def read_no_content(streamed: httpx.Response, sent: float) -> httpx.Response:
+    """Any other success, such as a proxy's page, counts as a lost answer."""
+    response = read(streamed, sent)
+    if not response.is_error and not response.has_redirect_location and response.status_code != 204:
+        raise httpx.RemoteProtocolError(f"the answer is not a node's: {response.text[:200]!r}")
+    return response
