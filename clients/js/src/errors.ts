@@ -64,7 +64,7 @@ export async function unless<T>(code: string, read: Promise<T>): Promise<T | und
 
 /** Whether another node, or a later try, would refuse the request too. */
 export function isFinal({ status, code }: Refused): boolean {
-  return (status < 500 && status !== 408 && status !== 429) || code === "method_failed";
+  return (status < 500 && status !== 408 && status !== 429) || code === "method_failed" || code === "group_full";
 }
 
 export function couldApply({ status, code, problem }: Refused): boolean {

@@ -9,6 +9,7 @@ import { read } from "./keys.js";
 import { type Conditions, type Range, type Term, entriesOf } from "./lists.js";
 import { Nodes, type Request } from "./nodes.js";
 import { type Arrival, type Presence, type Present, presentIn, stayPresent } from "./presence.js";
+import { Queue } from "./queues.js";
 import { jsonWith, noContent } from "./readers.js";
 import { checked, duration, keyOf, target } from "./target.js";
 import { type Message, messagesOf } from "./topics.js";
@@ -17,6 +18,8 @@ import { type Entry, condition } from "./values.js";
 import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
 
 export { Refused, Unavailable, UnknownOutcome } from "./errors.js";
+export type { Handler, Job } from "./jobs.js";
+export type { Counts, DeadJob, JobOptions, Queue, TakeOptions, WorkOptions } from "./queues.js";
 export type { AppOptions, AppResponse, Conditions, Document, Entry, FileInfo, Message, ObjectOptions, Presence, Present, Range, Term, UploadOptions, WatchEvent };
 
 export interface Options {
@@ -191,6 +194,11 @@ export class Client {
   /** Each message of a topic once, and none after its expiry: first those that are stored, then new ones, also those that came during an outage. */
   subscribe<T = unknown>(bucket: string, topic: string, { signal }: Abortable = {}): AsyncGenerator<Message<T>> {
     return messagesOf(this.#nodes, bucket, topic, signal);
+  }
+
+  /** The jobs of a bucket of kind `queue`. This call sends no request. */
+  queue<T = unknown>(name: string): Queue<T> {
+    return new Queue(this.#nodes, name);
   }
 
   /** Arrives, and renews three times per `ttl` until `leave`. `onError` hears of failed renewals; the next one follows anyway. */

@@ -31,7 +31,7 @@ interface List {
   segments: string[];
   query: Query;
   /** The member of a page that has the rows. */
-  member: "keys" | "ids" | "files";
+  member: "keys" | "ids" | "files" | "jobs";
   signal?: AbortSignal;
 }
 

@@ -24,6 +24,8 @@ export interface Request {
   wait?: number;
   /** Once it aborts, the try that is under way is the last one. With `wait`, that try ends at once. */
   signal?: AbortSignal;
+  /** Neither the signal nor the timeout shortens the `wait`, because its answer may hand out a job. */
+  waitsOut?: boolean;
   /** The caller goes on reading the body after the try, and has to cancel it. */
   staysOpen?: boolean;
   /** A response of the app is an answer, whatever its status. */
@@ -134,7 +136,7 @@ export class Nodes {
   async #try<T>(url: string, request: Request, read: Reader<T>, ms: number): Promise<Answer<T>> {
     const { method, target, headers, body, wait = 0, signal } = request;
     const sent = new Stopwatch();
-    const deadline = new Deadline(wait ? signal : undefined).set(ms + wait);
+    const deadline = new Deadline(wait && !request.waitsOut ? signal : undefined).set(ms + wait);
     try {
       const response = await this.fetch(url + target, { method, headers, body, signal: deadline.signal });
       const others = response.headers.get("Ringfort-Nodes");
@@ -155,7 +157,7 @@ export class Nodes {
   async send<T>(asked: Request, read: Reader<T>): Promise<Answer<T>> {
     const request = { ...asked, headers: { ...asked.headers } };
     const what = `${request.method} ${request.target}`;
-    let deadline = performance.now() + this.timeout;
+    let deadline = performance.now() + this.timeout + (request.waitsOut ? (request.wait ?? 0) : 0);
     let isInDoubt = false;
     const pauses = new Pauses();
     let url = this.best(pauses);

@@ -7,10 +7,11 @@ import { cases as calls } from "./calls.js";
 import { cases as cluster } from "./cluster.js";
 import { cases as expiry } from "./expiry.js";
 import { cases as files } from "./files.js";
+import { cases as queues } from "./queues.js";
 import { cases as types } from "./types.js";
 
 // `cluster` comes last, because it kills a node.
-const cases = { ...types, ...answers, ...expiry, ...calls, ...files, ...app, ...cluster };
+const cases = { ...types, ...answers, ...expiry, ...calls, ...files, ...queues, ...app, ...cluster };
 
 /** Runs all cases, and tells the runner at `base` how they ended. */
 export async function run(base) {

@@ -70,7 +70,7 @@ async function startCluster() {
   }
   const { endpoints: urls, admin_token: token, nodes } = JSON.parse(readFileSync(file, "utf8"));
   const db = new Client({ url: urls[0], token, discover: false });
-  for (const [name, kind] of [["lww", "lww"], ["strong", "strong"], ["many", "lww"], ["files", "file"]]) await db.request("PUT", `/v1/buckets/${name}`, { kind });
+  for (const [name, kind] of [["lww", "lww"], ["strong", "strong"], ["many", "lww"], ["files", "file"], ["jobs", "queue"]]) await db.request("PUT", `/v1/buckets/${name}`, { kind });
   const rows = [...Array(1100).keys()].map((n) => `{"id":"${String(n).padStart(4, "0")}","n":${n}}\n`);
   await db.request("POST", "/v1/buckets/many/import?format=ndjson&key=id", rows.join(""));
   await db.request("PUT", "/v1/buckets/many/indexes/n", { field: "/n", type: "number" });

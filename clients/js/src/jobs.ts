@@ -1,0 +1,145 @@
+// A job that was taken from a queue, and how a worker sees it through.
+
+import { encode, kindOf } from "./encode.js";
+import { Refused } from "./errors.js";
+import type { Nodes, Request } from "./nodes.js";
+import { pauseAfter } from "./pauses.js";
+import { noContent } from "./readers.js";
+import { checked, duration, target } from "./target.js";
+import { Lifetime, Stopwatch, sleep } from "./time.js";
+
+/** One try of a job. Its methods throw `Refused` with `stale_receipt` if the job is no longer yours. */
+export interface Job<T = unknown> {
+  id: string;
+  group: string | undefined;
+  /** From 1 to `tries`. */
+  try: number;
+  tries: number;
+  value: T;
+  done: () => Promise<void>;
+  /** The job is tried again after its back-off, or after `delay`. With `retry: false` it is dead at once. */
+  fail: (error?: unknown, options?: { delay?: number; retry?: boolean }) => Promise<void>;
+  /** Begins the lease anew, by default with the same length. */
+  extend: (lease?: number) => Promise<void>;
+}
+
+/** `lost` aborts when the lease has ended, or an extension was refused. Another worker may have the job then. */
+export type Handler<T = unknown> = (job: Job<T>, lost: AbortSignal) => unknown;
+
+export interface Taken<T> extends Pick<Job<T>, "id" | "group" | "try" | "tries" | "value"> {
+  receipt: string;
+}
+
+/** A node keeps no more of an error. */
+const ERROR_BYTES_MAX = 1024;
+/** Keeps a loop slow if its requests fail at once. */
+const PAUSE_MS_MIN = 100;
+
+function textOf(error: unknown): string {
+  try {
+    const text = kindOf(error) === "Object" && !(error instanceof Error) ? JSON.stringify(error) : String(error);
+    // A node would refuse a NUL, even a spelled one, and half of a surrogate pair, which the encoder replaces.
+    const bytes = new TextEncoder().encode(text.replaceAll("\0", "\ufffd").replaceAll("\\u0000", "\ufffd"));
+    // `stream` leaves out a character that is cut.
+    return new TextDecoder().decode(bytes.subarray(0, ERROR_BYTES_MAX), { stream: true });
+  } catch {
+    return "an error that has no text";
+  }
+}
+
+export class Lease<T> {
+  readonly job: Job<T>;
+  readonly #receipt: string;
+  readonly #lost = new AbortController();
+  #lifetime: Lifetime;
+  #isReported = false;
+
+  constructor(
+    readonly nodes: Nodes,
+    readonly queue: string,
+    { receipt, id, group, try: nth, tries, value }: Taken<T>,
+    ms: number,
+  ) {
+    this.#receipt = receipt;
+    this.#lifetime = new Lifetime(new Stopwatch(), ms);
+    this.job = {
+      id,
+      group,
+      try: nth,
+      tries,
+      value,
+      done: () => this.#report("done", {}),
+      fail: async (error = "", options = {}) => this.#report("fail", { error: textOf(error), delay: duration(checked(options).delay), retry: options.retry }),
+      extend: (lease) => this.#extend(lease),
+    };
+  }
+
+  async run(handle: Handler<T>, onError: (error: unknown) => void, stop?: AbortSignal): Promise<void> {
+    const ended = new AbortController();
+    void this.#keep(ended.signal);
+    void this.#watch(ended.signal);
+    try {
+      let report = this.job.done;
+      try {
+        if (kindOf(await handle(this.job, this.#lost.signal)).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
+        if (this.#isReported) return;
+      } catch (error) {
+        report = () => this.job.fail(error);
+        onError(error);
+      }
+      // The function may have returned early, so its work does not count as done.
+      if (this.#lost.signal.aborted) return onError(this.#lost.signal.reason);
+      do {
+        try {
+          return await report();
+        } catch (error) {
+          onError(error);
+          if (error instanceof Refused) return;
+          await sleep(Math.max(pauseAfter(error), PAUSE_MS_MIN), stop);
+        }
+      } while (!stop?.aborted);
+    } finally {
+      ended.abort();
+    }
+  }
+
+  async #keep(ended: AbortSignal): Promise<void> {
+    for (let pause = 0; ; ) {
+      await sleep(Math.max(pause, this.#lifetime.ms / 3 - this.#lifetime.since.elapsed()), ended);
+      if (ended.aborted || this.#lost.signal.aborted) return;
+      try {
+        await this.#extend(undefined, ended);
+        pause = 0;
+      } catch (error) {
+        if (error instanceof Refused) return this.#lose(ended, error);
+        pause = Math.max(pauseAfter(error), PAUSE_MS_MIN);
+      }
+    }
+  }
+
+  /** Apart from `#keep`, whose request may hang for longer than the lease. */
+  async #watch(ended: AbortSignal): Promise<void> {
+    while (!ended.aborted && this.#lifetime.isCertain()) await sleep(this.#lifetime.left(), ended);
+    this.#lose(ended, "its lease has ended");
+  }
+
+  #lose(ended: AbortSignal, cause: unknown): void {
+    if (!ended.aborted && !this.#isReported) this.#lost.abort(new Error(`the worker has lost the job ${this.job.id}`, { cause }));
+  }
+
+  async #report(verb: string, fields: object): Promise<void> {
+    this.#isReported = true;
+    await this.#send(verb, fields, { retry: "repeat" });
+  }
+
+  async #extend(ms = this.#lifetime.ms, signal?: AbortSignal): Promise<void> {
+    // A frozen node must leave time to ask another.
+    const each = Math.min(5000, this.#lifetime.ms / 3);
+    this.#lifetime = new Lifetime(await this.#send("extend", { lease: duration(ms) }, { retry: "safe", each, signal }), ms);
+  }
+
+  async #send(verb: string, fields: object, how: Pick<Request, "retry" | "each" | "signal">): Promise<Stopwatch> {
+    const encoded = await encode({ receipt: this.#receipt, ...fields });
+    return (await this.nodes.send({ method: "POST", target: target(["queue", this.queue, verb]), ...how, ...encoded }, noContent)).sent;
+  }
+}

@@ -1,0 +1,164 @@
+// Puts jobs into a queue, takes them, and looks after the dead ones.
+
+import { encode } from "./encode.js";
+import { Unavailable, retryAfter } from "./errors.js";
+import { type Handler, type Job, Lease, type Taken } from "./jobs.js";
+import { rowsOf } from "./lists.js";
+import type { Nodes, Request } from "./nodes.js";
+import { pauseAfter } from "./pauses.js";
+import { jsonWith } from "./readers.js";
+import { checked, duration, target } from "./target.js";
+import { sleep } from "./time.js";
+import { uuid7 } from "./uuid.js";
+import { type Row, hasValue, valueIn } from "./values.js";
+
+export interface JobOptions {
+  group?: string;
+  delay?: number;
+  ttl?: number;
+  tries?: number;
+  backoff?: number;
+  /** A repeat with the same key in the same group makes no second job. */
+  once?: string;
+}
+
+export interface TakeOptions {
+  group?: string;
+  wait?: number;
+  /** 60,000 ms by default. */
+  lease?: number;
+  limit?: number;
+}
+
+export interface WorkOptions extends Omit<TakeOptions, "limit"> {
+  /** Once it aborts, the worker finishes its take, which lasts up to `wait` (5,000 ms), and its job. */
+  signal?: AbortSignal;
+  /** Hears of failed tries, lost jobs and outages in place of the console. */
+  onError?: (error: unknown) => void;
+}
+
+export interface Counts {
+  ready: number;
+  running: number;
+  delayed: number;
+  dead: number;
+  displaced: number;
+  /** Since when a job has waited for a worker. */
+  oldest: Date | undefined;
+}
+
+export interface DeadJob<T = unknown> {
+  id: string;
+  group: string | undefined;
+  value: T;
+  cause: "expired" | "failed" | "abandoned";
+  error: string | undefined;
+  diedAt: Date;
+}
+
+type Selection = { id: string } | { group: string };
+
+interface Changed {
+  jobs: number;
+  /** They stay dead, because their group is full. */
+  left: number;
+}
+
+/** Keeps a worker slow if something answers at once and names no pause. */
+const ROUND_MS = 500;
+
+async function takenIn<T>(response: Response): Promise<Taken<T>[]> {
+  const { jobs } = (await response.json()) as { jobs?: (Row & Taken<unknown>)[] };
+  if (!Array.isArray(jobs) || !jobs.every((row) => row.receipt && hasValue(row))) throw new Error("the answer has no list of jobs, so it is not from Ringfort");
+  return Promise.all(jobs.map(async (row) => ({ ...row, group: row.group ?? undefined, value: (await valueIn(row)) as T })));
+}
+
+/** A bucket of kind `queue`. */
+export class Queue<T = unknown> {
+  readonly #nodes: Nodes;
+
+  constructor(
+    nodes: Nodes,
+    readonly name: string,
+  ) {
+    this.#nodes = nodes;
+  }
+
+  /** Returns the job's id, or that of the earlier job with this `once` key. A full group throws `Refused`. */
+  async put(value: T, options: JobOptions = {}): Promise<string> {
+    const { group, delay, ttl, tries, backoff, once = uuid7() } = checked(options);
+    if (typeof once !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(once)) throw new TypeError("`once` is one line of ASCII without spaces at its ends");
+    const path = target(["queue", this.name], { group, delay: duration(delay), ttl: duration(ttl), tries, backoff: duration(backoff) });
+    const { body, headers } = await encode(value);
+    const request: Request = { method: "POST", target: path, retry: "repeat", headers: { ...headers, "Idempotency-Key": once }, body };
+    // A gateway's own JSON may well have an `id`.
+    return (await this.#nodes.send(request, jsonWith<{ id: string; duplicate: boolean }>("duplicate"))).body.id;
+  }
+
+  /** Up to `limit` jobs; none if none is ready within `wait`. Nothing extends their leases for you. */
+  async take(options: TakeOptions = {}): Promise<Job<T>[]> {
+    const end = performance.now() + (checked(options).wait ?? 0);
+    const { leases, pause } = await this.#take(options);
+    if (pause && leases.length === 0) await sleep(Math.max(0, Math.min(pause, end - performance.now())));
+    return leases.map(({ job }) => job);
+  }
+
+  /** Awaits `handle` for one job after the other, also through outages. A return means done, and a throw a failed try. */
+  async work(handle: Handler<T>, options: WorkOptions = {}): Promise<void> {
+    const { group, wait = 5000, lease, signal, onError = console.error } = checked(options);
+    if (typeof handle !== "function") throw new TypeError("give the function for each job first, and then the options");
+    while (!signal?.aborted) {
+      const began = performance.now();
+      const { leases, pause } = await this.#take({ group, wait, lease }, signal).catch((error: unknown) => {
+        if (!(error instanceof Unavailable)) throw error;
+        onError(error);
+        return { leases: [], pause: pauseAfter(error) };
+      });
+      await (leases[0]?.run(handle, onError, signal) ?? sleep(Math.max(pause, began + ROUND_MS - performance.now()), signal));
+    }
+  }
+
+  /** They can be a moment old. */
+  async counts(): Promise<Counts> {
+    const request: Request = { method: "GET", target: target(["queue", this.name]), retry: "safe" };
+    const read = jsonWith<Omit<Counts, "oldest"> & { oldest: string | null }>("displaced");
+    const { ready, running, delayed, dead, displaced, oldest } = (await this.#nodes.send(request, read)).body;
+    return { ready, running, delayed, dead, displaced, oldest: oldest ? new Date(oldest) : undefined };
+  }
+
+  /** The latest deaths first. Pages are read as you iterate. */
+  async *dead(): AsyncGenerator<DeadJob<T>> {
+    type Listed = Row & Omit<DeadJob, "diedAt"> & { died_at: string };
+    for await (const [row] of rowsOf<Listed>(this.#nodes, { segments: ["queue", this.name, "dead"], query: {}, member: "jobs" })) {
+      yield { id: row.id, group: row.group ?? undefined, value: (await valueIn(row)) as T, cause: row.cause, error: row.error, diedAt: new Date(row.died_at) };
+    }
+  }
+
+  /** Puts dead jobs back. */
+  retry(which: Selection | { all: true }): Promise<Changed> {
+    return this.#order(["dead", "retry"], which);
+  }
+
+  /** Removes dead jobs, and returns how many. */
+  async drop(which: Selection | { all: true }): Promise<number> {
+    return (await this.#order(["dead", "drop"], which)).jobs;
+  }
+
+  /** Removes jobs that are not dead, and returns how many. */
+  async cancel(which: Selection): Promise<number> {
+    return (await this.#order(["cancel"], which)).jobs;
+  }
+
+  async #take({ group, wait, lease = 60_000, limit }: TakeOptions, signal?: AbortSignal): Promise<{ leases: Lease<T>[]; pause: number }> {
+    const path = target(["queue", this.name, "take"], { group, wait: duration(wait), lease: duration(lease), limit });
+    // The jobs of a lost answer come again after their lease.
+    const { body, headers } = await this.#nodes.send({ method: "POST", target: path, retry: "safe", wait, waitsOut: true, signal }, takenIn<T>);
+    return { leases: body.map((taken) => new Lease(this.#nodes, this.name, taken, lease)), pause: retryAfter(headers) };
+  }
+
+  async #order(below: string[], which: object): Promise<Changed> {
+    // A repeat could meet jobs that have come or died meanwhile, so the one try gets all the time.
+    const request: Request = { method: "POST", target: target(["queue", this.name, ...below]), retry: "once", each: this.#nodes.timeout };
+    return (await this.#nodes.send({ ...request, ...(await encode(checked(which))) }, jsonWith<Changed>("left"))).body;
+  }
+}

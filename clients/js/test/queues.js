@@ -1,0 +1,94 @@
+// Queues on the cluster, and the worker against a server that fails.
+
+import { Client, Refused, Unavailable, UnknownOutcome } from "../dist/index.js";
+import { all, fails, same, until, withFetch } from "./support.js";
+
+const taken = () => Response.json({ jobs: [{ id: "1", group: null, try: 1, tries: 5, receipt: "r", value: 1 }] });
+const page = () => new Response("<p>Sign in</p>");
+const noted = () => new Response(null, { status: 204 });
+
+/** Runs `work(queue)` while `answer(verb)` stands in for the nodes. Each failed try is an outage. */
+function withAnswers({ urls, token }, answer, work) {
+  const queue = new Client({ url: urls[0], token, discover: false, timeout: 0 }).queue("jobs");
+  return withFetch((url, init, real) => (url.includes("/v1/queue/") ? answer(new URL(url).pathname.split("/").at(-1), init) : real(url, init)), () => work(queue));
+}
+
+export const cases = {
+  async "queues: values come back as they were put, and in order"({ db }) {
+    const [queue, group, ids] = [db.queue("jobs"), "a/b +é", []];
+    const values = [null, "12", "", new Uint8Array([49]), new Uint8Array([255]), { é: [1] }];
+    for (const value of values) ids.push(await queue.put(value, { group, ttl: 3_600_000 }));
+    for (const [at, value] of values.entries()) {
+      const [job] = await queue.take({ group });
+      same([job.id, job.group, job.try, job.value], [ids[at], group, 1, value]);
+      await job.extend(90_000);
+      await job.done();
+      same((await fails(job.extend(), Refused)).code, "stale_receipt");
+    }
+    same(await queue.take({ group }), []);
+  },
+
+  async "queues: a put counts once, and a full group refuses it"({ db, urls, token, lossy }) {
+    const [queue, group] = [db.queue("jobs"), "puts"];
+    await new Client({ url: [lossy, urls[1]], token, discover: false }).queue("jobs").put(1, { group, delay: 3_600_000 });
+    same(await queue.put(2, { group, once: "a b" }), await queue.put(2, { group, once: "a b" }));
+    await fails(queue.put(2, { once: "a\nb" }), TypeError);
+    await until(async () => (await queue.counts()).delayed === 2);
+    for (let number = 0; number < 4; number++) await queue.put("x".repeat(60_000), { group });
+    same((await fails(queue.put("x".repeat(60_000), { group }), Refused)).code, "group_full");
+    same(await queue.cancel({ group }), 6);
+  },
+
+  async "queues: a worker reports each end"({ db }) {
+    const [queue, group, stop, seen] = [db.queue("jobs"), "ends", new AbortController(), []];
+    for (const value of ["throw", "refuse", "stop"]) await queue.put(value, { group, tries: 2, backoff: 1 });
+    const handle = async ({ value, fail }) => {
+      seen.push(value);
+      if (value === "throw") throw new Error(`\ud800\0😀😀\\u0000${"😀".repeat(100_000)}`);
+      return value === "refuse" ? fail({ why: "no" }, { retry: false }) : stop.abort();
+    };
+    await queue.work(handle, { group, signal: stop.signal, onError() {} });
+    same(seen, ["throw", "throw", "refuse", "stop"]);
+    const dead = await all(queue.dead());
+    same(dead.map(({ error }) => error.slice(0, 13)), ['{"why":"no"}', "Error: \ufffd\ufffd😀😀"]);
+    same([await queue.retry({ id: dead[0].id }), await queue.drop({ all: true }), await queue.cancel({ group })], [{ jobs: 1, left: 0 }, 1, 1]);
+  },
+
+  async "queues: an unreadable answer is no success and no empty queue"(setup) {
+    for (const answer of [page, () => Response.json({ id: "7", jobs: {} }), () => Response.json({ jobs: [{}] })]) {
+      await withAnswers(setup, answer, async (queue) => {
+        await fails(queue.take(), Unavailable);
+        await fails(queue.put(1), UnknownOutcome);
+        await fails(queue.cancel({ id: "1" }), UnknownOutcome);
+      });
+    }
+  },
+
+  async "queues: a worker pauses as asked, and reports after an outage"(setup) {
+    const answers = [page(), Response.json({ jobs: [] }, { headers: { "Retry-After": "1" } }), taken(), page(), noted()];
+    const [stop, asked] = [new AbortController(), []];
+    const answer = (verb) => {
+      asked.push({ verb, at: performance.now() });
+      if (answers.length === 1) stop.abort();
+      return answers.shift();
+    };
+    await withAnswers(setup, answer, (queue) => queue.work(() => {}, { signal: stop.signal, onError() {} }));
+    same([asked.map(({ verb }) => verb), asked[2].at - asked[1].at >= 990], [["take", "take", "take", "done", "done"], true]);
+  },
+
+  async "queues: a stop cuts no take off, and a function that gives up a lost job has not done it"(setup) {
+    const stale = () => Response.json({ code: "stale_receipt" }, { status: 409, headers: { "Content-Type": "application/problem+json" } });
+    for (const extend of [stale, () => new Promise(() => {})]) {
+      const [stop, asked, errors] = [new AbortController(), [], []];
+      const answer = (verb, { signal }) => {
+        asked.push(verb);
+        stop.abort();
+        signal.throwIfAborted();
+        return verb === "extend" ? extend() : taken();
+      };
+      const options = { lease: 200, signal: stop.signal, onError: ({ message }) => errors.push(message) };
+      await withAnswers(setup, answer, (queue) => queue.work((_, lost) => until(() => lost.aborted), options));
+      same([asked, errors], [["take", "extend"], ["the worker has lost the job 1"]]);
+    }
+  },
+};
