@@ -20,9 +20,10 @@ import time
 import traceback
 
 from nodes import Violation
-from world import AT_END, STEPS, TRAITS, World
+from world import AFTER_STEP, AT_END, STEPS, TRAITS, World
 
-FEATURES = ["buckets", "values", "maps", "registers", "files", "documents", "sinks", "sites", "apps", "backups", "kills"]
+FEATURES = ["buckets", "values", "maps", "registers", "files", "documents", "sinks", "sites", "apps", "queues",
+            "backups", "kills"]
 # This seed has every kind of step early, and restarts and restores an app. After a change to the steps, choose
 # one that does so again.
 SHORT_RUN = ["--seed", "425", "--steps", "115", "--every-step"]
@@ -62,6 +63,9 @@ def run(options, seed, end, counts):
                 print(f"{number:4} {name} {target}  [{time.monotonic() - begin:.1f} s]", flush=True)
                 world.counts[name] += 1
                 STEPS[name].run(world, target)
+            for move in AFTER_STEP:
+                world.random = random.Random(f"{seed}/{number}/{move.__name__}")
+                move(world)
         print(f" end all checks  [{time.monotonic() - begin:.1f} s]", flush=True)
         world.random = random.Random(seed)
         world.revive()

@@ -74,13 +74,17 @@ def sinks(world):
 @step(1.5, lambda world: world.buckets(*SENT_KINDS) if len(sinks(world)) < 2 else [])
 def create_sink(world, bucket):
     other = world.random.choice([other for other in world.buckets(*SENT_KINDS) if other.site is bucket.site])
+    # As a third bucket, so that this step has the targets by which known seeds were chosen.
+    strong = [one for one in world.buckets("strong") if one.site is bucket.site]
+    third = world.random.sample(strong, min(1, len(strong)))
     name = next(name for name in ("erp", "archive") if name not in world.notes["sinks"])
-    sink = world.notes["sinks"][name] = Sink(bucket.site, name, list(dict.fromkeys([bucket, other])))
+    sink = world.notes["sinks"][name] = Sink(bucket.site, name, list(dict.fromkeys([bucket, other, *third])))
     world.say(f"{sink} for {', '.join(map(str, sink.buckets))}")
     world.via(sink.site).ask("PUT", sink.path, {"buckets": [one.name for one in sink.buckets], "to": "pull"})
     for one in sink.buckets:
         one.notes.setdefault("sinks", set()).add(name)
     sink.site.agree()
+    world.counts["(sinks with a strong bucket)"] += len(third)
 
 
 @step(2, sinks)

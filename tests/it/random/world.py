@@ -15,11 +15,12 @@ from nodes import BROKEN, PATIENCE, BadAnswer, Line, Node, Violation, eventually
 # Few keys, so that steps meet.
 KEYS = [b"plain", b"a/b c", b"\xff\x00%2F?#", "grüß\n".encode(), b"k" * 1024]
 FULL_KEY = b"full"  # for the limits; seldom overwritten, so that backups and links meet it
-SENT_KINDS = "lww", "siblings", "map"  # those that a sink or the link takes
+SENT_KINDS = "lww", "siblings", "map"  # those that the link takes; a sink also takes "strong"
 Step = collections.namedtuple("Step", "run weight targets bears_outage")
 STEPS = {}
 TRAITS = {"etags": "the check that no ETag names two contents", "ttls": "lifetimes of buckets and writes"}
 AT_END = []  # checks that take the world
+AFTER_STEP = []  # moves that take the world, and change nothing that steps choose by
 AFTER_RESTART = []  # checks that take the world and the site
 BEFORE_RESTORE = []  # preparations that take the world, the new machine and the backup
 AFTER_RESTORE = []  # checks that take the world, the restored site, the saved one, and its notes as they were saved
