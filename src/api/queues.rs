@@ -3,6 +3,8 @@
 
 pub mod orders;
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
@@ -18,9 +20,9 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::schema;
-use ringfort_features::queues::check_access;
 use ringfort_features::queues::take::{LIMIT_MAX, Wish};
 use ringfort_features::queues::view::{JobPut, Jobs};
+use ringfort_features::queues::{Queue, check_access};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::duration_ms;
 use ringfort_http::reach::Touches;
@@ -37,7 +39,6 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
 const LEASE_MS: u64 = 60_000;
-const WORK: &[Need] = &[Need::ReadValues, Need::WriteValues];
 
 const fn of_workers(path: &'static str, summary: &'static str, handler: fn() -> routing::MethodRouter<Node>) -> Route {
     Route::new("POST", path, Need::WriteValues, summary, handler).storing_nothing().touching(Touches::Each)
@@ -202,7 +203,7 @@ async fn put(
         backoff: duration("backoff")?,
         since: None,
     };
-    check_access(&caller, &[Need::WriteValues], &name, options.group.as_deref())?;
+    check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;
     let content_type = kv::content_type(&parts.headers)?;
     if !coding::split(&content_type).1.is_empty() {
         return Err(Problem::bad_request("bad_header", "a job takes no Content-Encoding; nothing was changed"));
@@ -211,6 +212,13 @@ async fn put(
     let once = kv::idempotency(&parts.headers, Some(&caller))?;
     let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
     Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref()).await?))
+}
+
+async fn for_a_worker(node: &Node, caller: &Caller, name: &str, group: Option<&str>) -> Result<Arc<Queue>, Problem> {
+    check_access(caller, Need::WriteValues, name, group)?;
+    let queue = node.queues.named(name).await?;
+    check_access(caller, Need::ReadValues, name, group)?;
+    Ok(queue)
 }
 
 async fn take(
@@ -229,12 +237,11 @@ async fn take(
         limit: query.bytes("limit").map_or(Ok(1), |_| kv::limit(&query, LIMIT_MAX))?,
         waits: wait.is_some(),
     };
-    check_access(&caller, WORK, &name, wish.group.as_deref())?;
+    let queue = for_a_worker(&node, &caller, &name, wish.group.as_deref()).await?;
     // Ignoring a `group` in the body would hand out the jobs of others.
     if !body::small(body, 16).await.is_ok_and(|sent| matches!(sent.trim_ascii(), b"" | b"{}")) {
         return Err(Problem::bad_request("bad_parameter", "a take has no body; give its options in the query"));
     }
-    let queue = node.queues.named(&name).await?;
     let jobs = node.queues.take(&queue, &wish).await?;
     let answer = |jobs| Json(Jobs { jobs, next: None }).into_response();
     let Some(wait) = wait.filter(|_| jobs.is_empty()) else { return Ok(answer(jobs)) };
@@ -256,7 +263,7 @@ async fn report<R: JobReport>(
     let unknown =
         || Problem::unprocessable("out_of_range", "receipt: give the `receipt` of a take; nothing was changed");
     let receipt = Receipt::parse(&receipt).ok_or_else(unknown)?;
-    check_access(&caller, WORK, &name, receipt.id.group())?;
-    node.queues.report(&*node.queues.named(&name).await?, &receipt, report).await?;
+    let queue = for_a_worker(&node, &caller, &name, receipt.id.group()).await?;
+    node.queues.report(&queue, &receipt, report).await?;
     Ok(StatusCode::NO_CONTENT)
 }

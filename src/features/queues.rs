@@ -84,15 +84,13 @@ impl Queue {
 }
 
 /// Groups count as keys. A request without a group needs the whole queue.
-pub fn check_access(caller: &Caller, needs: &[Need], queue: &str, group: Option<&str>) -> Result<(), NodeError> {
+pub fn check_access(caller: &Caller, need: Need, queue: &str, group: Option<&str>) -> Result<(), NodeError> {
     let (target, why) = match group {
         Some(group) => (Target::Key(group.as_bytes()), "this group is outside"),
         None => (Target::Prefix(b""), "without a `group` this needs the whole queue"),
     };
-    needs.iter().try_for_each(|need| {
-        caller.check(*need)?;
-        if caller.reaches(*need, queue, target) { Ok(()) } else { Err(caller.out_of_reach(why)) }
-    })
+    caller.check(need)?;
+    if caller.reaches(need, queue, target) { Ok(()) } else { Err(caller.out_of_reach(why)) }
 }
 
 fn unreadable() -> NodeError {

@@ -358,6 +358,13 @@ impl Cluster {
         if own_ms.abs_diff(median_ms) <= CLOCK_REPORT_LAG_MS { own_ms } else { median_ms }
     }
 
+    /// An upper bound of [`Self::time_ms`]. A node whose own clock is wrong knows the time only from reports, which lag.
+    pub fn latest_time_ms(&self) -> u64 {
+        let own_ms = time::wall_ms();
+        let time_ms = self.time_ms();
+        if own_ms.abs_diff(time_ms) < CLOCK_REPORT_LAG_MS { time_ms } else { time_ms + CLOCK_REPORT_LAG_MS }
+    }
+
     /// A node that has just started does not know yet whether its clock is the wrong one.
     pub fn knows_time(&self) -> bool {
         time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX || self.other_clocks().iter().all(Option::is_some)

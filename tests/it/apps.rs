@@ -20,6 +20,7 @@ mod faults;
 mod jobs;
 pub mod objects;
 mod packages;
+mod queues;
 mod upgrades;
 
 /// Runs what a request names, from `js/probe.js`.

@@ -14,6 +14,7 @@ mod house;
 mod inspect;
 mod pages;
 mod people;
+mod queues;
 mod register;
 mod rescue;
 mod setup;

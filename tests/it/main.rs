@@ -75,6 +75,7 @@ mod odd_answers;
 mod openapi;
 mod presence;
 mod problems;
+mod queues;
 mod random;
 mod refused_starts;
 mod register;

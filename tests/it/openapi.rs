@@ -151,6 +151,8 @@ async fn answers_are_what_the_document_says() {
         ("POST", "/v1/tasks/airports/done", json!({ "fence": 1, "outcome": "ok" })),
         ("PUT", "/v1/buckets/firmware", json!({ "kind": "file" })),
         ("PUT", "/v1/files/firmware/a", json!(1)),
+        ("PUT", "/v1/buckets/commands", json!({ "kind": "queue" })),
+        ("POST", "/v1/queue/commands?group=a&delay=1h&ttl=1d", json!(1)),
         ("PUT", "/v1/presence/airports/1", json!({ "firmware": 2 })),
         ("PUT", "/v1/documents/airports", json!({ "open": true })),
         ("PUT", "/v1/routes", json!({ "rules": [{ "path": "/*", "to": "bucket:airports" }] })),
@@ -188,6 +190,8 @@ async fn answers_are_what_the_document_says() {
         let path = path
             .replace("{id}", "1")
             .replace("{index}", "iata")
+            .replace("{queue}/jobs", "commands/jobs?group=a")
+            .replace("{queue}", "commands")
             .replace("/app/object", "/app/object?class=Counter&id=a")
             .replace("/files/airports", "/files/firmware")
             .replace("/v1/kv/airports", "/v1/kv/airports?values=true");

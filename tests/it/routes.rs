@@ -473,6 +473,8 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/data/{bucket}/discard", "DELETE", "/v1/register/{bucket}/{id}/refused/{kept}"),
     ("/data/{bucket}/upload", "PUT", "/v1/files/{bucket}/{*key}"),
     ("/data/{bucket}/delete-file", "DELETE", "/v1/files/{bucket}/{*key}"),
+    ("/data/{bucket}/put-job", "POST", "/v1/queue/{queue}"),
+    ("/data/{bucket}/jobs", "POST", "/v1/queue/{queue}/dead/retry"),
     ("/application", "PUT", "/v1/app"),
     ("/application/plan", "POST", "/v1/app/plan"),
     ("/application/objects", "POST", "/v1/app/call"),

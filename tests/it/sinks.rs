@@ -15,6 +15,7 @@ mod pull;
 mod push;
 pub mod receiver;
 mod stalls;
+mod strong;
 
 /// A lone node with the bucket `orders`, and a receiver beside it.
 struct Shop {

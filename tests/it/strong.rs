@@ -303,7 +303,6 @@ async fn what_a_strong_bucket_cannot_do_is_refused_with_a_sentence() {
         ("PUT", "kv/s/k?ttl=1h", json!(1), "ttl"),
         ("PUT", "kv/s/k?w=3", json!(1), "majority"),
         ("POST", "kv/s?ttl=1h", json!(1), "ttl"),
-        ("PUT", "sinks/erp", json!({ "buckets": ["s"], "to": "pull" }), "strong"),
         ("POST", "site/invite", json!({ "buckets": ["s"] }), "strong"),
     ] {
         let refused = ask(&owner, method, path, body).await;

@@ -82,7 +82,7 @@ pub struct QueueList {
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<QueueList>, Problem> {
-    let is_reached = |name: &str| check_access(&caller, &[Need::Observe], name, None).is_ok();
+    let is_reached = |name: &str| check_access(&caller, Need::Observe, name, None).is_ok();
     Ok(Json(QueueList { queues: node.queues.views(is_reached).await? }))
 }
 
@@ -95,7 +95,7 @@ async fn jobs(State(node): State<Node>, Extension(caller): Extension<Caller>, ur
     let name = name_of(&uri)?;
     let query = parameter::parse(&uri, &[GROUP])?;
     let group = query.text("group")?;
-    check_access(&caller, &[Need::ReadData], &name, group)?;
+    check_access(&caller, Need::ReadData, &name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
     Ok(Json(node.queues.jobs_of(&*node.queues.named(&name).await?, group).await?))
 }

@@ -108,7 +108,7 @@ impl Queues {
         selection: JobSelection,
     ) -> Result<JobsChanged, NodeError> {
         let (group, key, which) = selection.parse(order)?;
-        check_access(caller, &[Need::Data], name, group.as_deref())?;
+        check_access(caller, Need::Data, name, group.as_deref())?;
         let queue = self.named(name).await?;
         // A program cancels jobs as often as it puts them, which the audit cannot hold. A group's name may be personal data.
         if order != Order::Cancel && !caller.is_app() || caller.session.is_some() {

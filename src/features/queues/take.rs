@@ -20,7 +20,7 @@ use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::queue::options;
 use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
-use ringfort_proto::queue::row::Head;
+use ringfort_proto::queue::row::{Head, SKEW_MS};
 use ringfort_proto::queue::step::{Reply, Report, Step};
 use ringfort_proto::watch::feed::POLL_WAIT_MS;
 use ringfort_runtime::caller::Caller;
@@ -200,7 +200,7 @@ impl Queues {
     async fn lease(self: &Arc<Self>, queue: &Queue, wish: &Wish, keys: &[String]) -> Result<Vec<JobView>, NodeError> {
         let take = |key| async move { self.step(&queue.key(key)?, Step::Take { lease_ms: wish.lease_ms }).await };
         let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
-        let now_ms = self.cluster.time_ms();
+        let now_ms = self.cluster.latest_time_ms();
         let mut jobs = Vec::new();
         let mut failure = None;
         for (key, reply) in keys.iter().zip(replies) {
@@ -219,10 +219,13 @@ impl Queues {
         failure.filter(|_| jobs.is_empty()).map_or(Ok(jobs), Err)
     }
 
-    /// Frees the group of a job whose TTL has passed during a slow take.
+    /// Frees the group of a job whose TTL has passed during a slow take. The delay lasts until every clock agrees.
     fn give_up(self: &Arc<Self>, queue: &Queue, Receipt { take, id }: &Receipt) -> Result<(), NodeError> {
-        let report =
-            Report::Fail { error: "it expired before it reached its worker".to_owned(), delay_ms: None, retry: true };
+        let report = Report::Fail {
+            error: "it expired before it reached its worker".to_owned(),
+            delay_ms: Some(SKEW_MS),
+            retry: true,
+        };
         let step = Step::Report { job: id.job, take: *take, report };
         let key = queue.key(&id.key)?;
         let this = Arc::clone(self);

@@ -1,6 +1,6 @@
 //! The long runs of sinks (`tests/run --sinks`): a million changes into PostgreSQL under faults, and what a sink costs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -20,9 +20,10 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::create;
+use super::strong;
 use crate::cluster::{Cluster, free_ports};
 use crate::converge::kill;
-use crate::support::{self, Ask, Ended, assert_speed, call, eventually, spawn_logged};
+use crate::support::{self, Ask, Ended, assert_speed, eventually, spawn_logged};
 use crate::tasks::get;
 
 const KILL_EVERY: Duration = Duration::from_secs(20);
@@ -67,6 +68,12 @@ impl Postgres {
         format!("postgresql:///postgres?user=postgres&host={}", self.0.path().display())
     }
 
+    fn items(&self) -> BTreeMap<String, Value> {
+        let table = self.ask("SELECT key, value FROM items WHERE value IS NOT NULL");
+        let pairs = table.lines().filter_map(|line| line.split_once('|'));
+        pairs.map(|(key, value)| (key.to_owned(), serde_json::from_str(value).unwrap())).collect()
+    }
+
     fn ask(&self, query: &str) -> String {
         output(self.tool("psql").args([&self.url(), "-XAtqc", query]))
     }
@@ -76,6 +83,11 @@ impl Drop for Postgres {
     fn drop(&mut self) {
         drop(self.tool("pg_ctl").args(["-D", "data", "-m", "immediate", "stop"]).output());
     }
+}
+
+fn python() -> String {
+    let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python-tools");
+    output(Command::new(tools).arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")))
 }
 
 /// The receiver of the manual.
@@ -193,18 +205,8 @@ async fn balance_closes(client: &Client, database: &Postgres) -> bool {
 async fn check_receiver(cluster: &Cluster, database: &Postgres) {
     let client = cluster.client(0);
     let dir = cluster.dir.path();
-    let export = call(&client, "GET", "/v1/buckets/orders/export", &[], "").await;
-    let rows = export.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let bucket: BTreeMap<_, _> =
-        rows.filter_map(|row| Some((row["key"].as_str()?.to_owned(), row["value"].clone()))).collect();
-    let table = database.ask("SELECT key, value FROM items WHERE value IS NOT NULL");
-    let row =
-        |line: &str| line.split_once('|').map(|(key, value)| (key.to_owned(), serde_json::from_str(value).unwrap()));
-    assert!(
-        bucket.len() as u64 == changes() / 8 && bucket == table.lines().filter_map(row).collect(),
-        "{} keys",
-        bucket.len()
-    );
+    let bucket = strong::exported(cluster).await.unwrap();
+    assert!(bucket.len() as u64 == changes() / 8 && bucket == database.items(), "{} keys", bucket.len());
     assert!(balance_closes(&client, database).await);
 
     let lost =
@@ -223,8 +225,7 @@ async fn every_change_reaches_postgresql_through_kills_a_wiped_disk_and_a_dead_r
     let mut cluster = Cluster::start(3).await;
     let database = Postgres::start();
     let port = free_ports(1);
-    let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python-tools");
-    let python = output(Command::new(tools).arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")));
+    let python = python();
     cluster.bucket("orders", json!({ "kind": "lww" })).await;
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     let made = create(&clients[0], "erp", &format!("http://127.0.0.1:{port}/in"), Value::Null).await;
@@ -268,6 +269,32 @@ async fn every_change_reaches_postgresql_through_kills_a_wiped_disk_and_a_dead_r
     assert_eq!(arrived, changes());
     assert!((received - arrived) * 100 <= arrived * 2, "too many repeats");
     check_receiver(&cluster, &database).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strong_writes_reach_postgresql_through_kills_splits_and_a_wrong_clock() {
+    let mut cluster = Cluster::start(3).await;
+    let database = Postgres::start();
+    let port = free_ports(1);
+    let client = cluster.client(0);
+    cluster.bucket("orders", json!({ "kind": "strong" })).await;
+    let made = create(&client, "erp", &format!("http://127.0.0.1:{port}/in"), Value::Null).await;
+    let _receiver = Program::start(&python(), &database, made["secret"].as_str().unwrap(), port);
+    let strong::Writes { acked, refused, unknown, faults } =
+        strong::write_under_faults(&mut cluster, changes() as usize / 10, 48).await;
+    let arrived = || -> BTreeSet<u64> {
+        database.ask("SELECT value FROM events").lines().map(|it| it.parse().unwrap()).collect()
+    };
+    eventually("all writes", async || (is_drained(&client).await && arrived().is_superset(&acked)).then_some(())).await;
+    eventually("an equal table", async || (strong::exported(&cluster).await? == database.items()).then_some(())).await;
+    eventually("a closed balance", async || balance_closes(&client, &database).await.then_some(())).await;
+    let arrived = arrived();
+    let [acked, refused, unknown] = [acked, refused, unknown].map(|it| (it.intersection(&arrived).count(), it.len()));
+    let events = database.ask("SELECT sum(times) FROM events");
+    eprintln!(
+        "{faults} faults, {events} events; arrived and sent: acknowledged {acked:?}, refused {refused:?}, unknown {unknown:?}"
+    );
+    assert_eq!(acked.0 + unknown.0, arrived.len());
 }
 
 /// A receiver that takes everything while the flag is set, and reads nothing.
@@ -347,7 +374,7 @@ async fn a_backlog_takes_no_memory_and_drains_faster_than_writes_come() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_with_a_sink_keep_half_of_their_speed() {
     let cluster = Cluster::start(3).await;
-    for bucket in ["orders", "plain"] {
+for bucket in ["orders", "plain"] {
         cluster.bucket(bucket, json!({ "kind": "lww" })).await;
     }
     create(&cluster.client(0), "erp", &bin(Arc::new(AtomicBool::new(true))).await, Value::Null).await;

@@ -37,6 +37,7 @@ pub async fn level_waits_for_finish(site: &Site) {
         ("POST", "/v1/site/invite", r#"{"buckets":["watched"]}"#),
         ("PUT", "/v1/buckets/devices", r#"{"kind":"register"}"#),
         ("PUT", "/v1/buckets/firmware", r#"{"kind":"file"}"#),
+        ("PUT", "/v1/buckets/commands", r#"{"kind":"queue"}"#),
         ("PUT", "/v1/documents/tariff", "{}"),
         ("PUT", "/v1/buckets/accounts", r#"{"kind":"strong"}"#),
         ("PUT", "/v1/buckets/visitors", r#"{"kind":"map"}"#),

@@ -1,0 +1,66 @@
+//! An app declares queues, enqueues from objects and handlers, and works on the jobs.
+
+use ringfort::cli::client::Client;
+use serde_json::{Value, json};
+
+use super::objects::until;
+use super::{Vendor, apply, get};
+use crate::queues::{MANUAL, report, take};
+use crate::support::{Node, Reply, call};
+use crate::tasks::ask;
+
+async fn start(setup: &str, code: &str) -> (Vendor, Node, Client) {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    let owner = node.owner();
+    vendor.write("app.js", code);
+    apply(&owner, vendor.pack_setup("1", setup)).await;
+    (vendor, node, owner)
+}
+
+async fn send(owner: &Client, argument: Value) -> Reply {
+    ask(owner, "POST", "app/call", json!({ "class": "Invoice", "id": "12", "method": "send", "argument": argument }))
+        .await
+}
+
+#[tokio::test]
+async fn the_example_of_the_manual_runs_and_the_state_reaches_a_sink() {
+    let block = |language| MANUAL.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
+    let setup = "sinks.office = { buckets = ['invoices'], to = 'pull' }\n".to_owned() + block("toml");
+    let (_vendor, _node, owner) = start(&setup, &format!("{}export default {{ fetch() {{}} }};", block("js"))).await;
+    assert_eq!(send(&owner, json!(77)).await.status, 200);
+    until(&owner, "/v1/kv/reminded/12", r#"{"try":1}"#, true).await;
+    let batch = call(&owner, "POST", "/v1/sinks/office/next?wait=30s", &[], "").await.json();
+    assert_eq!(batch["events"][0]["data"]["state"], json!({ "amount": 77 }));
+}
+
+#[tokio::test]
+async fn jobs_commit_with_the_state_in_order_and_failures_keep_their_errors() {
+    let code = "export const Invoice = { send(me, all) { me.state = { all }; all.forEach((it, at) => me.enqueue('q', at, it)); } };
+        export async function work({ value }) {
+          if (value === 'refuse') return new Response('', { status: 503 });
+          if (value === 'hang') await new Promise((resolve) => setTimeout(resolve, 600000));
+          throw new Error(`got ${value}`);
+        }
+        export default { async fetch(request, ctx) {
+          for (const job of ['refuse', new Uint8Array([255, 1]), new Uint8Array([65]), 'hang']) await ctx.enqueue('own', job, { tries: 1, group: 'a b' });
+          return new Response();
+        } };";
+    let setup = "objects.Invoice.bucket = 'invoices'\nqueues.q = {}\nqueues.own = { to = 'app:work', timeout = '3s' }";
+    let (_vendor, _node, owner) = start(setup, code).await;
+    for wrong in [json!({ "tries": 0 }), json!({ "group": null }), json!({ "dely": "1s" }), json!({ "ttl": 5 })] {
+        assert_eq!(send(&owner, json!([{}, wrong])).await.status, 500);
+    }
+    assert_eq!(get(&owner, "/v1/kv/invoices/12").await.status, 404);
+    assert_eq!(take(&owner, "").await, Value::Null);
+    assert_eq!(send(&owner, json!(vec![json!({ "group": "a" }); 20])).await.status, 200);
+    for place in 0..20 {
+        let job = take(&owner, "").await;
+        assert_eq!(job["value"], place);
+        report(&owner, "done", &job, json!({})).await;
+    }
+    assert_eq!(call(&owner, "POST", "/app/", &[], "").await.status, 200);
+    for error in ["status 503", "got 255,1", "got 65", "longer than 3s"] {
+        until(&owner, "/v1/queue/own/dead", error, true).await;
+    }
+}

@@ -1,0 +1,61 @@
+//! A queue on several nodes: a node that owns nothing, a split, and clocks that jump together.
+
+use serde_json::{Value, json};
+
+use super::faults::apart;
+use super::{put, report, take, until_alarm};
+use crate::cluster::Cluster;
+use crate::presence::metric;
+use crate::support::{call, eventually};
+use crate::tasks::{ask, get};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_node_finds_a_job_at_once_an_idle_take_proposes_nothing_and_a_minority_says_so() {
+    let cluster = Cluster::start(3).await;
+    // With one copy, most takes come through a node that does not hold the job.
+    cluster.bucket("q", json!({ "kind": "queue", "n": 1 })).await;
+    let nodes = [0, 1, 2].map(|node| cluster.client(node));
+    for node in &nodes {
+        assert_eq!(ask(node, "POST", "queue/q/take", Value::Null).await.status, 200);
+    }
+    for round in 0..9 {
+        let id = put(&nodes[round % 3], "", "1").await;
+        assert_eq!(take(&nodes[round / 3], "lease=1h").await["id"], id);
+        let (job, id) = tokio::join!(take(&nodes[round / 3], "wait=50s"), put(&nodes[round % 3], "delay=50ms", "2"));
+        assert_eq!((&job["id"], report(&nodes[0], "done", &job, json!({})).await), (&id, 204));
+    }
+    let before = metric(&nodes[0], "ringfort_strong_proposals_total").await;
+    assert_eq!(
+        tokio::join!(take(&nodes[0], "wait=1s"), take(&nodes[0], "group=a&wait=1s")),
+        (Value::Null, Value::Null)
+    );
+    assert_eq!(metric(&nodes[0], "ringfort_strong_proposals_total").await, before);
+    cluster.cut(&apart(0));
+    eventually("a refusal", async || {
+        (call(&nodes[0], "POST", "/v1/queue/q/take", &[], "").await.status == 503).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_jobs_raise_an_alarm_and_a_lease_from_the_future_ends() {
+    let cluster = Cluster::start(2).await;
+    cluster.bucket("q", json!({ "kind": "queue" })).await;
+    let node = cluster.client(0);
+    put(&node, "", "1").await;
+    // Both nodes know the queue before their clocks jump.
+    get(&node, "queue/q").await;
+    cluster.cut("clock=86400");
+    until_alarm(&node, "queue_unattended", true).await;
+    assert_eq!(take(&node, "lease=5s&wait=50s").await["try"], 1);
+    cluster.cut("");
+    eventually("the right time", async || {
+        put(&node, "group=clock&delay=1d", "").await;
+        let put_at = get(&node, "queue/q/jobs?group=clock").await["jobs"][0]["put_at"].clone();
+        ask(&node, "POST", "queue/q/cancel", json!({ "group": "clock" })).await;
+        (ringfort::base::time::parse_rfc3339(put_at.as_str()?)? < ringfort::base::time::wall_ms() + 60_000)
+            .then_some(())
+    })
+    .await;
+    assert_eq!(take(&node, "wait=50s").await["try"], 2);
+}

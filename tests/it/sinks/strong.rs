@@ -1,0 +1,136 @@
+//! Sinks of strong buckets. `long` sends the same writes to PostgreSQL.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use super::receiver::{Receiver, table};
+use super::{create, next, post, put, settled};
+use crate::cluster::Cluster;
+use crate::presence::metric;
+use crate::queues::faults::{Roamer, suffer};
+use crate::support::{Node, call, eventually};
+use crate::tasks::ask;
+
+/// Each write has a number of its own as its value.
+#[derive(Default)]
+pub struct Writes {
+    pub acked: BTreeSet<u64>,
+    pub refused: BTreeSet<u64>,
+    pub unknown: BTreeSet<u64>,
+    pub faults: usize,
+}
+
+/// Every fourth write goes to one of five busy keys, and every fifth needs its key to be absent.
+pub async fn write_under_faults(cluster: &mut Cluster, count: usize, writers: u64) -> Writes {
+    let nodes = [0, 1, 2].map(|node| cluster.client(node));
+    let writes = RefCell::new(Writes::default());
+    let is_over = || writes.borrow().acked.len() >= count;
+    let write = async |writer: u64| {
+        let mut roamer = Roamer::new(&nodes, writer);
+        for nth in (0..).take_while(|_| !is_over()) {
+            let value = nth * writers + writer;
+            let path = format!("/v1/kv/orders/k{}", value % if nth % 4 == 0 { 5 } else { 10_000 });
+            let headers = [("content-type", "application/json"), ("if-none-match", "*")];
+            match roamer.send("PUT", &path, &headers[..1 + usize::from(nth % 5 == 0)], &json!(value)).await.0 {
+                200 => writes.borrow_mut().acked.insert(value),
+                412 | 503 => writes.borrow_mut().refused.insert(value),
+                504 => writes.borrow_mut().unknown.insert(value),
+                status => panic!("{path}: {status}"),
+            };
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let (_, faults) = tokio::join!(join_all((0..writers).map(write)), suffer(cluster, is_over));
+    Writes { faults, ..writes.into_inner() }
+}
+
+pub async fn exported(cluster: &Cluster) -> Option<BTreeMap<String, Value>> {
+    let export =
+        crate::support::send(&cluster.client(0), hyper::Method::GET, "/v1/buckets/orders/export", &[], "").await;
+    let lines = String::from_utf8(export.bytes().await.ok()?).unwrap();
+    let rows = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    Some(rows.filter_map(|row| Some((row["key"].as_str()?.to_owned(), row["value"].clone()))).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_acknowledged_write_arrives_under_faults_and_no_refused_one() {
+    let mut cluster = Cluster::start(3).await;
+    let receiver = Receiver::start().await;
+    cluster.bucket("orders", json!({ "kind": "strong" })).await;
+    put(&cluster.client(0), "before", json!("the sink")).await;
+    create(&cluster.client(0), "erp", &receiver.url, Value::Null).await;
+    let writes = write_under_faults(&mut cluster, 500, 8).await;
+    let arrived = || receiver.events().iter().filter_map(|event| event["data"].as_u64()).collect::<BTreeSet<_>>();
+    eventually("all writes", async || arrived().is_superset(&writes.acked).then_some(())).await;
+    eventually("an equal table", async || (table(&receiver.events()) == exported(&cluster).await?).then_some(())).await;
+    assert!(!writes.refused.is_empty() && arrived().is_disjoint(&writes.refused));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_highest_version_is_the_value_also_among_writes_of_one_proposal_and_large_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    let admin = node.client("admin", &["admin"]).await;
+    let receiver = Receiver::start().await;
+    ask(&admin, "PUT", "buckets/orders", json!({ "kind": "strong" })).await;
+    create(&admin, "erp", &receiver.url, Value::Null).await;
+    let ops = (0..100).map(|it| json!({ "op": "put", "bucket": "orders", "key": format!("k{}", it % 5), "value": it }));
+    ask(&admin, "POST", "batch", json!({ "ops": Vec::from_iter(ops) })).await;
+    for letter in ["a", "b", "c"] {
+        put(&admin, "large", json!(letter.repeat((1 << 20) - 2))).await;
+    }
+    assert_eq!(call(&admin, "DELETE", "/v1/kv/orders/large", &[], "").await.status, 200);
+    let versions = || receiver.events().iter().map(|event| event["version"].to_string()).collect::<BTreeSet<_>>();
+    eventually("all versions", async || (versions().len() == 104).then_some(())).await;
+    let table = table(&receiver.events());
+    assert_eq!(table.len(), 5);
+    for (key, value) in table {
+        assert_eq!(call(&admin, "GET", &format!("/v1/kv/orders/{key}"), &[], "").await.json(), value);
+    }
+    settled(&admin, "erp").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outboxes_that_a_kill_has_left_reach_the_log_and_a_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("d");
+    let mut node = Node::start(&data).await;
+    ask(&node.owner(), "PUT", "buckets/orders", json!({ "kind": "strong" })).await;
+    create(&node.owner(), "erp", "pull", Value::Null).await;
+    let nodes = [node.client("admin", &["admin"]).await];
+    let acked = RefCell::new(BTreeSet::new());
+    let write = async |writer: u64| {
+        let mut roamer = Roamer::new(&nodes, 0);
+        for value in (writer..).step_by(64) {
+            let status = roamer.send("PUT", &format!("/v1/kv/orders/k{writer}"), &[], &json!(value)).await.0;
+            acked.borrow_mut().extend((status == 200).then_some(value));
+            if acked.borrow().len() >= 200 {
+                return;
+            }
+        }
+    };
+    // The kill follows an answer at once, while the other writers are still at work.
+    let at_work = futures_util::future::select_all((0..64).map(|writer| Box::pin(write(writer)))).await;
+    node.kill();
+    drop(at_work);
+    eventually("its end", async || ringfort::store::data_dir::DataDir::open(&data).ok().map(drop)).await;
+    let node = Node::start(&data).await;
+    let backup = call(&node.owner(), "GET", "/v1/backup", &[], "").await.body;
+    let new = Node::start(&dir.path().join("new")).await;
+    assert_eq!(call(&new.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
+    post(&new.owner(), "erp/resume", Value::Null).await;
+    for owner in [new.owner(), node.owner()] {
+        let mut missing = acked.borrow().clone();
+        while !missing.is_empty() {
+            let batch = next(&owner, "erp", "").await;
+            for event in batch["events"].as_array().unwrap().iter().filter(|event| event["copy"] != true) {
+                missing.remove(&event["data"].as_u64().unwrap());
+            }
+        }
+    }
+    eprintln!("{} versions were left", metric(&node.owner(), "ringfort_sink_leftovers_total").await);
+}
