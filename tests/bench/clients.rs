@@ -83,7 +83,7 @@ impl Http {
     }
 
     async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
-        self.exchange(request, body).await.filter(|answer| answer.status() == 200)
+        self.exchange(request, body).await.filter(|answer| matches!(answer.status().as_u16(), 200 | 204))
     }
 
     /// Prints a refusal, and tries up to ten times.
@@ -135,6 +135,26 @@ pub struct Redis(BufReader<TcpStream>);
 impl Redis {
     pub async fn open(port: u16) -> Option<Self> {
         Some(Self(BufReader::new(connect(port).await?)))
+    }
+
+    /// An inline command and `WAIT 1` in one packet. Returns the values of the answer, none of which may have a line end.
+    pub async fn durably(&mut self, command: &str) -> Vec<String> {
+        self.0.write_all(format!("{command}\r\nWAIT 1 5000\r\n").as_bytes()).await.unwrap();
+        let mut values = Vec::new();
+        let mut left = 2;
+        while left > 0 {
+            let mut line = String::new();
+            self.0.read_line(&mut line).await.unwrap();
+            match line.trim_end().split_at(1) {
+                ("-", error) => panic!("{command}: {error}"),
+                ("*", count) => left += count.parse::<usize>().unwrap(),
+                ("$", _) => left += 1,
+                _ => values.push(line.trim_end().to_owned()),
+            }
+            left -= 1;
+        }
+        assert_ne!(values.pop().unwrap(), ":0", "a replica has it");
+        values
     }
 
     /// `SET` and `WAIT` in one packet.

@@ -15,8 +15,10 @@ mod files;
 mod objects;
 mod peers;
 mod process;
+mod queues;
 mod ringfort;
 mod scale;
+mod sinks;
 mod speed;
 
 use std::path::PathBuf;
@@ -26,8 +28,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
 const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
-const SINGLE: [&str; 11] =
-    ["files", "apps", "calls", "timers", "objects", "tls", "idle", "keys", "backup", "devices", "storm"];
+const SINGLE: [&str; 15] = [
+    "files", "apps", "calls", "timers", "objects", "jobs", "waiters", "delayed", "sink", "tls", "idle", "keys", "backup",
+    "devices", "storm",
+];
 
 pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
@@ -87,7 +91,10 @@ async fn main() -> ExitCode {
             "calls" => objects::calls(&binary).await,
             "timers" => objects::timers(&binary).await,
             "objects" => objects::million(&binary).await,
-            "tls" => speed::new_connections(&binary).await,
+            "jobs" => queues::jobs(&binary).await,
+            "waiters" => queues::waiters(&binary).await,
+            "delayed" => queues::delayed(&binary).await,
+            "sink" => sinks::strong(&binary).await, "tls" => speed::new_connections(&binary).await,
             "idle" => scale::idle_connections(&binary).await,
             "keys" => scale::many_keys(&binary).await,
             "backup" => scale::backup(&binary).await,

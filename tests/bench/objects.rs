@@ -14,7 +14,7 @@ use crate::ringfort::Ringfort;
 use crate::scale::until_idle;
 use crate::{compare, median, setting};
 
-const CLIENTS: usize = 64;
+pub const CLIENTS: usize = 64;
 /// Objects that one request calls. Their timers are 2 ms apart, which gives 500 a second.
 const BATCH: usize = 50;
 
@@ -29,7 +29,7 @@ async fn start(binary: &Path) -> Ringfort {
     ours
 }
 
-async fn rate(ours: &Ringfort, ask: impl AsyncFn(&mut Http, usize) -> Option<()>) -> f64 {
+pub async fn rate(ours: &Ringfort, ask: impl AsyncFn(&mut Http, usize) -> Option<()>) -> f64 {
     let began = Instant::now();
     let time = Duration::from_secs(setting("SECONDS_EACH", 3));
     let work = async |number: usize| {
