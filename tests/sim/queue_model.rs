@@ -16,6 +16,8 @@ enum Phase {
 #[derive(Debug, Clone, Copy)]
 struct Job {
     id: Tag,
+    /// How many jobs had entered the line with this one.
+    number: u64,
     put_ms: u64,
     ttl_ms: Option<u64>,
     tries: u32,
@@ -30,6 +32,7 @@ struct Job {
 pub struct Model {
     line: Vec<Job>,
     dead: Vec<Job>,
+    entered: u64,
 }
 
 impl Job {
@@ -54,6 +57,11 @@ impl Model {
         Ok(())
     }
 
+    fn enter(&mut self, job: Job) {
+        self.entered += 1;
+        self.line.push(Job { number: self.entered, ..job });
+    }
+
     fn pass_time(&mut self, now: u64) {
         for Job { pause: (began, counts, _), .. } in &mut self.line {
             *counts = [*began, *counts].into_iter().find(|at| *at <= now + SKEW_MS).unwrap_or(now);
@@ -66,8 +74,9 @@ impl Model {
         let next = self.line.first_mut().filter(|job| !job.pauses(now));
         match (step, reply, next) {
             (Step::Put(new), Reply::Put(id), _) => {
-                self.line.push(Job {
+                self.enter(Job {
                     id: *id,
+                    number: 0,
                     put_ms: now,
                     ttl_ms: new.ttl_ms,
                     tries: new.tries,
@@ -86,9 +95,10 @@ impl Model {
             (Step::Take { .. }, Reply::Nothing, None) | (Step::Advance, Reply::Nothing, _) => true,
             (Step::Report { job, take, report }, ..) => *reply == self.report(*job, *take, report, now),
             (Step::Order(order, Which::All), Reply::Ordered { jobs, left: 0 }, _) => {
-                let dead = std::mem::take(&mut self.dead);
+                let mut dead = std::mem::take(&mut self.dead);
+                dead.sort_by_key(|job| job.number);
                 let anew = |job: &Job| Job { put_ms: now, used: 0, phase: Phase::New, pause: (0, 0, 0), ..*job };
-                self.line.extend(dead.iter().filter(|_| *order == Order::Retry).map(anew));
+                dead.iter().filter(|_| *order == Order::Retry).for_each(|job| self.enter(anew(job)));
                 *jobs == dead.len()
             }
             _ => false,
@@ -108,6 +118,7 @@ impl Model {
                 *job = Job { phase: Phase::Failed(take), pause: (now, now, job.backoff_ms << (job.used - 1)), ..*job };
             }
             (_, Report::Extend { .. }) => return Reply::Stale,
+            (_, Report::Release) => unreachable!("only apps release jobs"),
         }
         Reply::Noted
     }

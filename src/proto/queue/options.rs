@@ -51,7 +51,7 @@ pub fn check_lease(lease_ms: u64) -> Result<(), Unfit> {
 }
 
 impl JobOptions {
-    pub fn job(&self, content_type: String, body: &[u8], now_ms: u64) -> Result<NewJob, Unfit> {
+    pub fn job(&self, content_type: String, body: &[u8]) -> Result<NewJob, Unfit> {
         self.group.as_deref().map_or(Ok(()), check_group)?;
         check(body.len() <= JOB_BYTES_MAX, "job", "it has at most 64 KiB; store the rest in a bucket")?;
         check_time("delay", self.delay)?;
@@ -65,12 +65,13 @@ impl JobOptions {
         )?;
         let tries = self.tries.unwrap_or(TRIES);
         check((1..=TRIES_MAX).contains(&tries), "tries", "it is between 1 and 1000")?;
-        let since_ms = self.since.unwrap_or(now_ms);
+
         Ok(NewJob {
             content_type,
             body: Body::of(body),
-            delay_ms: delay_ms.saturating_sub(now_ms.saturating_sub(since_ms)),
-            ttl_ms: self.ttl.map(|ttl| ttl.saturating_sub(now_ms.abs_diff(since_ms))),
+            since_ms: self.since,
+            delay_ms,
+            ttl_ms: self.ttl,
             tries,
             backoff_ms: self.backoff.unwrap_or(BACKOFF_MS),
             name: None,

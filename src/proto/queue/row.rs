@@ -37,6 +37,8 @@ pub struct Row {
 #[serde(deny_unknown_fields)]
 pub struct Job {
     pub id: Tag,
+    /// Rises within the row. Jobs die in any order, and a retry restores this one.
+    pub place: u64,
     pub put: u64,
     /// Counted from `put`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -199,7 +201,7 @@ impl Job {
         if self.taken >= self.tries { Some(free_ms) } else { self.expires_ms().map(|at| at.max(free_ms)) }
     }
 
-    fn cause_of_death(&self, now_ms: u64) -> Option<Cause> {
+    pub(super) fn cause_of_death(&self, now_ms: u64) -> Option<Cause> {
         // After the clock has gone back by more than its TTL, nobody knows the age of a job.
         let is_too_old =
             |ttl| now_ms >= self.put.saturating_add(ttl) || is_in_the_future(self.put.saturating_sub(ttl), now_ms);

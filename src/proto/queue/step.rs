@@ -14,11 +14,14 @@ use ringfort_base::id::OpId;
 
 /// A back-off doubles up to this length.
 const BACKOFF_MS_MAX: u64 = 3_600_000;
+const RELEASE_PAUSE_MS: u64 = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewJob {
     pub content_type: String,
     pub body: Body,
+    /// When an object enqueued it. Its delay and TTL count from then.
+    pub since_ms: Option<u64>,
     pub delay_ms: u64,
     pub ttl_ms: Option<u64>,
     pub tries: u32,
@@ -57,6 +60,8 @@ pub enum Report {
     Extend {
         lease_ms: Option<u64>,
     },
+    /// The worker could not begin, so the try does not count.
+    Release,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,7 +140,8 @@ impl Row {
             Step::Order(order, which) => self.order(*order, *which),
             Step::Advance => Reply::Nothing,
         };
-        self.settle();
+        // A job may have expired before its put, or while it ran.
+        self.advance(self.at);
         reply
     }
 
@@ -144,20 +150,28 @@ impl Row {
             && self.jobs.iter().chain([job]).map(Job::bytes).sum::<usize>() <= GROUP_BYTES_MAX
     }
 
+    fn next_place(&self) -> u64 {
+        self.jobs.iter().chain(&self.dead).map(|job| job.place.saturating_add(1)).max().unwrap_or(0)
+    }
+
     fn put(&mut self, new: &NewJob, id: Tag) -> Reply {
         let once = new.name.map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
         if let Some(known) = self.jobs.iter().chain(&self.dead).find(|job| once.is_some() && job.once == once) {
             return if known.body == new.body { Reply::Duplicate(known.id) } else { Reply::NameReused };
         }
+        // An object may repeat its put after the name is forgotten. Workers can then tell by the id.
+        let id = once.filter(|_| new.since_ms.is_some()).unwrap_or(id);
+        let put = new.since_ms.unwrap_or(self.at);
         let job = Job {
             id,
-            put: self.at,
+            place: self.next_place(),
+            put,
             ttl: new.ttl_ms,
             tries: new.tries,
             backoff: new.backoff_ms,
             once,
             taken: 0,
-            wait: (new.delay_ms > 0).then(|| Span::new(self.at, new.delay_ms)),
+            wait: (new.delay_ms > 0).then(|| Span::new(put, new.delay_ms)),
             take: None,
             failed: false,
             error: None,
@@ -165,7 +179,7 @@ impl Row {
             content_type: new.content_type.clone(),
             body: new.body.clone(),
         };
-        if !self.has_room_for(&job) {
+        if !self.has_room_for(&job) && job.cause_of_death(self.at).is_none() {
             return Reply::Full;
         }
         if let Some(first) = self.jobs.first_mut().filter(|it| Mutant::PutRenewsTheLease.is_on() && it.take.is_some()) {
@@ -219,8 +233,11 @@ impl Row {
                 if job.death.is_none() && (!retry || job.taken >= job.tries) {
                     self.bury(place, Cause::Failed);
                 }
-                // Its TTL may have passed while it ran.
-                self.advance(self.at);
+            }
+            Report::Release => {
+                job.failed = true;
+                job.taken = job.taken.saturating_sub(1);
+                job.wait = job.wait.map(|_| Span::new(self.at, RELEASE_PAUSE_MS));
             }
         }
         Reply::Noted
@@ -235,10 +252,11 @@ impl Row {
             return Reply::Ordered { jobs: meant, left: 0 };
         }
         let mut jobs = 0;
-        while let Some((place, job)) = self.dead.iter().enumerate().find(|(_, job)| is_meant(job))
+        while let Some((at, job)) =
+            self.dead.iter().enumerate().filter(|(_, job)| is_meant(job)).min_by_key(|(_, job)| job.place)
             && self.has_room_for(job)
         {
-            let job = self.dead.remove(place);
+            let job = Job { place: self.next_place(), ..self.dead.remove(at) };
             self.jobs.push(Job { put: self.at, taken: 0, take: None, failed: false, error: None, death: None, ..job });
             jobs += 1;
         }

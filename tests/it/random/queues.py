@@ -4,6 +4,7 @@ Leases and delays outlast a run, so the model needs no clock. Queues share no st
 """
 import copy
 import dataclasses
+import itertools
 from urllib.parse import urlencode
 
 from nodes import eventually, parse, require
@@ -16,6 +17,7 @@ PATH = f"/v1/queue/{NAME}"
 GROUPS = ["plain", "../a b+grüß", "g" * 256]
 # With these two no group is ever full, and no dead job is displaced.
 JOBS_MAX, JOB_BYTES_MAX = 12, 12_000
+ENTRIES = itertools.count()
 
 
 class InDoubt(Exception):
@@ -30,6 +32,7 @@ class Job:
     tries: int
     state: str  # ready, delayed, running or dead, regardless of the jobs ahead
     id: str = ""
+    entered: int = dataclasses.field(default_factory=ENTRIES.__next__)  # a retry restores this order
     taken: int = 0
     error: str | None = None
     receipts: list[str] = dataclasses.field(default_factory=list)
@@ -143,9 +146,9 @@ def order(world, site) -> None:
     world.say(f"queue: {verb} {selection!s:.40}")
     told = ask_once(world.via(site), verb, selection)
     require(told == {"jobs": len(meant), "left": 0}, f"{verb} of {len(meant)} jobs gives {told}")
-    for job in meant:
+    for job in sorted(meant, key=lambda job: job.entered):
         if verb == "dead/retry":
-            job.taken, job.error = 0, None
+            job.taken, job.error, job.entered = 0, None, next(ENTRIES)
             move_to_end(site, job, "ready")
         else:
             jobs_of(site).remove(job)

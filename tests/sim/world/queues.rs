@@ -141,6 +141,7 @@ impl World {
             0..10 => Step::Put(NewJob {
                 content_type: String::new(),
                 body: Body::Text(self.next_op.to_string()),
+                since_ms: None,
                 delay_ms: *rng.pick(&[0, 0, 0, 700]),
                 ttl_ms: rng.pick(&[None, Some(900), Some(4000)]).filter(|_| is_mortal),
                 tries: if is_mortal { rng.within(1, 3) as u32 } else { 1000 },

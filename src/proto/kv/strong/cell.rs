@@ -106,8 +106,8 @@ pub fn plain(value: Sibling) -> Object {
 /// watch would mistake it for the previous one.
 #[must_use]
 pub fn report(object: &Object) -> Option<Context> {
-    let version = value(object).or(object.siblings.get(1).filter(|_| !object.ops.is_empty()))?;
-    Some(context_of(version.dot))
+    // The last operation is the last proposal that changed the value, so a trim repeats no deletion.
+    value(object).map(|value| value.dot).or(object.ops.last().map(|seen| seen.dot)).map(context_of)
 }
 
 fn context_of(dot: Dot) -> Context {

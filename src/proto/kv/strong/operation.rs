@@ -13,7 +13,7 @@ use crate::log::entry::SinkId;
 use crate::mutant::Mutant;
 use crate::queue::id::Tag;
 use crate::queue::row::Row;
-use crate::queue::step::{Reply, Step};
+use crate::queue::step::{Order, Reply, Step, Which};
 use ringfort_base::id::OpId;
 
 /// Idempotency keys that one key remembers.
@@ -191,6 +191,12 @@ impl State {
         let has_advanced = row.advance(time_ms);
         let (name, digest) =
             if let Step::Put(new) = step { (new.name, new.name.map_or(0, |_| new.digest())) } else { (None, 0) };
+        if let Step::Order(Order::Cancel, which) = step {
+            // A cancel and a new put under the same name is how a reminder is moved.
+            let is_cancelled =
+                |id| [Which::All, Which::One(id)].contains(which) && row.jobs.iter().any(|job| job.id == id);
+            self.ops.retain(|seen| is_proposal(seen) || !is_cancelled(Tag::of(seen.stamp, seen.dot)));
+        }
         // The row knows a name while its job is there, and the state also for a while after it is done.
         let reply = match self.named(name, keeping) {
             Some(seen) if seen.digest == digest => Reply::Duplicate(Tag::of(seen.stamp, seen.dot)),

@@ -13,6 +13,7 @@ fn job(body: &[u8]) -> NewJob {
     NewJob {
         content_type: String::new(),
         body: Body::of(body),
+        since_ms: None,
         delay_ms: 0,
         ttl_ms: None,
         tries: 5,
@@ -101,4 +102,24 @@ fn a_clock_that_was_behind_shortens_no_delay() {
     assert!(row.advance(0));
     assert!(row.advance(YEAR + 60_000));
     assert_eq!(row.ready, Some(YEAR + 86_400_000));
+}
+
+#[test]
+fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl() {
+    let mut row = Row::default();
+    assert!((0..999).any(|now_ms| at(&mut row, now_ms, &Step::Put(job(b""))) == Reply::Full));
+    at(&mut row, 5000, &Step::Put(NewJob { since_ms: Some(0), ttl_ms: Some(3000), ..job(b"late") }));
+    at(&mut row, 6000, &Step::Order(Order::Cancel, Which::All));
+    at(&mut row, 6000, &Step::Order(Order::Retry, Which::All));
+    assert_eq!(row.due, Some(9000));
+}
+
+#[test]
+fn a_release_gives_the_try_back_once() {
+    let mut row = Row::default();
+    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    at(&mut row, 2, &TAKE);
+    let release = Step::Report { job: Tag(1), take: Tag(2), report: Report::Release };
+    assert_eq!([3, 4].map(|now_ms| at(&mut row, now_ms, &release)), [Reply::Noted, Reply::Stale]);
+    assert!(matches!(at(&mut row, 2000, &TAKE), Reply::Taken(Taken { nth_try: 1, .. })));
 }
