@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
+use ringfort_proto::kv::rows::Partitions;
 
 use super::SinkService;
 use ringfort_base::codec::Blob;
-use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::id::BucketId;
 use ringfort_base::tick;
 use ringfort_kv::Keys;
 use ringfort_proto::kv::causal::Dot;
@@ -23,7 +24,7 @@ use ringfort_proto::log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::watch::feed::Cursor;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
@@ -32,13 +33,14 @@ const TICK: Duration = Duration::from_millis(250);
 const LOOK_AFTER_MS: u64 = 500;
 /// How long the first live owner leaves a version to its writer, and how long the other owners do.
 const LEFT_AFTER_MS: [u64; 2] = [2_000, 8_000];
+const SCAN_MS: u64 = 100;
 const AT_ONCE: usize = 32;
 const PAGE_KEYS: usize = 1000;
 
 pub(super) struct Outboxes {
     keys: Keys,
     store: Arc<DiskStore>,
-    stopping: Stopping,
+
     /// Held during reads of the disk, so only blocking threads take it.
     buckets: Mutex<BTreeMap<BucketId, Followed>>,
     /// The keys that are left now, and how long the oldest has been.
@@ -49,6 +51,7 @@ pub(super) struct Outboxes {
 #[derive(Default)]
 struct Followed {
     cursor: Option<Cursor>,
+    unscanned: Partitions,
     /// Keys that may have an outbox, each with its oldest version at the last look, and since when that is so.
     suspects: BTreeMap<Blob, (Option<Dot>, u64)>,
 }
@@ -62,7 +65,7 @@ impl Outboxes {
         Self {
             keys,
             store: runtime.store.clone(),
-            stopping: runtime.stopping.clone(),
+
             buckets: Mutex::default(),
             left: Mutex::default(),
             logged: AtomicU64::new(0),
@@ -114,21 +117,25 @@ impl Outboxes {
         }
     }
 
-    fn follow(&self, bucket: BucketId, followed: &mut Followed) -> Result<(), NodeError> {
+    /// Scans for about `scan_ms`, because the feeds of all buckets must be drained in between.
+    fn follow(&self, bucket: BucketId, followed: &mut Followed, scan_ms: u64) -> Result<(), NodeError> {
         let changed = self.store.feeds().drain(bucket, followed.cursor.take()).ok_or(NodeError::Busy)?;
         let mut keys = changed.keys;
         if changed.has_gap {
             self.keys.wait_for_whole_index()?;
-            for partition in PartitionId::all().take_while(|_| !self.stopping.has_begun()) {
-                let scanned = self.store.scan(partition, bucket, Bound::Unbounded, &mut |key, cell| {
-                    keys.extend(outbox::keeps(&cell).then(|| Blob(key.user_key().to_vec().into())));
-                    ControlFlow::Continue(())
-                });
-                // Repair restores damaged cells, and they then come as changes.
-                if let Err(error) = scanned {
-                    tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
-                }
+            followed.unscanned = Partitions::ALL;
+        }
+        let until_ms = now_ms() + scan_ms;
+        for partition in followed.unscanned.iter().take_while(|_| now_ms() < until_ms) {
+            let scanned = self.store.scan(partition, bucket, Bound::Unbounded, &mut |key, cell| {
+                keys.extend(outbox::keeps(&cell).then(|| Blob(key.user_key().to_vec().into())));
+                ControlFlow::Continue(())
+            });
+            // Repair restores damaged cells, and they then come as changes.
+            if let Err(error) = scanned {
+                tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
             }
+            followed.unscanned.remove(partition);
         }
         for key in keys {
             followed.suspects.entry(key).or_insert((None, now_ms()));
@@ -150,7 +157,7 @@ impl Outboxes {
         let mut longest_ms = 0;
         for bucket in buckets {
             let followed = all.entry(*bucket).or_default();
-            self.follow(*bucket, followed)?;
+            self.follow(*bucket, followed, SCAN_MS)?;
             let now_ms = now_ms();
             followed.suspects.retain(|key, (known, since_ms)| {
                 let age_ms = now_ms.saturating_sub(*since_ms);
@@ -176,7 +183,10 @@ impl Outboxes {
         worker::block("finding outboxes", move || {
             let mut all = this.buckets.lock();
             let followed = all.entry(bucket).or_default();
-            this.follow(bucket, followed)?;
+            this.follow(bucket, followed, 30 * SCAN_MS)?;
+            if !followed.unscanned.is_empty() {
+                return Err(NodeError::Busy);
+            }
             let later = followed.suspects.keys().filter(|key| **key > after);
             let held = later.filter(|key| index_key(bucket, key).and_then(|key| this.oldest_version(&key)).is_some());
             Ok(held.take(PAGE_KEYS).cloned().collect())

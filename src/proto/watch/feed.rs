@@ -96,6 +96,11 @@ impl Feed {
         (keys, next, known.is_none())
     }
 
+    #[must_use]
+    pub fn has_other_pollers_than(&self, poller: NodeId) -> bool {
+        self.pollers.keys().any(|other| *other != poller)
+    }
+
     /// Forgets silent pollers and the keys that all others have; false when no poller is left.
     pub fn is_polled(&mut self, now_ms: u64) -> bool {
         self.pollers.retain(|_, (_, asked_ms)| now_ms < *asked_ms + POLLER_LEASE_MS);

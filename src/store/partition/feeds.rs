@@ -78,12 +78,25 @@ impl Feeds {
         let mut all = self.all.lock();
         if !all.contains_key(&bucket) {
             self.forget_unpolled(&mut all);
-            let id = rng::nonzero_u64().ok().filter(|_| all.len() < FEEDS_MAX || poller == OWN)?;
+            let watched = all.values().filter(|(feed, _)| feed.has_other_pollers_than(OWN)).count();
+            let id = rng::nonzero_u64().ok().filter(|_| watched < FEEDS_MAX || poller == OWN)?;
             all.insert(bucket, (Feed::new(id), watch::Sender::new(())));
             self.is_used.store(true, Ordering::SeqCst);
         }
         let (feed, more) = all.get_mut(&bucket)?;
         let (keys, next, has_gap) = feed.poll(poller, after, time::steady_ms().0);
         Some(Polled { keys, next, has_gap, more: more.subscribe() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queues_use_no_place_of_a_watch() {
+        let feeds = Feeds::default();
+        assert!((0..300).all(|queue| feeds.drain(BucketId(queue), None).is_some()));
+        assert_eq!((300..600).filter_map(|bucket| feeds.poll(BucketId(bucket), NodeId(1), None)).count(), FEEDS_MAX);
     }
 }
