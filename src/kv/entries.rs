@@ -49,6 +49,10 @@ impl Keys {
         if self.0.entries.full.read().contains(&log) { Err(NodeError::LogFull) } else { Ok(()) }
     }
 
+    pub fn check_log_of(&self, key: &IndexKey) -> Result<(), NodeError> {
+        self.view().log_of(key.bucket()).map_or(Ok(()), |(log, _)| self.check_log_room(log))
+    }
+
     fn next_entry(&self, (log, addressees): (BucketId, Addressees), partition: PartitionId, wall_ms: u64) -> EntryId {
         let count =
             *self.0.entries.counts.lock().entry((log, partition, addressees)).and_modify(|it| *it += 1).or_insert(1);

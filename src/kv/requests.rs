@@ -202,6 +202,15 @@ impl Keys {
 
     /// Writes a strong key. Also returns the ETag of the new value.
     pub async fn write_strong(&self, key: &IndexKey, update: Update) -> Result<(Done, String), NodeError> {
+        self.check_log_of(key)?;
+        self.write_strong_despite_a_full_log(key, update).await
+    }
+
+    pub async fn write_strong_despite_a_full_log(
+        &self,
+        key: &IndexKey,
+        update: Update,
+    ) -> Result<(Done, String), NodeError> {
         let Update { action, condition, op, keyed, .. } = update;
         match action {
             Action::Put { ttl_ms: Some(_), .. } => {
@@ -213,10 +222,7 @@ impl Keys {
         let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
         let log = self.view().log_of(key.bucket());
         let Written { dot, stamp, accepted_by } = match log {
-            Some((log, _)) => {
-                self.check_log_room(log)?;
-                Box::pin(self.write_and_log(key, operation)).await?
-            }
+            Some(_) => Box::pin(self.write_and_log(key, operation)).await?,
             None => self.0.strong.write(key, operation).await?,
         };
         let mut context = Context::new();

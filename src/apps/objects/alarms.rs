@@ -134,7 +134,7 @@ impl Subsystem for Objects {
                 return Some(Finding::new(
                     Code::AppBehind,
                     subject,
-                    format!("The timer of {objects} keeps failing."),
+                    format!("The timer, a put or a job of {objects} keeps failing."),
                     to_do,
                 ));
             }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use ringfort_base::rng;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -68,7 +69,7 @@ fn prepare_jobs(mut change: Change, now_ms: u64) -> Result<Change, String> {
         let Some(options) = job else { continue };
         let (content_type, body) = content_of(value)?;
         options.since = Some(now_ms);
-        options.job(content_type, &body, now_ms).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
+        options.job(content_type, &body).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
         *key = format!("{:032x}", rng::u128().map_err(cause_of)?);
     }
     Ok(change)
@@ -119,8 +120,12 @@ impl Objects {
                     put_bytes = outcome.iter().flat_map(|change| &change.out).map(weight).sum();
                     turn.ran(outcome, now_ms())
                 }
-                Step::Deliver => turn.delivered(Box::pin(self.deliver_all(&object, &turn.row().out)).await, now_ms()),
-                Step::Write(action, condition) => match self.write(&object, action, condition).await {
+                Step::Deliver => {
+                    let (places, outcome) = Box::pin(self.deliver_all(&object, &turn.row().out)).await;
+                    turn.delivered_some(&places);
+                    turn.delivered(outcome, now_ms())
+                }
+                Step::Write(action, condition) => match self.write(&object, &turn, action, condition).await {
                     Ok(etag) => turn.written(etag, now_ms()),
                     Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.conflicted(),
                     Err(NodeError::DiskFull { .. } | NodeError::NoFiles { .. }) => return Err(ObjectError::DiskFull),
@@ -207,26 +212,39 @@ impl Objects {
         }
     }
 
-    async fn write(&self, object: &Located, action: Action, condition: Condition) -> Result<String, NodeError> {
+    async fn write(
+        &self,
+        object: &Located,
+        turn: &Turn,
+        action: Action,
+        condition: Condition,
+    ) -> Result<String, NodeError> {
         let view = self.control.view();
         let update = self.keys.update_of(view.named(&object.bucket)?, &object.key, action, WriteOptions::default())?;
-        Ok(self.keys.write_strong(&object.key, Update { condition, ..update }).await?.1)
+        // If a full log kept delivered puts in the row, they would be delivered again and again.
+        if !turn.is_answered() {
+            self.keys.check_log_of(&object.key)?;
+        }
+        Ok(self.keys.write_strong_despite_a_full_log(&object.key, Update { condition, ..update }).await?.1)
     }
 
-    /// The jobs of a group go one after the other, and none goes after one that has failed.
-    async fn deliver_all(&self, object: &Located, puts: &[Put]) -> Result<(), String> {
+    /// Also returns the places of those that arrived. The jobs of a group go one after the other, up to the first failure.
+    async fn deliver_all(&self, object: &Located, puts: &[Put]) -> (BTreeSet<usize>, Result<(), String>) {
         let mut lines = BTreeMap::<_, Vec<_>>::new();
-        for put in puts {
+        for (place, put) in puts.iter().enumerate() {
             let group = put.job.as_ref().and_then(|job| job.group.as_ref());
-            lines.entry((&put.bucket, group.unwrap_or(&put.key))).or_default().push(put);
+            lines.entry((&put.bucket, group.unwrap_or(&put.key))).or_default().push((place, put));
         }
+        let arrived = &Mutex::new(BTreeSet::new());
         let lines = lines.values().map(|line| async move {
-            for put in line {
+            for (place, put) in line {
                 self.deliver(object, put).await?;
+                arrived.lock().insert(*place);
             }
             Ok(())
         });
-        join_all(lines).await.into_iter().collect()
+        let outcome = join_all(lines).await.into_iter().collect();
+        (std::mem::take(&mut arrived.lock()), outcome)
     }
 
     async fn deliver(&self, object: &Located, Put { bucket, key, value, job }: &Put) -> Result<(), String> {
@@ -240,7 +258,7 @@ impl Objects {
         if let Some(options) = job {
             let once = format!("object {key}");
             let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()));
-            return put.await.map(drop).map_err(cause_of);
+            return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", cause_of(error)));
         }
         let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };
         let key = Key::new(key.as_str().into()).map_err(cause_of)?;

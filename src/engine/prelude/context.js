@@ -144,13 +144,13 @@ function jobOption(name, given) {
   if (name === "group") {
     // A missing id must not become a job that any worker may take.
     if (typeof given === "string" && given.isWellFormed()) return given;
-    throw new TypeError("the group of a job must be a string");
+    throw new TypeError("the group of a job must be a string; leave it out for none");
   }
   if (name === "tries") {
     if (typeof given === "number" && given === given >>> 0) return given;
     throw new TypeError("the tries of a job must be a whole number");
   }
-  if (!DURATIONS.includes(name)) throw new TypeError("the options of a job are group, delay, ttl, tries and backoff");
+  if (!DURATIONS.includes(name)) throw new TypeError("the options of a job are group, delay, ttl, tries, backoff and, for ctx.enqueue, once");
   const [, count, unit = ""] = /^(\d+)(\w+)$/.exec(typeof given === "string" ? given : "") ?? [];
   const ms = Number(count) * (UNITS.get(unit) ?? NaN);
   if (Number.isSafeInteger(ms)) return ms;
@@ -310,10 +310,11 @@ export class Context {
    */
   async enqueue(queue, value, options = {}) {
     if (value === undefined) throw new TypeError("ctx.enqueue needs a value");
+    if (typeof options !== "object") throw new TypeError("the options of a job are an object");
     const { once, ...others } = options;
     if ("once" in options && typeof once !== "string") throw new TypeError("once must be a string");
     const pairs = Object.entries(jobOptions(others)).map(([name, given]) => `${name}=${encodeURIComponent(given)}${DURATIONS.includes(name) ? "ms" : ""}`);
-    const headers = typeof once === "string" ? { "idempotency-key": once } : undefined;
+    const headers = typeof once === "string" ? { "idempotency-key": encodeURI(once) } : undefined;
     const response = await checked(this.request("POST", `/v1/queue/${segment(queue)}?${pairs.join("&")}`, value, headers));
     return response && /** @type {{ id: string }} */ (await response.json()).id;
   }

@@ -146,6 +146,19 @@ impl Turn {
         if self.row.out.is_empty() { self.begin(now_ms) } else { Step::Deliver }
     }
 
+    /// Whether a write now only records deliveries or a failure.
+    #[must_use]
+    pub fn is_answered(&self) -> bool {
+        matches!(self.phase, Phase::Answered)
+    }
+
+    /// Forgets the puts at these places before [`Self::delivered`] gets a failure. Repeating a job would run it again.
+    pub fn delivered_some(&mut self, places: &BTreeSet<usize>) {
+        let puts = std::mem::take(&mut self.row.out).into_iter().enumerate();
+        self.row.out = puts.filter(|(place, _)| !places.contains(place)).map(|(_, put)| put).collect();
+        self.is_dirty |= !places.is_empty();
+    }
+
     pub fn delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
             self.row.out.clear();
@@ -217,7 +230,7 @@ impl Turn {
 
     /// The condition of the write has failed.
     pub fn conflicted(&mut self) -> Step {
-        if matches!(self.phase, Phase::Answered) {
+        if self.is_answered() {
             return Step::End;
         }
         self.phase = Phase::Preparing;

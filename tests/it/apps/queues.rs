@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::objects::until;
 use super::{Vendor, apply, get};
-use crate::queues::{MANUAL, report, take};
+use crate::queues::{MANUAL, put, report, take};
 use crate::support::{Node, Reply, call};
 use crate::tasks::ask;
 
@@ -19,8 +19,8 @@ async fn start(setup: &str, code: &str) -> (Vendor, Node, Client) {
 }
 
 async fn send(owner: &Client, argument: Value) -> Reply {
-    ask(owner, "POST", "app/call", json!({ "class": "Invoice", "id": "12", "method": "send", "argument": argument }))
-        .await
+    let document = json!({ "class": "Invoice", "id": "12", "method": "send", "argument": argument });
+    call(owner, "POST", "/v1/app/call", &[], document.to_string()).await
 }
 
 #[tokio::test]
@@ -63,4 +63,22 @@ async fn jobs_commit_with_the_state_in_order_and_failures_keep_their_errors() {
     for error in ["status 503", "got 255,1", "got 65", "longer than 3s"] {
         until(&owner, "/v1/queue/own/dead", error, true).await;
     }
+}
+
+#[tokio::test]
+async fn a_full_group_holds_back_only_its_own_job() {
+    let code =
+        "export const Invoice = { send(me, groups) { for (const group of groups) me.enqueue('q', 1, { group }); } };
+        export default { fetch() {} };";
+    let (_vendor, _node, owner) = start("objects.Invoice.bucket = 'invoices'\nqueues.q = {}", code).await;
+    for _ in 0..4 {
+        put(&owner, "group=full", "x".repeat(64 << 10)).await;
+    }
+    assert_eq!(send(&owner, json!(["full", "free"])).await.status, 200);
+    let refused = send(&owner, json!([])).await;
+    assert_eq!(get(&owner, "/v1/kv/invoices/12").await.json()["out"].as_array().unwrap().len(), 1);
+    assert!(refused.text().contains("queue `q`"), "{refused:?}");
+    ask(&owner, "POST", "queue/q/cancel", json!({ "group": "full" })).await;
+    assert_eq!(send(&owner, json!([])).await.status, 200);
+    assert_eq!(take(&owner, "group=full").await["value"], 1);
 }
