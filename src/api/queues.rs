@@ -5,11 +5,14 @@ pub mod orders;
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use ringfort_runtime::error::NodeError;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,7 +22,7 @@ use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
-use ringfort_base::schema;
+use ringfort_base::{schema, time};
 use ringfort_features::queues::take::{LIMIT_MAX, Wish};
 use ringfort_features::queues::view::{JobPut, Jobs};
 use ringfort_features::queues::{Queue, check_access};
@@ -32,7 +35,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::coding;
 use ringfort_proto::queue::id::Receipt;
-use ringfort_proto::queue::options::{JobOptions, TRIES_MAX};
+use ringfort_proto::queue::options::{self, JobOptions, TRIES_MAX};
 use ringfort_proto::queue::step::Report;
 use ringfort_proto::queue::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX};
 use ringfort_runtime::caller::Caller;
@@ -49,6 +52,7 @@ pub(crate) const ROUTES: Routes = Routes {
         Endpoint::new(
             Route::new("POST", "/v1/queue/{queue}", Need::WriteValues, "Put a job", || routing::post(put))
                 .counted_as(Operation::Put)
+                .answered_by(|node, request| directly(put, node, request))
                 .touching(Touches::Each),
             || {
                 describe_step()
@@ -68,12 +72,15 @@ pub(crate) const ROUTES: Routes = Routes {
                     ])
             },
         ),
-        Endpoint::new(of_workers("/v1/queue/{queue}/take", "Take jobs under a lease", || routing::post(take)), || {
-            describe_step().taking(TAKE).with(&[(200, "The jobs; none if none is ready", Content::json::<Jobs>())])
-        })
+        Endpoint::new(
+            of_workers("/v1/queue/{queue}/take", "Take jobs under a lease", || routing::post(take))
+                .answered_by(|node, request| directly(take, node, request)),
+            || describe_step().taking(TAKE).with(&[(200, "The jobs; none if none is ready", Content::json::<Jobs>())]),
+        )
         .without_body(),
         Endpoint::new(
-            of_workers("/v1/queue/{queue}/done", "Report a job as done", || routing::post(report::<JobDone>)),
+            of_workers("/v1/queue/{queue}/done", "Report a job as done", || routing::post(report::<JobDone>))
+                .answered_by(|node, request| directly(report::<JobDone>, node, request)),
             describe_report::<JobDone>,
         ),
         Endpoint::new(
@@ -182,6 +189,16 @@ fn describe_report<R: JobReport>() -> Described {
     ])
 }
 
+/// Calls a handler without the router.
+fn directly<F: Future<Output: IntoResponse> + Send + 'static>(
+    handler: fn(State<Node>, Extension<Caller>, Request) -> F,
+    node: Node,
+    mut request: Request,
+) -> BoxFuture<'static, Response> {
+    let caller = request.extensions_mut().remove().unwrap_or_else(|| Caller::anonymous(None));
+    Box::pin(handler(State(node), Extension(caller), request).map(IntoResponse::into_response))
+}
+
 fn name_of(uri: &Uri) -> Result<String, Problem> {
     path::segment(uri.path(), 2)
 }
@@ -211,6 +228,10 @@ async fn put(
     kv::check_whole(&parts.headers)?;
     let once = kv::idempotency(&parts.headers, Some(&caller))?;
     let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
+    if let Some(group) = &options.group {
+        options::check_group(group).map_err(NodeError::from)?;
+        node.queues.charge(&caller, &name, group, None).await?;
+    }
     Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref()).await?))
 }
 
@@ -224,10 +245,9 @@ async fn for_a_worker(node: &Node, caller: &Caller, name: &str, group: Option<&s
 async fn take(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Body,
+    request: Request,
 ) -> Result<Response, Problem> {
+    let (Parts { uri, headers, .. }, body) = request.into_parts();
     let name = name_of(&uri)?;
     let query = parameter::parse(&uri, TAKE)?;
     let wait = long_poll::wanted(&query, &headers)?.filter(|_| !caller.is_app());
@@ -235,7 +255,8 @@ async fn take(
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(LEASE_MS),
         limit: query.bytes("limit").map_or(Ok(1), |_| kv::limit(&query, LIMIT_MAX))?,
-        waits: wait.is_some(),
+        wait: wait.unwrap_or_default(),
+        began: time::mono(),
     };
     let queue = for_a_worker(&node, &caller, &name, wish.group.as_deref()).await?;
     // Ignoring a `group` in the body would hand out the jobs of others.
@@ -259,11 +280,14 @@ async fn report<R: JobReport>(
     let (parts, body) = request.into_parts();
     let name = name_of(&parts.uri)?;
     parameter::parse(&parts.uri, &[])?;
-    let (receipt, report) = body::document::<R>(&node, &parts.headers, body).await?.read()?;
+    // Not `body::document`, which would refuse an error with a NUL in it.
+    let (receipt, report) =
+        body::from_json::<R>(&body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?.bytes)?.read()?;
     let unknown =
         || Problem::unprocessable("out_of_range", "receipt: give the `receipt` of a take; nothing was changed");
     let receipt = Receipt::parse(&receipt).ok_or_else(unknown)?;
     let queue = for_a_worker(&node, &caller, &name, receipt.id.group()).await?;
+    node.queues.charge(&caller, &name, &receipt.id.key, (report == Report::Done).then_some(receipt.take)).await?;
     node.queues.report(&queue, &receipt, report).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -41,12 +41,19 @@ pub struct Workers {
     busy: tokio::sync::RwLock<()>,
 }
 
-fn in_words(error: CallError) -> String {
+/// The error stays with the job, so it may quote the app.
+fn failure(error: impl Into<String>) -> Report {
+    Report::Fail { error: error.into(), delay_ms: None, retry: true }
+}
+
+fn report_of(error: CallError) -> Report {
     if let CallError::Failed(why) = error {
-        return why;
+        return failure(why);
     }
-    let (JobError::NotBegun(why) | JobError::Failed(why) | JobError::Unknown(why)) = error.into();
-    why.to_owned()
+    match error.into() {
+        JobError::NotBegun(_) => Report::Release,
+        JobError::Failed(why) | JobError::Unknown(why) => failure(why),
+    }
 }
 
 impl Workers {
@@ -122,7 +129,7 @@ impl Workers {
             return Err(NodeError::Busy);
         }
         let queue = self.queues.named(name).await?;
-        let wish = Wish { group: None, lease_ms: time::millis(LEASE), limit: 1, waits: true };
+        let wish = Wish { group: None, lease_ms: time::millis(LEASE), limit: 1, wait: WAIT, began: time::mono() };
         let mut jobs = self.queues.take(&queue, &wish).await?;
         if jobs.is_empty() {
             jobs = self.queues.wait(&Caller::local(), &queue, &wish, futures_util::FutureExt::map(end, Ok)).await?;
@@ -130,13 +137,12 @@ impl Workers {
         let Some(mut job) = jobs.pop() else { return Ok(()) };
         let _busy = self.busy.read().await;
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
-        let outcome = tokio::select! {
-            outcome = self.call(name, &job) => outcome,
-            () = self.keep_lease(&queue, &receipt) => Err("the machine could not extend the lease".to_owned()),
-            () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => Err("the machine stopped".to_owned()),
+        let latest_start = wish.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
+        let report = tokio::select! {
+            outcome = self.call(name, &job, latest_start) => outcome.err().unwrap_or(Report::Done),
+            () = self.keep_lease(&queue, &receipt) => failure("the machine could not extend the lease"),
+            () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => failure("the machine stopped"),
         };
-        let report =
-            outcome.map_or_else(|error| Report::Fail { error, delay_ms: None, retry: true }, |()| Report::Done);
         self.report(&queue, &receipt, report, Instant::now() + LEASE).await
     }
 
@@ -165,19 +171,17 @@ impl Workers {
         }
     }
 
-    /// Dropping the future ends the call. The error stays with the job, so it may quote the app.
-    async fn call(&self, name: &str, job: &JobView) -> Result<(), String> {
+    /// Dropping the future ends the call.
+    async fn call(&self, name: &str, job: &JobView, latest_start: std::time::Instant) -> Result<(), Report> {
         // A job of a new version must not meet the old export.
-        self.host.wait_until_running().await.map_err(in_words)?;
+        self.host.wait_until_running().await.map_err(report_of)?;
         let Worker { export, timeout_ms, .. } =
-            self.worker_of(name).ok_or("the app no longer takes from this queue")?;
-        let input = format!(
-            r#"{{"export":"{export}","job":{}}}"#,
-            serde_json::to_string(job).map_err(|error| error.to_string())?
-        );
+            self.worker_of(name).filter(|_| time::mono() < latest_start).ok_or(Report::Release)?;
+        let job = serde_json::to_string(job).map_err(|error| failure(error.to_string()))?;
+        let input = format!(r#"{{"export":"{export}","job":{job}}}"#);
         let work = Work::Job { role: Role::Workers, export, input, lease: None };
-        let outcome = self.host.current.borrow().queue(work, None).map_err(in_words)?;
-        let too_slow = |_| format!("the try took longer than {}", units::short_duration(timeout_ms));
-        timeout(Duration::from_millis(timeout_ms), outcome).await.map_err(too_slow)?.map(drop).map_err(in_words)
+        let outcome = self.host.current.borrow().queue(work, None).map_err(report_of)?;
+        let too_slow = |_| failure(format!("the try took longer than {}", units::short_duration(timeout_ms)));
+        timeout(Duration::from_millis(timeout_ms), outcome).await.map_err(too_slow)?.map(drop).map_err(report_of)
     }
 }

@@ -9,10 +9,9 @@ use serde_json::json;
 use crate::client::{Answer, Client, escape};
 use crate::output::{self, Done, Failure};
 use crate::{kv, table};
-use ringfort_api::queues::orders::QueueList;
 use ringfort_base::exit::Exit;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
-use ringfort_features::queues::view::{JobPut, JobView, Jobs, QueueView};
+use ringfort_features::queues::view::{JobPut, JobView, Jobs, QueueList, QueueView, type_of};
 use ringfort_net::client::full;
 
 #[derive(Subcommand, Debug)]
@@ -39,8 +38,17 @@ pub enum QueueCommand {
     /// Remove dead jobs
     Drop(Selection),
     /// Remove jobs that are not dead
-    #[command(mut_arg("all", |all| all.hide(true)))]
-    Cancel(Selection),
+    #[command(group = clap::ArgGroup::new("which").required(true).args(["id", "group"]))]
+    Cancel {
+        /// The queue
+        queue: String,
+        /// One job
+        #[arg(long)]
+        id: Option<String>,
+        /// The jobs of one group
+        #[arg(long)]
+        group: Option<String>,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -67,7 +75,7 @@ pub struct Put {
     /// A repeat with this key puts no second job
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
-    /// The job's content type
+    /// The job's content type; by default JSON, text or bytes, whichever fits
     #[arg(long = "type", value_name = "TYPE")]
     content_type: Option<String>,
 }
@@ -110,7 +118,10 @@ pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueC
         QueueCommand::Dead { queue } => list(&connect()?, queue, None, as_json).await,
         QueueCommand::Retry(which) => order(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
         QueueCommand::Drop(which) => order(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
-        QueueCommand::Cancel(which) => order(&connect()?, which, ("/cancel", "cancelled"), as_json).await,
+        QueueCommand::Cancel { queue, id, group } => {
+            let which = Selection { queue: queue.clone(), id: id.clone(), group: group.clone(), all: false };
+            order(&connect()?, &which, ("/cancel", "cancelled"), as_json).await
+        }
     }
 }
 
@@ -118,9 +129,10 @@ async fn put(client: &Client, job: &Put, as_json: bool) -> Done {
     let Put { queue, value, group, delay, ttl, tries, backoff, once, content_type } = job;
     let options = [("group", group), ("delay", delay), ("ttl", ttl), ("tries", tries), ("backoff", backoff)];
     let path = path(queue, "", &options.map(|(name, value)| (name, value.as_deref())));
-    let headers = [("idempotency-key", once), ("content-type", content_type)];
-    let headers: Vec<_> = headers.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
-    let answer = client.send(Method::POST, &path, &headers, full(kv::given(value.as_deref())?)).await?.json().await?;
+    let body = kv::given(value.as_deref())?;
+    let mut headers = vec![("content-type", content_type.as_deref().unwrap_or(type_of(&body)))];
+    headers.extend(once.as_deref().map(|once| ("idempotency-key", once)));
+    let answer = client.send(Method::POST, &path, &headers, full(body)).await?.json().await?;
     output::answer(&answer, as_json, |JobPut { id, duplicate }| {
         output::line(id);
         if duplicate {
@@ -141,9 +153,14 @@ async fn count(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
         [it.name, ready, running, delayed, dead + &displaced, table::text(it.oldest)]
     };
     let none = "There is no queue. Create one with `ringfort bucket create NAME --kind queue`.";
-    output::answer(&answer, as_json, |QueueList { queues }| {
+    output::answer(&answer, as_json, |QueueList { queues, uncounted }| {
+        let none = if uncounted.is_empty() { none } else { "" };
         table::print_table(queues, ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"], row, none);
-    })
+    })?;
+    let uncounted = output::read::<QueueList>(&answer)?.uncounted;
+    let lines: Vec<_> =
+        uncounted.iter().map(|(name, why)| format!("queue `{name}` cannot be counted: {why}")).collect();
+    if lines.is_empty() { Ok(()) } else { Err(Failure::new(Exit::TryAgain, lines.join("\n"))) }
 }
 
 /// The jobs of a group, or else all dead ones.
@@ -161,15 +178,30 @@ async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) 
     let row = |job: JobView| {
         let body = String::from_utf8_lossy(&job.body().unwrap_or_default()).into_owned();
         let start = body.chars().take(40).chain(body.chars().nth(40).map(|_| '…')).collect();
-        let state = job.cause.map(|cause| format!("dead: {cause}")).or(job.state);
+        let more = job.cause.map(|cause| format!(": {cause}")).or(job.until.map(|until| format!(" until {until}")));
+        let state = job.state.map(|state| state + &more.unwrap_or_default());
         let tries = format!("{} of {}", job.nth_try, job.tries);
-        [job.id, table::text(job.group), table::text(state), tries, job.put_at, start, table::text(job.error)]
+        [
+            job.id,
+            table::text(job.group),
+            table::text(state),
+            tries,
+            job.put_at,
+            table::text(job.expires_at),
+            start,
+            table::text(job.error),
+        ]
     };
     if as_json {
         output::line(serde_json::to_string(&all).unwrap_or_default().replace(['\n', '\r', '\t'], " "));
     } else {
         let none = group.map_or("No job is dead.", |_| "This group has no job.");
-        table::print_table(all.jobs, ["ID", "GROUP", "STATE", "TRIES", "PUT", "JOB", "LAST ERROR"], row, none);
+        table::print_table(
+            all.jobs,
+            ["ID", "GROUP", "STATE", "TRIES", "PUT", "EXPIRES", "JOB", "LAST ERROR"],
+            row,
+            none,
+        );
     }
     Ok(())
 }

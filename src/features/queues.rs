@@ -9,7 +9,7 @@ pub mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,6 +19,7 @@ use crate::due::DueRows;
 use crate::indexes::Indexes;
 use crate::watch::Watches;
 use ringfort_base::id::{BucketId, NodeId, OpId};
+use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{checksum, rng};
 use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
@@ -28,21 +29,24 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::message::{Request, Response};
-use ringfort_proto::queue::id::{JobId, Receipt};
+use ringfort_proto::queue::id::{JobId, Receipt, Tag};
 use ringfort_proto::queue::options::{self, JobOptions};
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Report, Step};
 use ringfort_proto::queue::{ERROR_BYTES_MAX, NO_GROUP};
-use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::JobPut;
+
+/// The bytes of a row that a device may have rewritten beside its volume.
+const FREE_BYTES: usize = 16 << 10;
 
 pub struct Queues {
     control: Arc<Control>,
@@ -69,7 +73,8 @@ pub struct Queue {
     offers: tokio::sync::Mutex<offers::Offers>,
     owners: Mutex<Arc<offers::Owners>>,
     /// Waiting takers line up here, and only the first polls the owners.
-    line: tokio::sync::Mutex<take::Polls>,
+    line: tokio::sync::Mutex<take::Line>,
+    in_line: AtomicUsize,
     /// Spreads takes over the owners.
     turn: AtomicU64,
     /// When a worker last asked this node for a job, by the cluster's time.
@@ -86,11 +91,21 @@ impl Queue {
 /// Groups count as keys. A request without a group needs the whole queue.
 pub fn check_access(caller: &Caller, need: Need, queue: &str, group: Option<&str>) -> Result<(), NodeError> {
     let (target, why) = match group {
+        _ if caller.is_app() => (Target::Prefix(b""), "this queue is outside"),
         Some(group) => (Target::Key(group.as_bytes()), "this group is outside"),
         None => (Target::Prefix(b""), "without a `group` this needs the whole queue"),
     };
     caller.check(need)?;
     if caller.reaches(need, queue, target) { Ok(()) } else { Err(caller.out_of_reach(why)) }
+}
+
+/// The advice for a missing bucket would create one of the wrong kind.
+fn of_queue(name: &str, error: NodeError) -> NodeError {
+    if matches!(error, NodeError::NoSuchBucket { .. }) {
+        NodeError::NoSuchQueue { name: name.to_owned() }
+    } else {
+        error
+    }
 }
 
 fn unreadable() -> NodeError {
@@ -118,7 +133,7 @@ impl Queues {
     }
 
     pub async fn named(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
-        let view = self.control.view_with(name).await?;
+        let view = self.control.view_with(name).await.map_err(|error| of_queue(name, error))?;
         let bucket = view.of_any_kind(name)?;
         if bucket.definition.kind != Kind::Queue {
             let kind = bucket.definition.kind.name();
@@ -137,6 +152,7 @@ impl Queues {
             offers: Default::default(),
             owners: Mutex::default(),
             line: Default::default(),
+            in_line: AtomicUsize::new(0),
             turn: AtomicU64::new(0),
             asked_ms: AtomicU64::new(self.cluster.time_ms()),
             scan: Arc::default(),
@@ -177,6 +193,18 @@ impl Queues {
         }
     }
 
+    /// Each step rewrites its row, so a large row counts towards a device's volume. The `done` of its own job is always free.
+    pub async fn charge(&self, caller: &Caller, queue: &str, key: &str, done: Option<Tag>) -> Result<(), NodeError> {
+        let Some(share) = caller.share.as_ref().filter(|_| caller.device.is_some()) else { return Ok(()) };
+        let value = Box::pin(self.keys.strong().read(&self.named(queue).await?.key(key)?)).await?;
+        let row = value.as_ref().and_then(|it| it.live(0)).map_or(&[][..], |(_, body)| &body.0);
+        let ends_a_job = |row: Row| row.jobs.iter().any(|job| done.is_some() && job.take == done && !job.failed);
+        if row.len() <= FREE_BYTES || Row::decode(row).is_some_and(ends_a_job) {
+            return Ok(());
+        }
+        share.admit_write(row.len() - FREE_BYTES)
+    }
+
     /// `once` is an idempotency key together with its sender.
     pub async fn put(
         &self,
@@ -187,7 +215,7 @@ impl Queues {
     ) -> Result<JobPut, NodeError> {
         let queue = self.named(queue).await?;
         let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
-        let job = NewJob { name, ..options.job(content_type, body, self.time_ms().await)? };
+        let job = NewJob { name, ..options.job(content_type, body)? };
         self.disk.check_space()?;
         let random = || rng::u128().map_err(|source| NodeError::Io { doing: "naming a job", source });
         let key = match &options.group {
@@ -212,7 +240,7 @@ impl Queues {
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
             Report::Extend { lease_ms } => lease_ms.map_or(Ok(()), options::check_lease)?,
-            Report::Done => {}
+            Report::Done | Report::Release => {}
         }
         let fails = matches!(report, Report::Fail { .. });
         let reply = self.step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
@@ -269,7 +297,12 @@ impl Queues {
             QueueRequest::Offer { now_ms, limit } => self.offer(&queue, now_ms, limit).await.map(QueueResponse::Offer),
             QueueRequest::Wait { now_ms } => self.wait_for_offer(&queue, now_ms).await.map(|()| QueueResponse::Waited),
             QueueRequest::Count { partitions, is_wanted_now } => {
-                self.count_here(queue, partitions, is_wanted_now).await.map(QueueResponse::Counted)
+                // A longer scan goes on and serves the next request. Without an answer this node would look silent.
+                let budget = OPERATION_BUDGET * 4 / 5;
+                let count =
+                    worker::spawn("counting jobs", Arc::clone(self).count_here(queue, partitions, is_wanted_now));
+                let counted = tokio::time::timeout(budget, count).await.ok().and_then(Result::ok);
+                counted.unwrap_or(Err(NodeError::TooSlow { budget })).map(QueueResponse::Counted)
             }
         };
         answer

@@ -179,18 +179,17 @@ impl From<NodeError> for Problem {
     fn from(error: NodeError) -> Self {
         let detail = error.to_string();
         let new = |status, code| Self::new(status, code, detail.clone());
+        let not_done = |code| new(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
         match error {
             // For the devices that share a token this node is full, but another may have room.
-            NodeError::Busy | NodeError::ShareUsedUp { is_device: false, .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, BUSY).outcome("failed").retry_after(1)
-            }
+            NodeError::Busy | NodeError::ShareUsedUp { is_device: false, .. } => not_done(BUSY).retry_after(1),
             NodeError::ShareUsedUp { is_device: true, .. } => used_up("share_used_up", detail, 1),
             NodeError::VolumeUsedUp { wait_s, .. } => used_up("volume_used_up", detail, wait_s),
             NodeError::Forbidden(_) => new(StatusCode::FORBIDDEN, "forbidden"),
-            NodeError::NoSuchBucket { .. } => new(StatusCode::NOT_FOUND, "no_such_bucket"),
-            NodeError::Restoring { .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "restoring").outcome("failed").retry_after(5)
+            NodeError::NoSuchBucket { .. } | NodeError::NoSuchQueue { .. } => {
+                new(StatusCode::NOT_FOUND, "no_such_bucket")
             }
+            NodeError::Restoring { .. } => not_done("restoring").retry_after(5),
             NodeError::NotFound { .. } => new(StatusCode::NOT_FOUND, "not_found"),
             NodeError::BadKey(KeyError::TooLong { .. }) => new(StatusCode::URI_TOO_LONG, "key_too_long"),
             NodeError::BadKey(KeyError::Empty | KeyError::BucketName) => new(StatusCode::BAD_REQUEST, "bad_key"),
@@ -208,39 +207,29 @@ impl From<NodeError> for Problem {
             NodeError::TooLarge { .. } | NodeError::FileTooLarge => {
                 new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed")
             }
-            NodeError::Stopping => new(StatusCode::SERVICE_UNAVAILABLE, "stopping").outcome("failed").retry_after(1),
+            NodeError::Stopping => not_done("stopping").retry_after(1),
             // Not 401: a device must try another node, not discard its token.
-            NodeError::NotAMember => new(StatusCode::SERVICE_UNAVAILABLE, "not_a_member").outcome("failed"),
-            NodeError::IndexFailed { .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "index_failed").outcome("failed").retry_after(10)
-            }
+            NodeError::NotAMember => not_done("not_a_member"),
+            NodeError::IndexFailed { .. } => not_done("index_failed").retry_after(10),
             NodeError::Unknown => new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown"),
             NodeError::Control(refused) => not_so(&refused, detail),
             NodeError::NoSpace => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").outcome("failed").retry_after(10),
             NodeError::OutcomeUnknown { .. } => new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown"),
-            NodeError::TooFewOwners { .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").outcome("failed").retry_after(1)
-            }
+            NodeError::TooFewOwners { .. } => not_done("no_quorum").retry_after(1),
             NodeError::NotSettled => new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1),
-            NodeError::NoControl { .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "no_control").outcome("failed").retry_after(1)
-            }
+            NodeError::NoControl { .. } => not_done("no_control").retry_after(1),
             NodeError::NotTold { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1),
             NodeError::StillUp(_) => new(StatusCode::CONFLICT, "still_up"),
             NodeError::MayReturn { .. } => new(StatusCode::CONFLICT, "may_return"),
-            NodeError::NoContact { .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "no_contact").outcome("failed").retry_after(1)
-            }
+            NodeError::NoContact { .. } => not_done("no_contact").retry_after(1),
             NodeError::FewVoters(_) => new(StatusCode::CONFLICT, "too_few_voters"),
-            NodeError::NoQuorum { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").outcome("failed"),
-            NodeError::FilesGone => new(StatusCode::SERVICE_UNAVAILABLE, "files_gone").outcome("failed"),
+            NodeError::NoQuorum { .. } => not_done("no_quorum"),
+            NodeError::FilesGone => not_done("files_gone"),
             NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
                 new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").outcome("failed").retry_after(10)
             }
             NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").outcome("failed").retry_after(10),
-            NodeError::OutboxFull => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "outbox_full").outcome("failed").retry_after(1)
-            }
+            NodeError::OutboxFull => not_done("outbox_full").retry_after(1),
             NodeError::GroupFull => new(StatusCode::TOO_MANY_REQUESTS, "group_full").outcome("failed").retry_after(1),
             NodeError::StaleReceipt => new(StatusCode::CONFLICT, "stale_receipt"),
             NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),

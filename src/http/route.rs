@@ -177,8 +177,15 @@ impl Table {
     /// The row and handler of a request that can bypass the router.
     pub(crate) fn direct(&self, request: &Request) -> Option<(Row, Direct)> {
         let path = request.uri().path();
-        let start = if path.starts_with(path::APP) { path::APP } else { start_of_key(path)? };
         let method = request.method().as_str();
+        if let Some(verb) = verb_of_queue(path) {
+            return self
+                .direct
+                .iter()
+                .copied()
+                .find(|(row, _)| row.route.method == method && verb_of_queue(row.route.path) == Some(verb));
+        }
+        let start = if path.starts_with(path::APP) { path::APP } else { start_of_key(path)? };
         self.direct.iter().copied().find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
     }
 
@@ -201,6 +208,13 @@ impl Table {
         let fitting = self.under.iter().filter(|(under, _)| path.starts_with(under));
         fitting.max_by_key(|(under, _)| under.len()).map_or(refuse_as_document, |(_, refuse)| *refuse)
     }
+}
+
+/// What follows the name of a queue.
+fn verb_of_queue(path: &str) -> Option<&str> {
+    let rest = path.strip_prefix("/v1/queue/")?;
+    let (name, verb) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    (!name.is_empty()).then_some(verb)
 }
 
 /// The prefix in [`DIRECT`], if the path names a bucket and a key below it.

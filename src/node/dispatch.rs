@@ -144,9 +144,7 @@ impl Node {
             Request::DigestsOf { partition, keys } => self.repair.tell_digests_of(&view, partition, keys),
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
             Request::Call(revision, call) => Box::pin(self.objects.answer(revision, *call)).await,
-            Request::Queue(queue, request) => {
-                Response::Queue(Box::new(Box::pin(self.queues.answer(queue, request)).await))
-            }
+            Request::Queue(id, asked) => Response::Queue(Box::new(Box::pin(self.queues.answer(id, asked)).await)),
             Request::Votes(asked) => Box::pin(self.keys.strong().answer(asked, question.steady_ms)).await,
             Request::HandOver { key, request } => Box::pin(self.keys.strong().take_over(&key, *request)).await,
             Request::Remember

@@ -34,6 +34,10 @@ pub enum NodeError {
     VolumeUsedUp { is_device: bool, volume: String, wait_s: u64 },
     #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
     NoSuchBucket { name: String },
+    #[error(
+        "there is no queue `{name}`; nothing was changed; make it with `ringfort bucket create {name} --kind queue`"
+    )]
+    NoSuchQueue { name: String },
     #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
     Restoring { name: String },
     #[error("the restore stopped ({}); run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
@@ -151,7 +155,7 @@ pub enum NodeError {
     #[error("the disk is full; nothing was stored")]
     NoSpace,
     /// The index did not catch up within the budget.
-    #[error("the list could not be completed within {} s; nothing was changed; try again", budget.as_secs())]
+    #[error("the list or search could not be completed within {} s; nothing was changed; try again", budget.as_secs())]
     TooSlow { budget: Duration },
     #[error("there is no {what} `{name}`; nothing was changed")]
     NotFound { what: &'static str, name: String },

@@ -27,6 +27,15 @@ async fn start() -> (tempfile::TempDir, Node, Client) {
     (dir, node, admin)
 }
 
+/// The device `7`.
+async fn door(node: &Node) -> Client {
+    let factory = fleets::factory();
+    let keys = &fleets::definition(&factory)["keys"];
+    let fleet = json!({ "keys": keys, "read": ["q/{id}"], "write": ["q/{id}"], "volume": 2 << 20 });
+    assert_eq!(ask(&node.owner(), "PUT", "fleets/doors", fleet).await.status, 201);
+    client(&node.url().await, Some(&factory.token("doors", "7", None).unwrap()))
+}
+
 pub async fn put(client: &Client, query: &str, job: impl Into<hyper::body::Bytes>) -> Value {
     let put = call(client, "POST", &format!("/v1/queue/q?{query}"), &[], job).await;
     assert_eq!(put.status, 200, "{put:?}");
@@ -158,10 +167,7 @@ async fn bad_input_is_refused_and_changes_nothing() {
 #[tokio::test]
 async fn a_device_reaches_only_its_own_group_and_a_producer_takes_nothing() {
     let (_dir, node, admin) = start().await;
-    let factory = fleets::factory();
-    let fleet = json!({ "keys": fleets::definition(&factory)["keys"], "read": ["q/{id}"], "write": ["q/{id}"] });
-    assert_eq!(ask(&admin, "PUT", "fleets/doors", fleet).await.status, 201);
-    let door = client(&node.url().await, Some(&factory.token("doors", "7", None).unwrap()));
+    let door = door(&node).await;
     let producer = node.client("producer", &["device:write"]).await;
     put(&producer, "group=70", "70").await;
     let (own, _) = tokio::join!(take(&door, "group=7&wait=50s"), async {
@@ -241,4 +247,68 @@ async fn the_command_extends_its_lease_kills_a_lost_job_and_finishes_one_at_sigt
     fs::remove_file(begun).unwrap();
     assert!(worker.wait().unwrap().success());
     assert_eq!(counts(&admin).await, [1, 0, 0, 0]);
+}
+
+#[tokio::test]
+async fn a_retry_restores_the_order_of_the_puts() {
+    let (_dir, _node, admin) = start().await;
+    let open = put(&admin, "group=a&tries=1", "open").await;
+    put(&admin, "group=a&ttl=2s", "close").await;
+    eventually("its death", async || (counts(&admin).await[3] == 1).then_some(())).await;
+    report(&admin, "fail", &take(&admin, "").await, json!({})).await;
+    ask(&admin, "POST", "queue/q/dead/retry", json!({ "group": "a" })).await;
+    assert_eq!(take(&admin, "").await["id"], open);
+}
+
+#[tokio::test]
+async fn a_cancel_frees_the_idempotency_key() {
+    let (_dir, node, admin) = start().await;
+    let id = run(&node, &["queue", "put", "q", "1", "--once", "k", "--delay", "1d"]).out;
+    assert_eq!(run(&node, &["queue", "cancel", "q", "--id", id.trim()]).code, 0);
+    run(&node, &["queue", "put", "q", "1", "--once", "k"]);
+    assert_eq!(counts(&admin).await, [1, 0, 0, 0]);
+    assert!(run(&node, &["queue", "put", "none", "1"]).err.contains("--kind queue"));
+}
+
+#[tokio::test]
+async fn the_command_gets_the_exact_bytes_and_may_print_any() {
+    let (_dir, node, admin) = start().await;
+    put(&admin, "", " 7\n").await;
+    let ran =
+        run(&node, &["queue", "work", "q", "--until-empty", "--", "sh", "-c", r"cat; printf 'a\0b' >&2; exit 65"]);
+    assert_eq!((ran.out.as_str(), counts(&admin).await), (" 7\n", [0, 0, 0, 1]));
+}
+
+#[tokio::test]
+async fn a_frozen_worker_does_not_start_a_job_that_has_expired_meanwhile() {
+    let (dir, node, admin) = start().await;
+    let mut worker = command(dir.path(), &["queue", "work", "q", "--group", "a", "--", "cat"]);
+    let worker = worker.env("RINGFORT_DATA", &node.data).spawn().unwrap();
+    let signal = |signal| kill_process(Pid::from_child(&worker), signal).unwrap();
+    eventually("the wait", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
+    signal(Signal::STOP);
+    put(&admin, "group=a&ttl=1s", "open").await;
+    put(&admin, "group=a", "close").await;
+    tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+    signal(Signal::CONT);
+    eventually("both jobs", async || (counts(&admin).await[..3] == [0; 3]).then_some(())).await;
+    signal(Signal::TERM);
+    assert_eq!(worker.wait_with_output().unwrap().stdout, b"close");
+}
+
+#[tokio::test]
+async fn a_large_group_counts_towards_the_volume_of_its_device_but_done_goes_on() {
+    let (_dir, node, admin) = start().await;
+    let door = door(&node).await;
+    for _ in 0..4 {
+        put(&admin, "group=7", "x".repeat(64 << 10)).await;
+    }
+    let job = take(&door, "group=7").await;
+    for _ in 0..10 {
+        report(&door, "extend", &job, json!({})).await;
+    }
+    assert_eq!(
+        (report(&door, "extend", &job, json!({})).await, report(&door, "done", &job, json!({})).await),
+        (429, 204)
+    );
 }

@@ -3,8 +3,6 @@
 use axum::extract::{Request, State};
 use axum::http::Uri;
 use axum::{Extension, Json, routing};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{GROUP, IN_PATH, describe_step, name_of, with_refusals};
@@ -14,7 +12,7 @@ use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_features::queues::check_access;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged, PAGE_GROUPS_MAX};
-use ringfort_features::queues::view::{Jobs, QueueView};
+use ringfort_features::queues::view::{Jobs, QueueList, QueueView};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
@@ -76,14 +74,9 @@ const PAGE: &[Parameter] = &[
     parameter::query("limit", "Groups of a page", Form::UpTo(PAGE_GROUPS_MAX), "100"),
 ];
 
-#[derive(Serialize, Deserialize, JsonSchema)]
-pub struct QueueList {
-    pub queues: Vec<QueueView>,
-}
-
-async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<QueueList>, Problem> {
+async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<QueueList> {
     let is_reached = |name: &str| check_access(&caller, Need::Observe, name, None).is_ok();
-    Ok(Json(QueueList { queues: node.queues.views(is_reached).await? }))
+    Json(node.queues.views(is_reached).await)
 }
 
 async fn count(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {

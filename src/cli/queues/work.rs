@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt;
+use futures_util::future::select_all;
 use hyper::{Method, StatusCode};
+use ringfort_proto::queue::ERROR_BYTES_MAX;
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -24,15 +26,13 @@ use crate::output::{self, Done, Failure};
 use ringfort_api::queues::{JobDone, JobExtension, JobFailure};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::units;
+use ringfort_base::{time, units};
 use ringfort_features::queues::view::JobView;
 use ringfort_net::client::full;
 
 /// Below the timeouts of common proxies.
 const WAIT_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(250);
-/// With the exit status, this fits into the error of a job.
-const ERROR_BYTES: usize = 900;
 
 #[derive(Args, Debug)]
 pub struct Work {
@@ -63,7 +63,7 @@ struct Worker<'w> {
 }
 
 struct Stops {
-    signals: [unix::Signal; 2],
+    signals: Vec<unix::Signal>,
     count: usize,
 }
 
@@ -71,13 +71,19 @@ struct Stops {
 type Failed = (String, bool);
 
 impl Stops {
+    fn listen() -> io::Result<Self> {
+        // Listening for SIGHUP would undo `nohup`.
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored =
+            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let hangup = ignored.filter(|mask| mask & 1 == 0).map(|_| SignalKind::hangup());
+        let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::quit()].into_iter().chain(hangup);
+        Ok(Self { signals: kinds.map(unix::signal).collect::<Result<_, _>>()?, count: 0 })
+    }
+
     async fn until(&mut self, count: usize) {
-        let [term, interrupt] = &mut self.signals;
         while self.count < count {
-            tokio::select! {
-                _ = term.recv() => {}
-                _ = interrupt.recv() => {}
-            }
+            select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
             self.count += 1;
             if self.count < count {
                 output::note("finishing the running job; a second signal kills it");
@@ -87,19 +93,22 @@ impl Stops {
 }
 
 pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: &Work) -> Done {
-    let listen = |kind| unix::signal(kind).map_err(|error| Failure::io("listening for signals", &error));
-    let mut stops = Stops { signals: [listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?], count: 0 };
+    let mut stops = Stops::listen().map_err(|error| Failure::io("listening for signals", &error))?;
     let worker = Worker { connect, options, last_message: RefCell::default() };
     check_program(&options.command)?;
+    let mut failures = 0;
     while stops.until(1).now_or_never().is_none() {
+        // This clock goes on while the machine sleeps.
+        let sent_ms = time::since_boot_ms();
         let taken = tokio::select! {
             biased;
             taken = worker.take() => taken,
             () = stops.until(1) => break,
         };
+        failures = if taken.is_ok() { 0 } else { failures + 1 };
         match taken {
-            Ok(Some(job)) => Box::pin(worker.work(&job, &mut stops)).await?,
-            ended if options.until_empty => return ended.map(drop),
+            Ok(Some(job)) => Box::pin(worker.work(&job, sent_ms, &mut stops)).await?,
+            ended if options.until_empty && (ended.is_ok() || failures > 5) => return ended.map(drop),
             Ok(None) => {}
             Err(failure) if is_temporary(&failure) => {
                 worker.say(&format!("waiting: {}", failure.message));
@@ -135,18 +144,24 @@ async fn keep_end(from: Option<&mut ChildStderr>, end: &mut Vec<u8>) {
     while from.read_buf(&mut piece).await.is_ok_and(|read| read > 0) {
         let _nobody_reads = io::stderr().write_all(&piece);
         end.append(&mut piece);
-        end.drain(..end.len().saturating_sub(ERROR_BYTES));
+        end.drain(..end.len().saturating_sub(ERROR_BYTES_MAX));
     }
 }
 
-async fn finish(child: &mut Child, input: Vec<u8>) -> Result<(), Failed> {
+/// The reason comes last, so the output must leave room for it.
+fn error_of(output: &[u8], reason: &str) -> String {
+    let error = format!("{} ({reason})", String::from_utf8_lossy(output).trim());
+    error.split_at(error.ceil_char_boundary(error.len().saturating_sub(ERROR_BYTES_MAX))).1.trim().to_owned()
+}
+
+async fn finish(child: &mut Child, input: Vec<u8>, end: &mut Vec<u8>) -> Result<(), Failed> {
     let stdin = child.stdin.take();
     let mut stderr = child.stderr.take();
-    let mut end = Vec::new();
+
     let status = {
         // A command need not read its input.
         let feed = async move { stdin?.write_all(&input).await.ok() };
-        let mut pipes = pin!(async { tokio::join!(feed, keep_end(stderr.as_mut(), &mut end)) });
+        let mut pipes = pin!(async { tokio::join!(feed, keep_end(stderr.as_mut(), end)) });
         tokio::select! {
             _ = &mut pipes => child.wait().await,
             // A process that the command has left behind may keep the pipes open.
@@ -154,7 +169,7 @@ async fn finish(child: &mut Child, input: Vec<u8>) -> Result<(), Failed> {
         }
     };
     let status = status.map_err(|error| (error.to_string(), true))?;
-    let error = format!("{} ({status})", String::from_utf8_lossy(&end).trim()).trim().to_owned();
+    let error = error_of(end, &status.to_string());
     if status.success() { Ok(()) } else { Err((error, status.code() != Some(Exit::BadData.code().into()))) }
 }
 
@@ -242,9 +257,10 @@ impl Worker<'_> {
         input: Vec<u8>,
         stops: &mut Stops,
     ) -> Result<(), Failed> {
+        let mut end = Vec::new();
         let why = tokio::select! {
             biased;
-            outcome = finish(child, input) => return outcome,
+            outcome = finish(child, input, &mut end) => return outcome,
             failure = self.keep_lease(receipt) => format!("its lease could not be extended: {}", failure.message),
             () = sleep(self.options.timeout.map_or(Duration::MAX, Duration::from_millis)) => "it ran longer than --timeout".to_owned(),
             () = stops.until(2) => "its worker was stopped".to_owned(),
@@ -252,15 +268,19 @@ impl Worker<'_> {
         let group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         let _gone = group.map(|group| rustix::process::kill_process_group(group, Signal::KILL));
         let has_succeeded = child.wait().await.is_ok_and(|status| status.success());
-        if has_succeeded { Ok(()) } else { Err((format!("the command was killed, because {why}"), true)) }
+        if has_succeeded { Ok(()) } else { Err((error_of(&end, &format!("killed, because {why}")), true)) }
     }
 
-    async fn work(&self, job: &JobView, stops: &mut Stops) -> Done {
+    async fn work(&self, job: &JobView, sent_ms: u64, stops: &mut Stops) -> Done {
         let incomplete = || Failure::new(Exit::BadData, "the answer has a job without a receipt or a body");
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
-        let mut child = self.start(job).map_err(|error| Failure::io("starting the command", &error));
+        let is_in_time = job.start_within_ms.is_none_or(|within_ms| time::since_boot_ms() < sent_ms + within_ms);
+        let child = is_in_time.then(|| self.start(job)).transpose();
+        let mut child =
+            child.map_err(|error| Failure::io("starting the command, or the program in its `#!` line", &error));
         let outcome = match &mut child {
-            Ok(child) => self.supervise(child, &receipt, input, stops).await,
+            Ok(Some(child)) => self.supervise(child, &receipt, input, stops).await,
+            Ok(None) => Err(("it reached its worker after its TTL or its lease".to_owned(), true)),
             Err(failure) => Err((failure.message.clone(), true)),
         };
         let (rest, report) = match outcome {

@@ -8,7 +8,7 @@ use crate::form::{Form, SMALL_BYTES_MAX};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
-use ringfort_features::queues::view::{JobView, QueueView};
+use ringfort_features::queues::view::{JobView, QueueView, type_of};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::{Query, duration_ms};
 use ringfort_node::Node;
@@ -107,6 +107,12 @@ impl QueuePage {
         data::shown_short(&job.body().unwrap_or_default())
     }
 
+    /// On one line, because a command's error can have hundreds.
+    fn error_of(job: &JobView) -> String {
+        let words: Vec<_> = job.error.as_deref().unwrap_or("None").split_whitespace().collect();
+        words.join(" ").replace(char::is_control, "")
+    }
+
     fn state_of(job: &JobView) -> &'static str {
         match job.cause.as_deref().or(job.state.as_deref()) {
             Some("ready") => "Ready",
@@ -156,7 +162,12 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
         let once = given("once").map(|once| format!("console {once} {options:?} {value}"));
         let put = node
             .queues
-            .put(&bucket, &options, (String::new(), value.as_bytes()), once.as_deref().map(str::as_bytes))
+            .put(
+                &bucket,
+                &options,
+                (type_of(value.as_bytes()).to_owned(), value.as_bytes()),
+                once.as_deref().map(str::as_bytes),
+            )
             .await?;
         if let Some(key) = JobId::parse(&put.id).and_then(|id| Key::new(id.key.into()).ok()) {
             node.control.note_by_hand(&visit.caller, "puts a job", &bucket, &key).await;

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 
-use super::view::QueueView;
+use super::view::{QueueList, QueueView};
 use super::{Queue, Queues};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
@@ -57,14 +57,17 @@ impl Queues {
         Ok(QueueView::of(&queue.name, self.count(queue, true).await?))
     }
 
-    pub async fn views(self: &Arc<Self>, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<QueueView>, NodeError> {
-        let mut views = Vec::new();
-        for queue in self.open() {
-            if is_wanted(&queue.name) {
-                views.push(self.view(&queue).await?);
+    pub async fn views(self: &Arc<Self>, is_wanted: impl Fn(&str) -> bool) -> QueueList {
+        let mut list = QueueList::default();
+        let mut queues = self.open();
+        queues.retain(|queue| is_wanted(&queue.name));
+        for queue in queues {
+            match self.view(&queue).await {
+                Ok(view) => list.queues.push(view),
+                Err(error) => drop(list.uncounted.insert(queue.name.clone(), error.to_string())),
             }
         }
-        Ok(views)
+        list
     }
 
     pub(super) async fn keep_counting(self: &Arc<Self>, queues: &[Arc<Queue>]) {
@@ -105,14 +108,14 @@ impl Queues {
     }
 
     pub(super) async fn count_here(
-        self: &Arc<Self>,
+        self: Arc<Self>,
         queue: Arc<Queue>,
         partitions: Partitions,
         is_wanted_now: bool,
     ) -> Result<Counts, NodeError> {
         let now_ms = self.time_ms().await;
         let asked_ms = Some(queue.asked_ms.fetch_min(now_ms, Ordering::Relaxed));
-        let this = Arc::clone(self);
+        let this = Arc::clone(&self);
         let mut last = Arc::clone(&queue.scan).lock_owned().await;
         if let Some(scan) = last.as_ref().filter(|scan| scan.serves(partitions, is_wanted_now)) {
             return Ok(Counts { asked_ms, ..scan.counts });
@@ -125,8 +128,7 @@ impl Queues {
             Ok((counts, from_the_future))
         })
         .await?;
-        let this = Arc::clone(self);
-        let mend = stream::iter(from_the_future).for_each_concurrent(64, move |key| Arc::clone(&this).advance(key));
+        let mend = stream::iter(from_the_future).for_each_concurrent(64, move |key| Arc::clone(&self).advance(key));
         worker::spawn_for_request("due row", mend);
         Ok(Counts { asked_ms, ..counts })
     }

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use ringfort_base::time;
+use ringfort_proto::kv::strong::cell;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -36,44 +38,64 @@ pub struct Wish {
     pub group: Option<String>,
     pub lease_ms: u64,
     pub limit: usize,
-    /// The taker will wait if no job is ready.
-    pub waits: bool,
+    /// How long the taker will wait if no job is ready.
+    pub wait: Duration,
+    pub began: Instant,
 }
 
-/// At most one poll is open at each owner. It outlives the taker that began it, and serves the next in line.
-pub(super) struct Polls {
-    open: BTreeSet<NodeId>,
+/// What the first waiting taker leaves to the next, so that many takers cost few messages.
+pub(super) struct Line {
+    /// Offered keys that no taker has tried yet.
+    found: Vec<String>,
+    /// Owners that had nothing, and have a poll open.
+    polled: BTreeSet<NodeId>,
     end: mpsc::Sender<NodeId>,
     ended: mpsc::Receiver<NodeId>,
 }
 
-impl Default for Polls {
+impl Default for Line {
     fn default() -> Self {
         let (end, ended) = mpsc::channel(64);
-        Self { open: BTreeSet::new(), end, ended }
+        Self { found: Vec::new(), polled: BTreeSet::new(), end, ended }
+    }
+}
+
+/// Counts a taker while it is in line.
+struct InLine<'q>(&'q AtomicUsize);
+
+impl Drop for InLine<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Queues {
-    /// Takes jobs that are ready now.
+    /// Takes jobs that are ready now, unless the taker can line up behind others.
     pub async fn take(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<JobView>, NodeError> {
         wish.group.as_deref().map_or(Ok(()), options::check_group)?;
         options::check_lease(wish.lease_ms)?;
         queue.asked_ms.store(self.time_ms().await, Ordering::Relaxed);
-        let began = ringfort_base::time::mono();
+        let began = time::mono();
         while began.elapsed() < SEARCH_TIME {
-            let keys = if let Some(group) = &wish.group {
-                let value = self.keys.strong().read(&queue.key(group)?).await?;
-                Vec::from_iter(self.ready_in(value.as_ref())?.is_zero().then(|| group.clone()))
-            } else {
-                self.candidates(queue, wish).await?
+            let keys = match &wish.group {
+                Some(group) => Vec::from_iter(self.looks_ready(queue, group).await?.then(|| group.clone())),
+                None if wish.wait >= POLL_WAIT && queue.in_line.load(Ordering::Relaxed) > 0 => Vec::new(),
+                None => self.candidates(queue, wish.limit, !wish.wait.is_zero(), &mut Vec::new()).await?,
             };
             let jobs = self.lease(queue, wish, &keys).await?;
             if keys.is_empty() || !jobs.is_empty() {
                 return Ok(jobs);
             }
         }
-        if wish.waits { Ok(Vec::new()) } else { Err(NodeError::Busy) }
+        if wish.wait.is_zero() { Err(NodeError::TooSlow { budget: SEARCH_TIME }) } else { Ok(Vec::new()) }
+    }
+
+    /// The own copy is enough for a yes, because the step decides and also updates that copy.
+    async fn looks_ready(&self, queue: &Queue, group: &str) -> Result<bool, NodeError> {
+        let key = queue.key(group)?;
+        let own = self.store.read(&key).ok().flatten().filter(|_| self.cluster.is_serving() && self.keys.owns(&key));
+        Ok(self.ready_in(own.as_deref().and_then(cell::value))?.is_zero()
+            || self.ready_in(self.keys.strong().read(&key).await?.as_ref())?.is_zero())
     }
 
     /// After an empty [`Self::take`], waits for jobs until `end`. That never interrupts a step, which would lose its job for a lease.
@@ -97,9 +119,10 @@ impl Queues {
             let keys = tokio::select! {
                 biased;
                 ended = &mut end => return ended.map(|()| Vec::new()),
-                keys = found => keys?,
+                keys = found => keys.map_err(|error| super::of_queue(&queue.name, error))?,
             };
-            let jobs = Box::pin(self.lease(queue, wish, &keys)).await?;
+            let jobs =
+                Box::pin(self.lease(queue, wish, &keys)).await.map_err(|error| super::of_queue(&queue.name, error))?;
             if !jobs.is_empty() {
                 return Ok(jobs);
             }
@@ -128,24 +151,30 @@ impl Queues {
     }
 
     async fn wait_for_any(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<String>, NodeError> {
-        let mut polls = queue.line.lock().await;
-        loop {
-            while let Ok(node) = polls.ended.try_recv() {
-                polls.open.remove(&node);
+        queue.in_line.fetch_add(1, Ordering::Relaxed);
+        let _in_line = InLine(&queue.in_line);
+        let mut line = queue.line.lock().await;
+        while line.found.is_empty() {
+            while let Ok(node) = line.ended.try_recv() {
+                line.polled.remove(&node);
             }
-            let keys = Box::pin(self.candidates(queue, wish)).await?;
-            if !keys.is_empty() {
-                return Ok(keys);
+            let limit = (wish.limit - 1 + queue.in_line.load(Ordering::Relaxed)).min(LIMIT_MAX);
+            let mut answered = Vec::from_iter(line.polled.iter().copied());
+            line.found = Box::pin(self.candidates(queue, limit, true, &mut answered)).await?;
+            if !line.found.is_empty() {
+                break;
             }
-            for node in self.owners(queue).leads.keys() {
-                if polls.open.insert(*node) {
-                    self.poll(*node, queue, polls.end.clone());
+            for node in answered {
+                if line.polled.insert(node) {
+                    self.poll(node, queue, line.end.clone());
                 }
             }
-            if let Ok(Some(node)) = timeout(2 * POLL_WAIT, polls.ended.recv()).await {
-                polls.open.remove(&node);
+            if let Ok(Some(node)) = timeout(2 * POLL_WAIT, line.ended.recv()).await {
+                line.polled.remove(&node);
             }
         }
+        let count = wish.limit.min(line.found.len());
+        Ok(line.found.drain(..count).collect())
     }
 
     fn poll(self: &Arc<Self>, node: NodeId, &Queue { id, .. }: &Queue, end: mpsc::Sender<NodeId>) {
@@ -159,8 +188,15 @@ impl Queues {
         });
     }
 
-    /// Keys of rows that look ready. It is empty only if a read quorum of every partition has answered.
-    async fn candidates(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<String>, NodeError> {
+    /// Keys of rows that look ready, from the owners that are not in `answered` yet.
+    /// It is empty only if a read quorum of every partition has answered.
+    async fn candidates(
+        self: &Arc<Self>,
+        queue: &Queue,
+        limit: usize,
+        waits: bool,
+        answered: &mut Vec<NodeId>,
+    ) -> Result<Vec<String>, NodeError> {
         let view = self.control.view();
         let mut owners: Vec<_> =
             self.owners(queue).leads.keys().map(|node| (!self.keys.strong().reaches(*node), *node)).collect();
@@ -170,28 +206,29 @@ impl Queues {
         let now_ms = self.cluster.time_ms();
         let mut keys = Vec::new();
         let mut others = BTreeSet::new();
-        let mut answered = Vec::new();
+
         for (is_away, node) in owners.iter().copied() {
-            if keys.len() >= wish.limit || is_away && view.check_read_quorums(queue.id, &answered).is_ok() {
+            if keys.len() >= limit || is_away && view.check_read_quorums(queue.id, answered).is_ok() {
                 break;
             }
-            let request = QueueRequest::Offer { now_ms, limit: wish.limit - keys.len() };
+            if answered.contains(&node) {
+                continue;
+            }
+            let request = QueueRequest::Offer { now_ms, limit: limit - keys.len() };
             if let QueueResponse::Offer(offer) = self.ask(node, queue.id, request, ANSWER_BUDGET).await {
                 keys.extend(offer.own);
                 // The first owner's copy can be a moment behind a put. Only a taker that waits can leave it that moment.
-                others.extend(
-                    offer.others.into_iter().filter(|(_, since)| !wish.waits || due::takes(*since, now_ms, false)),
-                );
+                others
+                    .extend(offer.others.into_iter().filter(|(_, since)| !waits || due::takes(*since, now_ms, false)));
                 answered.push(node);
             }
         }
-        if keys.is_empty() || !wish.waits {
+        if keys.is_empty() || !waits {
             others.retain(|(key, _)| !keys.contains(key));
-            keys.extend(others.into_iter().map(|(key, _)| key).take(wish.limit.saturating_sub(keys.len())));
+            keys.extend(others.into_iter().map(|(key, _)| key).take(limit.saturating_sub(keys.len())));
         }
-        if keys.is_empty() && answered.len() < owners.len().max(1) {
-            view.of_any_kind(&queue.name)?;
-            view.check_read_quorums(queue.id, &answered)?;
+        if keys.is_empty() && (owners.is_empty() || owners.iter().any(|(_, node)| !answered.contains(node))) {
+            view.check_read_quorums(queue.id, answered)?;
         }
         keys.into_iter().map(|key| String::from_utf8(key.0.into()).map_err(|_no_text| unreadable())).collect()
     }
@@ -212,7 +249,13 @@ impl Queues {
             if taken.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
                 self.give_up(queue, &receipt)?;
             } else {
-                jobs.push(JobView { receipt: Some(receipt.to_string()), ..JobView::of_taken(&receipt.id, taken) });
+                let good_ms = taken.expires_ms.map_or(u64::MAX, |at_ms| at_ms - now_ms).min(wish.lease_ms);
+                let start_within_ms = Some(time::millis(wish.began.elapsed()) + good_ms);
+                jobs.push(JobView {
+                    receipt: Some(receipt.to_string()),
+                    start_within_ms,
+                    ..JobView::of_taken(&receipt.id, taken)
+                });
             }
         }
         self.takes.fetch_add(jobs.len() as u64, Ordering::Relaxed);

@@ -1,5 +1,7 @@
 //! Queues and jobs as the API and the console show them.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -27,6 +29,9 @@ pub struct JobView {
     /// Only in the answer to a take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
+    /// Counted from when the take was sent. Later than that, the TTL or the lease may be over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_within_ms: Option<u64>,
     /// How often it has been handed out.
     #[serde(rename = "try")]
     pub nth_try: u32,
@@ -56,7 +61,7 @@ pub struct JobView {
     /// The body, if it is JSON.
     #[serde(default, deserialize_with = "embed::even_null", skip_serializing_if = "Option::is_none")]
     pub value: Option<Box<RawValue>>,
-    /// The body, if it is other UTF-8.
+    /// The body, if it is other UTF-8, or JSON with white space around it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,6 +93,24 @@ pub struct QueueView {
     pub oldest: Option<String>,
 }
 
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+pub struct QueueList {
+    pub queues: Vec<QueueView>,
+    /// The queues that cannot be counted now, each with the reason.
+    #[serde(default)]
+    pub uncounted: BTreeMap<String, String>,
+}
+
+/// The content type for a job that a person has typed or piped in.
+#[must_use]
+pub fn type_of(body: &[u8]) -> &'static str {
+    match (embed::Json::of(body), str::from_utf8(body)) {
+        (embed::Json::Invalid, Ok(_)) => "text/plain; charset=utf-8",
+        (embed::Json::Invalid, Err(_)) => "application/octet-stream",
+        _ => "application/json",
+    }
+}
+
 impl QueueView {
     pub(super) fn of(name: &str, Counts { ready, running, delayed, dead, displaced, oldest_ms, .. }: Counts) -> Self {
         Self { name: name.to_owned(), ready, running, delayed, dead, displaced, oldest: oldest_ms.map(time::rfc3339) }
@@ -101,7 +124,7 @@ impl JobView {
         match body {
             Body::Text(text) if coding::may_be_json(&view.content_type) => {
                 view.value = embed::Json::of(text.as_bytes()).portable().map(RawValue::to_owned);
-                view.text = view.value.is_none().then_some(text);
+                view.text = view.value.as_ref().is_none_or(|json| json.get().len() < text.len()).then_some(text);
             }
             Body::Text(text) => view.text = Some(text),
             Body::Base64(encoded) => {
@@ -152,7 +175,7 @@ impl JobView {
     /// `None` if it is missing or damaged.
     #[must_use]
     pub fn body(&self) -> Option<Vec<u8>> {
-        let text = self.value.as_deref().map(RawValue::get).or(self.text.as_deref());
+        let text = self.text.as_deref().or(self.value.as_deref().map(RawValue::get));
         text.map(Vec::from).or_else(|| codec::from_base64(self.value_b64.as_ref()?))
     }
 }

@@ -407,21 +407,18 @@ fn raised(code: Code) -> Vec<Rule> {
         Code::VoterLost => {
             vec![Rule::same(Kind::MemberDown), Rule::same(Kind::MemberGone), Rule::end(), Rule::lost_meanwhile(true)]
         }
-        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => {
-            vec![
-                Rule::of(Kind::MemberDown),
-                Rule::of(Kind::MemberGone),
-                Rule::of(Kind::RecoveryBegun),
-                Rule::lost_meanwhile(false),
-            ]
-        }
+        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => vec![
+            Rule::of(Kind::MemberDown),
+            Rule::of(Kind::MemberGone),
+            Rule::of(Kind::RecoveryBegun),
+            Rule::lost_meanwhile(false),
+        ],
         Code::Recovering => vec![Rule::same(Kind::RecoveryBegun), Rule::same(Kind::NodeStarted)],
         Code::HandoffPaused => vec![Rule::of(Kind::HandoffPaused)],
         Code::TransferStuck => vec![Rule::of(Kind::MemberDown), Rule::of(Kind::LayoutCommitted)],
         Code::Removed => vec![Rule::same(Kind::MemberRemoved)],
-        Code::AccessRefused => vec![Rule::of(Kind::Ordered)],
+        Code::AccessRefused | Code::RequestsRefused => vec![Rule::of(Kind::Ordered)],
         Code::CertificateEnds => vec![Rule::of(Kind::ConfigReloaded)],
-        Code::RequestsRefused => vec![Rule::of(Kind::Ordered)],
         Code::Twin
         | Code::FilesGone
         | Code::FilesUsedUp

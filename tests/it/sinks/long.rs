@@ -374,7 +374,7 @@ async fn a_backlog_takes_no_memory_and_drains_faster_than_writes_come() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_with_a_sink_keep_half_of_their_speed() {
     let cluster = Cluster::start(3).await;
-for bucket in ["orders", "plain"] {
+    for bucket in ["orders", "plain"] {
         cluster.bucket(bucket, json!({ "kind": "lww" })).await;
     }
     create(&cluster.client(0), "erp", &bin(Arc::new(AtomicBool::new(true))).await, Value::Null).await;
