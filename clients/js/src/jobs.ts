@@ -28,6 +28,7 @@ export type Handler<T = unknown> = (job: Job<T>, lost: AbortSignal) => unknown;
 
 export interface Taken<T> extends Pick<Job<T>, "id" | "group" | "try" | "tries" | "value"> {
   receipt: string;
+  start_within_ms: number;
 }
 
 /** A node keeps no more of an error. */
@@ -38,8 +39,8 @@ const PAUSE_MS_MIN = 100;
 function textOf(error: unknown): string {
   try {
     const text = kindOf(error) === "Object" && !(error instanceof Error) ? JSON.stringify(error) : String(error);
-    // A node would refuse a NUL, even a spelled one, and half of a surrogate pair, which the encoder replaces.
-    const bytes = new TextEncoder().encode(text.replaceAll("\0", "\ufffd").replaceAll("\\u0000", "\ufffd"));
+    // A node would refuse half of a surrogate pair, which the encoder replaces.
+    const bytes = new TextEncoder().encode(text);
     // `stream` leaves out a character that is cut.
     return new TextDecoder().decode(bytes.subarray(0, ERROR_BYTES_MAX), { stream: true });
   } catch {
@@ -59,6 +60,7 @@ export class Lease<T> {
     readonly queue: string,
     { receipt, id, group, try: nth, tries, value }: Taken<T>,
     ms: number,
+    readonly start: Lifetime,
   ) {
     this.#receipt = receipt;
     this.#lifetime = new Lifetime(new Stopwatch(), ms);
@@ -81,6 +83,7 @@ export class Lease<T> {
     try {
       let report = this.job.done;
       try {
+        if (!this.start.isCertain()) throw new Error("the job reached its worker after its TTL or its lease");
         if (kindOf(await handle(this.job, this.#lost.signal)).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
         if (this.#isReported) return;
       } catch (error) {

@@ -8,7 +8,7 @@ import type { Nodes, Request } from "./nodes.js";
 import { pauseAfter } from "./pauses.js";
 import { jsonWith } from "./readers.js";
 import { checked, duration, target } from "./target.js";
-import { sleep } from "./time.js";
+import { Lifetime, sleep } from "./time.js";
 import { uuid7 } from "./uuid.js";
 import { type Row, hasValue, valueIn } from "./values.js";
 
@@ -67,6 +67,15 @@ interface Changed {
 /** Keeps a worker slow if something answers at once and names no pause. */
 const ROUND_MS = 500;
 
+/** A mistyped `group` would give a job to the wrong worker. */
+function only<T extends object>(options: T, names: (keyof T & string)[]): T {
+  for (const [name, value] of Object.entries(checked(options))) {
+    if (!(names as string[]).includes(name)) throw new TypeError(`\`${name}\` is none of the options ${names.join(", ")}`);
+    if (["delay", "ttl", "backoff", "wait", "lease"].includes(name) && value !== undefined && !Number.isFinite(value)) throw new TypeError(`\`${name}\` is a number of milliseconds`);
+  }
+  return options;
+}
+
 async function takenIn<T>(response: Response): Promise<Taken<T>[]> {
   const { jobs } = (await response.json()) as { jobs?: (Row & Taken<unknown>)[] };
   if (!Array.isArray(jobs) || !jobs.every((row) => row.receipt && hasValue(row))) throw new Error("the answer has no list of jobs, so it is not from Ringfort");
@@ -86,7 +95,7 @@ export class Queue<T = unknown> {
 
   /** Returns the job's id, or that of the earlier job with this `once` key. A full group throws `Refused`. */
   async put(value: T, options: JobOptions = {}): Promise<string> {
-    const { group, delay, ttl, tries, backoff, once = uuid7() } = checked(options);
+    const { group, delay, ttl, tries, backoff, once = uuid7() } = only(options, ["group", "delay", "ttl", "tries", "backoff", "once"]);
     if (typeof once !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(once)) throw new TypeError("`once` is one line of ASCII without spaces at its ends");
     const path = target(["queue", this.name], { group, delay: duration(delay), ttl: duration(ttl), tries, backoff: duration(backoff) });
     const { body, headers } = await encode(value);
@@ -97,7 +106,7 @@ export class Queue<T = unknown> {
 
   /** Up to `limit` jobs; none if none is ready within `wait`. Nothing extends their leases for you. */
   async take(options: TakeOptions = {}): Promise<Job<T>[]> {
-    const end = performance.now() + (checked(options).wait ?? 0);
+    const end = performance.now() + (only(options, ["group", "wait", "lease", "limit"]).wait ?? 0);
     const { leases, pause } = await this.#take(options);
     if (pause && leases.length === 0) await sleep(Math.max(0, Math.min(pause, end - performance.now())));
     return leases.map(({ job }) => job);
@@ -105,7 +114,7 @@ export class Queue<T = unknown> {
 
   /** Awaits `handle` for one job after the other, also through outages. A return means done, and a throw a failed try. */
   async work(handle: Handler<T>, options: WorkOptions = {}): Promise<void> {
-    const { group, wait = 5000, lease, signal, onError = console.error } = checked(options);
+    const { group, wait = 5000, lease, signal, onError = console.error } = only(options, ["group", "wait", "lease", "signal", "onError"]);
     if (typeof handle !== "function") throw new TypeError("give the function for each job first, and then the options");
     while (!signal?.aborted) {
       const began = performance.now();
@@ -152,8 +161,9 @@ export class Queue<T = unknown> {
   async #take({ group, wait, lease = 60_000, limit }: TakeOptions, signal?: AbortSignal): Promise<{ leases: Lease<T>[]; pause: number }> {
     const path = target(["queue", this.name, "take"], { group, wait: duration(wait), lease: duration(lease), limit });
     // The jobs of a lost answer come again after their lease.
-    const { body, headers } = await this.#nodes.send({ method: "POST", target: path, retry: "safe", wait, waitsOut: true, signal }, takenIn<T>);
-    return { leases: body.map((taken) => new Lease(this.#nodes, this.name, taken, lease)), pause: retryAfter(headers) };
+    const { body, headers, sent } = await this.#nodes.send({ method: "POST", target: path, retry: "safe", wait, waitsOut: true, signal }, takenIn<T>);
+    const leases = body.map((taken) => new Lease(this.#nodes, this.name, taken, lease, new Lifetime(sent, taken.start_within_ms)));
+    return { leases, pause: retryAfter(headers) };
   }
 
   async #order(below: string[], which: object): Promise<Changed> {

@@ -3,7 +3,7 @@
 import { Client, Refused, Unavailable, UnknownOutcome } from "../dist/index.js";
 import { all, fails, same, until, withFetch } from "./support.js";
 
-const taken = () => Response.json({ jobs: [{ id: "1", group: null, try: 1, tries: 5, receipt: "r", value: 1 }] });
+const taken = () => Response.json({ jobs: [{ id: "1", group: null, try: 1, tries: 5, receipt: "r", start_within_ms: 60_000, value: 1 }] });
 const page = () => new Response("<p>Sign in</p>");
 const noted = () => new Response(null, { status: 204 });
 
@@ -50,7 +50,7 @@ export const cases = {
     await queue.work(handle, { group, signal: stop.signal, onError() {} });
     same(seen, ["throw", "throw", "refuse", "stop"]);
     const dead = await all(queue.dead());
-    same(dead.map(({ error }) => error.slice(0, 13)), ['{"why":"no"}', "Error: \ufffd\ufffd😀😀"]);
+    same(dead.map(({ error }) => error.slice(0, 13)), ['{"why":"no"}', "Error: \ufffd\0😀😀"]);
     same([await queue.retry({ id: dead[0].id }), await queue.drop({ all: true }), await queue.cancel({ group })], [{ jobs: 1, left: 0 }, 1, 1]);
   },
 
@@ -62,6 +62,18 @@ export const cases = {
         await fails(queue.cancel({ id: "1" }), UnknownOutcome);
       });
     }
+  },
+
+  async "queues: a job whose answer is late is not started, and a mistyped option is refused"(setup) {
+    const late = { ...(await taken().json()).jobs[0], start_within_ms: 0 };
+    const [stop, asked] = [new AbortController(), []];
+    const answer = (verb) => (asked.push(verb), stop.abort(), verb === "take" ? Response.json({ jobs: [late] }) : noted());
+    await withAnswers(setup, answer, async (queue) => {
+      await fails(queue.put(1, { grup: "a" }), TypeError);
+      await fails(queue.put(1, { ttl: "1m" }), TypeError);
+      await queue.work(() => asked.push("run"), { signal: stop.signal, onError() {} });
+    });
+    same(asked, ["take", "fail"]);
   },
 
   async "queues: a worker pauses as asked, and reports after an outage"(setup) {

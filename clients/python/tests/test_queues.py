@@ -9,7 +9,7 @@ from support import Case, ClusterCase, Relay, serve, until
 
 import ringfort
 
-ROW = {"id": "1", "group": None, "try": 1, "tries": 5, "receipt": "r", "content_type": "", "value": 1}
+ROW = {"id": "1", "group": None, "try": 1, "tries": 5, "receipt": "r", "start_within_ms": 60_000, "content_type": "", "value": 1}
 TAKEN = 200, {}, json.dumps({"jobs": [ROW]}).encode()
 PAGE = 200, {}, b"<h1>Sign in</h1>"
 
@@ -57,7 +57,7 @@ class QueuesTest(ClusterCase):
         with self.assertLogs("ringfort"):
             queue.work(handle, stop=stop)
         self.assertEqual(seen, ["raise", "raise", "refuse", "stop"])
-        self.assertEqual([job.error[:17] for job in queue.dead()], ["no", "OSError: \\udcff\ufffd😀"])
+        self.assertEqual([job.error[:17] for job in queue.dead()], ["no", "OSError: \\udcff\0😀"])
         self.assertEqual((queue.retry(ids[0]), queue.drop(all=True), queue.cancel(group="g")), ((1, 0), 1, 1))
 
     def test_a_worker_extends_its_lease_and_hears_of_a_cancel(self):
@@ -113,3 +113,10 @@ class WorkerTest(Case):
         with self.assertLogs("ringfort"):
             self.client(url).queue("q").work(lambda job: (stop.set(), until(lambda: job.is_lost)), lease=0.2, stop=stop)
         self.assertEqual([path for path in asked if path.endswith(("done", "fail"))], [])
+
+    def test_a_job_whose_answer_is_late_is_not_started(self):
+        answers = [(200, {}, json.dumps({"jobs": [ROW | {"start_within_ms": 0}]}).encode()), (204, {}, b"")]
+        stop, asked, ran = threading.Event(), [], []
+        url = serve(self, lambda request: (asked.append(request.path), stop.set(), answers.pop(0))[-1])
+        self.client(url).queue("q").work(ran.append, stop=stop)
+        self.assertEqual((ran, asked[1:]), ([], ["/v1/queue/q/fail"]))

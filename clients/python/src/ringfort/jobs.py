@@ -28,7 +28,7 @@ NOT_PLAIN = "the function must finish its job before it returns; wrap an async o
 class Job:
     """One try of a job. Its methods raise `Fenced` if the job is no longer yours."""
 
-    def __init__(self, nodes: Nodes, path: str, row: dict[str, Any], lease: float) -> None:
+    def __init__(self, nodes: Nodes, path: str, row: dict[str, Any], lease: float, sent: float) -> None:
         self.id: str = row["id"]
         self.group: str | None = row["group"]
         self.try_: int = row["try"]
@@ -38,6 +38,7 @@ class Job:
         self._nodes, self._path, self._receipt = nodes, path, row["receipt"]
         self._lease, self._leased_at = lease, time.monotonic()
         self._is_lost = self._is_reported = False
+        self._latest_start = sent + row["start_within_ms"] / 1000
 
     @property
     def is_lost(self) -> bool:
@@ -72,6 +73,9 @@ class Job:
             raise
 
     def _run(self, handle: Callable[["Job"], object], stop: threading.Event) -> None:
+        if time.monotonic() >= self._latest_start:
+            self._finish(TimeoutError("the job reached its worker after its TTL or its lease"), stop)
+            return
         ended, process = threading.Event(), this_process()
         threading.Thread(target=self._keep, args=(ended,), daemon=True).start()
         try:
@@ -122,8 +126,7 @@ class Job:
 
 def text_of(error: BaseException | str) -> str:
     text = "".join(traceback.format_exception_only(error)).strip() if isinstance(error, BaseException) else str(error)
-    # A node would refuse a NUL, even a spelled one, and half of a surrogate pair, which a file name can hold.
-    text = text.replace("\0", "\ufffd").replace("\\u0000", "\ufffd")
+    # JSON cannot carry half of a surrogate pair, which a file name can hold.
     return text.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
 
 

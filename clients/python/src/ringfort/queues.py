@@ -140,8 +140,12 @@ class Queue:
     def _take(
         self, group: str | None, wait: float, lease: float, limit: int, is_over: Callable[[], bool]
     ) -> tuple[list[Job], float]:
+        offset = time.time() - time.monotonic()
+
         def jobs_in(answer: dict[str, Any]) -> list[Job]:
-            return [Job(self._nodes, self._path, row, lease) for row in rows_in(answer)]
+            # The monotonic clock stands still while a device sleeps.
+            sent = answer["sent"] - max(0.0, time.time() - time.monotonic() - offset)
+            return [Job(self._nodes, self._path, row, lease, sent) for row in rows_in(answer)]
 
         query = {"group": group, "wait": duration(wait), "lease": duration(lease), "limit": limit}
         # The jobs of a lost answer come again after their lease.
@@ -155,14 +159,15 @@ class Queue:
     def _ask(
         self, method: str, below: str, retry: Retry, parse: Callable[[dict[str, Any]], T], **options: Any
     ) -> tuple[T, float]:
-        """The parsed answer and its `Retry-After`. A success that `parse` cannot read counts as a lost answer."""
+        """The parsed answer and its `Retry-After`. A success that `parse` cannot read counts as a lost answer.
+        `parse` also gets the time at which the request was `sent`."""
         parsed: list[T] = []
 
         def reader(streamed: httpx.Response, sent: float) -> httpx.Response:
             response = read(streamed, sent)
             if not response.is_error and not response.has_redirect_location:
                 try:
-                    parsed.append(parse(object_in(response.content) or {}))
+                    parsed.append(parse((object_in(response.content) or {}) | {"sent": sent}))
                 except (KeyError, TypeError, ValueError, AttributeError) as error:
                     raise httpx.RemoteProtocolError(f"the answer is not a node's: {response.text[:200]!r}") from error
             return response
