@@ -29,8 +29,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The parts that take `BESIDE`.
 const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
 const SINGLE: [&str; 15] = [
-    "files", "apps", "calls", "timers", "objects", "jobs", "waiters", "delayed", "sink", "tls", "idle", "keys", "backup",
-    "devices", "storm",
+    "files", "apps", "calls", "timers", "objects", "jobs", "waiters", "delayed", "sink", "tls", "idle", "keys",
+    "backup", "devices", "storm",
 ];
 
 pub fn setting(name: &str, default: u64) -> u64 {
@@ -94,7 +94,8 @@ async fn main() -> ExitCode {
             "jobs" => queues::jobs(&binary).await,
             "waiters" => queues::waiters(&binary).await,
             "delayed" => queues::delayed(&binary).await,
-            "sink" => sinks::strong(&binary).await, "tls" => speed::new_connections(&binary).await,
+            "sink" => sinks::strong(&binary).await,
+            "tls" => speed::new_connections(&binary).await,
             "idle" => scale::idle_connections(&binary).await,
             "keys" => scale::many_keys(&binary).await,
             "backup" => scale::backup(&binary).await,

@@ -66,8 +66,10 @@ pub async fn jobs(binary: &Path) {
         work(client, from).await.map(drop)
     };
     let puts = Cell::new(0);
-let next_group = || format!("group={}", puts.replace(puts.get() + 1) % 1000);
-let mut rounds = Vec::new(); for _ in 0..setting("ROUNDS", 5) { rounds.push([
+    let next_group = || format!("group={}", puts.replace(puts.get() + 1) % 1000);
+    let mut rounds = Vec::new();
+    for _ in 0..setting("ROUNDS", 5) {
+        rounds.push([
             rate(&ours, async |client, id| client.compare_and_set(&format!("/v1/kv/strong/{id}"), JOB.into()).await)
                 .await,
             rate(&ours, async |client, _| cycle(client, "", "").await).await,
