@@ -366,8 +366,8 @@ fn every_mutant_of_objects_is_caught() {
 
 #[test]
 fn a_queue_answers_as_a_sequential_one_and_every_job_ends() {
-    let campaign = Campaign::like(&Plan { queues: true, ..Plan::default() }, 30);
-    assert!(campaign.violation.is_none() && campaign.accepted == 30, "{}", campaign.in_words());
+    let campaign = Campaign::like(&Plan { queues: true, ..Plan::default() }, 60);
+    assert!(campaign.violation.is_none() && campaign.accepted == 60, "{}", campaign.in_words());
     let counts = campaign.queues;
     let all =
         [counts.puts, counts.duplicates, counts.further_tries, counts.stale_receipts, counts.dead, counts.taken_over];
