@@ -39,7 +39,6 @@ const TEXT_BYTES_MAX: usize = 4096;
 /// Both leave the app time to catch the error, within a handler's limit and within a consumer's.
 const HANDLER_WAITS: Duration = Duration::from_secs(8);
 const JOB_WAITS: Duration = Duration::from_secs(25);
-const AUTHORITIES_KEPT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -56,7 +55,6 @@ pub struct Address {
 pub struct Servers {
     control: Arc<Control>,
     configuration: Arc<Configuration>,
-    authorities: Mutex<Option<(Instant, Vec<CertificateDer<'static>>)>>,
 }
 
 struct Outgoing {
@@ -71,11 +69,7 @@ type Refused = (u16, &'static str, String);
 
 impl Servers {
     pub fn new(runtime: &Runtime) -> Self {
-        Self {
-            control: runtime.control.clone(),
-            configuration: runtime.configuration.clone(),
-            authorities: Mutex::default(),
-        }
+        Self { control: runtime.control.clone(), configuration: runtime.configuration.clone() }
     }
 
     /// The name need not be declared yet, so that a site can prepare for the next version.
@@ -175,24 +169,11 @@ impl Servers {
         Ok(Outgoing { endpoint, method, headers, body: Bytes::copy_from_slice(content.body) })
     }
 
-    async fn connect(&self, endpoint: &Endpoint) -> Result<Box<dyn Stream>, String> {
-        if !endpoint.is_tls {
-            return endpoint.connect(Vec::new()).await;
-        }
-        if self.authorities.lock().as_ref().is_none_or(|(read, _)| read.elapsed() > AUTHORITIES_KEPT) {
-            let load = worker::block("reading certificate authorities", || Ok(roots::load(None)));
-            let loaded = load.await.map_err(|error| error.to_string())??;
-            *self.authorities.lock() = Some((time::mono(), loaded));
-        }
-        let authorities = self.authorities.lock().clone().map(|(_, all)| all).unwrap_or_default();
-        endpoint.connect(authorities).await
-    }
-
     async fn exchange(
         &self,
-        Outgoing { endpoint, method, headers, body }: Outgoing,
+        Outgoing { mut endpoint, method, headers, body }: Outgoing,
     ) -> Result<Response<Bytes>, Refused> {
-        let stream = self.connect(&endpoint).await.map_err(unavailable)?;
+        let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(unavailable)?;
         let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
         let mut answer = endpoint.request(stream, method, &headers, body).await.map_err(unfinished)?;
         let mut body = Vec::new();

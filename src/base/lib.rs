@@ -19,6 +19,7 @@ pub mod memory;
 pub mod module_name;
 pub mod open_files;
 pub mod program;
+pub mod proxy;
 pub mod pulse;
 pub mod redact;
 pub mod release;

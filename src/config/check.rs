@@ -8,6 +8,7 @@ use tracing_subscriber::filter::LevelFilter;
 
 use ringfort_base::limits::NODE_WEIGHT_MAX;
 use ringfort_base::listen::Listen;
+use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::{listen, units};
 use ringfort_proto::control::members::is_address;
 
@@ -25,6 +26,15 @@ pub(super) fn check_advertise(value: &str) -> Result<(), String> {
 pub(super) fn check_may_call(value: &str) -> Result<(), String> {
     let wrong = words(value).find(|word| !is_address(word));
     wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not HOST:PORT, such as erp.example:443")))
+}
+
+pub(super) fn check_proxy(value: &str) -> Result<(), String> {
+    if value.is_empty() { Ok(()) } else { value.parse::<Proxy>().map(drop).map_err(str::to_owned) }
+}
+
+pub(super) fn check_direct(value: &str) -> Result<(), String> {
+    let wrong = words(value).find(|word| !proxy::is_host(word) && proxy::host_and_port(word).is_none());
+    wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not HOST, HOST:PORT or .DOMAIN, such as .site.example")))
 }
 
 /// From the smallest size that a client can ask for (RFC 6066 §4) to the largest that TLS allows.

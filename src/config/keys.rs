@@ -1,5 +1,6 @@
 //! Every key of the configuration. None holds a secret: at most the path of a file that does.
 
+use crate::check;
 use crate::check::{
     check_advertise, check_any, check_backup_every, check_backup_keep, check_connections, check_layout_commit,
     check_listen, check_log, check_may_call, check_name, check_names, check_node_name, check_origins, check_path,
@@ -19,7 +20,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 41] = [
+pub(super) const KEYS: [KeyDefinition; 44] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -282,9 +283,30 @@ pub(super) const KEYS: [KeyDefinition; 41] = [
     KeyDefinition {
         name: "may_call",
         default: "",
-        help: "what tasks, sources and sinks may call besides this machine: HOST:PORT; comma-separated",
+        help: "what tasks, sources, sinks, the app and single sign-on may call besides this machine: HOST:PORT; comma-separated",
         live: true,
         check: check_may_call,
+    },
+    KeyDefinition {
+        name: "call_proxy",
+        default: "",
+        help: "the proxy for all that `may_call` allows: http://HOST:PORT, perhaps with a login",
+        live: true,
+        check: check::check_proxy,
+    },
+    KeyDefinition {
+        name: "call_direct",
+        default: "",
+        help: "servers that are called without that proxy: HOST, HOST:PORT or .DOMAIN; comma-separated",
+        live: true,
+        check: check::check_direct,
+    },
+    KeyDefinition {
+        name: "call_ca",
+        default: "",
+        help: "authorities for these servers besides those of the system, as PEM text or the path of a PEM file",
+        live: true,
+        check: check_path_or_empty,
     },
     KeyDefinition {
         name: "app_unsigned",

@@ -6,6 +6,7 @@ use crate::keys::KEYS;
 use crate::{Config, Source};
 use ringfort_base::redact;
 use ringfort_proto::control::difference;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, Settings};
 
 /// The value of `backup_dir` that means a directory of this name inside each machine's data directory.
@@ -20,9 +21,12 @@ pub struct Group {
 }
 
 /// These guard a machine from the cluster's admins, so only its owner sets them.
-pub const GUARDS: Group = Group { name: "guards", keys: &["may_call", "import_dir", "update_keys", "app_unsigned"] };
+pub const GUARDS: Group = Group {
+    name: "guards",
+    keys: &["may_call", "call_proxy", "call_direct", "import_dir", "update_keys", "app_unsigned"],
+};
 
-pub const GROUPS: [Group; 7] = [
+pub const GROUPS: [Group; 8] = [
     Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep"] },
     Group {
         name: "mail",
@@ -32,6 +36,7 @@ pub const GROUPS: [Group; 7] = [
     Group { name: "updates", keys: &["update_url", "update_proxy", "update_ca"] },
     Group { name: "snmp", keys: &["snmp_master"] },
     Group { name: "cors", keys: &["cors_origins"] },
+    Group { name: "calls", keys: &["call_ca"] },
     GUARDS,
 ];
 
@@ -61,6 +66,13 @@ pub fn why_not_shared(name: &str) -> String {
     }
     let nearest = keys().map(|(key, _)| key).min_by_key(|key| crate::distance(name, key)).unwrap_or_default();
     format!("there is no such setting; the most similar one is `{nearest}`")
+}
+
+/// The format level at which every machine heeds this key.
+#[must_use]
+pub fn level(key: &str) -> Level {
+    let is_new = ["call_", "syslog_", "oidc_", "backup_key"].iter().any(|start| key.starts_with(start));
+    if is_new { Level::TWO } else { Level::ONE }
 }
 
 #[must_use]
@@ -117,11 +129,11 @@ impl Config {
                 "a part of this address is hidden; type all of it again, with its password or signature".to_owned()
             );
         }
-        let is_path = ["backup_dir", "import_dir", "snmp_master", "mail_ca", "update_ca"].contains(&key) && !is_text;
+        let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key) || key.ends_with("_ca") && !is_text;
         if is_path && !Path::new(value).is_absolute() && (key, value) != ("backup_dir", BACKUPS_INSIDE) {
             let other = match key {
                 "backup_dir" => ", or `backups` for a directory inside each machine's data directory",
-                "mail_ca" | "update_ca" => ", or PEM text",
+                _ if key.ends_with("_ca") => ", or PEM text",
                 _ => "",
             };
             return Err(format!("must be a path that begins with /{other}"));

@@ -7,7 +7,7 @@ mod compare;
 mod driver;
 mod flow;
 mod health;
-mod line;
+pub mod line;
 mod linking;
 mod transfer;
 pub mod view;

@@ -3,6 +3,7 @@
 //! redirects.
 
 pub mod session;
+mod tunnel;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,10 +14,12 @@ use hyper::body::Bytes;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri, header};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
 
 use crate::client::{Connection, Response, Stream};
 use crate::{client, resolve};
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
+use ringfort_base::proxy::Proxy;
 use ringfort_base::time;
 
 /// The longest `Retry-After` that is heeded. A wrong header must not stop a sender for days.
@@ -44,6 +47,7 @@ pub struct Endpoint {
     host: String,
     port: u16,
     pub is_tls: bool,
+    pub proxy: Option<Proxy>,
 }
 
 /// Clouds serve a machine's credentials at such an address.
@@ -53,6 +57,10 @@ pub fn is_link_local(address: &SocketAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     }
+}
+
+fn in_words(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::TimedOut { "no answer".to_owned() } else { error.to_string() }
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -76,10 +84,22 @@ impl Endpoint {
         let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
         if !is_loopback(&host) && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
             return Err(format!(
-                "tasks, sources and sinks call only their own machine, unless ringfort.toml has `may_call = [\"{named}\"]`"
+                "Ringfort calls only its own machine, unless its owner allows more: `may_call = [\"{named}\"]` in ringfort.toml, \
+                 or `sudo ringfort config set may_call …` with all servers"
             ));
         }
-        Ok(Self { uri, host, port, is_tls })
+        Ok(Self { uri, host, port, is_tls, proxy: None })
+    }
+
+    /// `HOST:PORT`, as `may_call` lists it.
+    #[must_use]
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.uri.host().unwrap_or_default(), self.port)
+    }
+
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        is_loopback(&self.host)
     }
 
     /// The target of a redirect from this server. The error message quotes only the host and port of `url`.
@@ -106,36 +126,43 @@ impl Endpoint {
     }
 
     /// Connects, and verifies HTTPS against `authorities`. After an error the server has received no request.
-    pub async fn connect(&self, authorities: Vec<CertificateDer<'static>>) -> Result<Box<dyn Stream>, String> {
+    pub async fn connect(&self, authorities: Arc<RootCertStore>) -> Result<Box<dyn Stream>, String> {
         self.connect_to(&self.host, authorities).await
     }
 
     /// Like [`Self::connect`], but the server's certificate must have `name`.
-    pub async fn connect_to(
-        &self,
-        name: &str,
-        authorities: Vec<CertificateDer<'static>>,
-    ) -> Result<Box<dyn Stream>, String> {
+    pub async fn connect_to(&self, name: &str, authorities: Arc<RootCertStore>) -> Result<Box<dyn Stream>, String> {
         let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", self.host, self.port);
-        let mut addresses = resolve::resolve(&self.host, self.port).await.map_err(|error| error.to_string())?;
-        addresses.retain(|address| self.may_lead_to(address));
-        if addresses.is_empty() {
-            return Err(failed(&"the name leads to a link-local address"));
-        }
-        let broke = |error: io::Error| {
-            if error.kind() == io::ErrorKind::TimedOut { failed(&"no answer") } else { failed(&error) }
-        };
-        let stream = client::connect(&addresses).await.map_err(broke)?;
+        let stream = self.reach().await?;
         if !self.is_tls {
             return Ok(Box::new(stream));
         }
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(authorities);
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
-        let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
+        let config = Arc::new(config.with_root_certificates(authorities).with_no_client_auth());
         let name = ServerName::try_from(name.to_owned()).map_err(|error| failed(&error))?;
-        client::secure(stream, config, name).await.map_err(broke)
+        client::secure(stream, config, name).await.map_err(|error| failed(&in_words(&error)))
+    }
+
+    /// A connection to the server, or to the proxy that will pass plain requests on.
+    pub async fn reach(&self) -> Result<TcpStream, String> {
+        let failed = |why: &str| format!("{}:{}: {why}", self.host, self.port);
+        if let Some(proxy) = &self.proxy {
+            let unreached = |why: String| failed(&format!("the proxy {proxy} is not reached: {why}"));
+            let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
+            let addresses = addresses.map_err(|error| unreached(error.to_string()))?;
+            let mut stream = client::connect(&addresses).await.map_err(|error| unreached(in_words(&error)))?;
+            if self.is_tls {
+                tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|why| failed(&why))?;
+            }
+            return Ok(stream);
+        }
+        let mut addresses = resolve::resolve(&self.host, self.port).await.map_err(|error| error.to_string())?;
+        addresses.retain(|address| self.may_lead_to(address));
+        if addresses.is_empty() {
+            return Err(failed("the name leads to a link-local address"));
+        }
+        client::connect(&addresses).await.map_err(|error| failed(&in_words(&error)))
     }
 
     /// Sends one request and returns when the response's headers arrive, with no time limit. After an error the server
@@ -148,10 +175,20 @@ impl Endpoint {
         body: Bytes,
     ) -> Result<Response, String> {
         let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let host = self.uri.authority().map_or("", |authority| authority.as_str());
+        // Proxies allow CONNECT only to the ports of TLS, so they get a plain request with its whole URL.
+        let proxy = self.proxy.as_ref().filter(|_| !self.is_tls);
+        let origin = proxy.map(|_| format!("http://{host}")).unwrap_or_default();
         let mut request = Request::builder()
-            .uri(format!("{}{query}", self.uri.path()))
-            .header(header::HOST, self.uri.authority().map_or("", |authority| authority.as_str()))
+            .uri(format!("{origin}{}{query}", self.uri.path()))
+            .header(header::HOST, host)
             .header(header::CONNECTION, "close");
+        if self.proxy.is_some() {
+            request = request.header(header::CACHE_CONTROL, "no-cache");
+        }
+        if let Some(login) = proxy.and_then(|proxy| proxy.authorization.as_ref()) {
+            request = request.header(header::PROXY_AUTHORIZATION, login.reveal());
+        }
         // Many servers require the length of a POST even if it is 0.
         if method != Method::GET {
             request = request.header(header::CONTENT_LENGTH, body.len());
@@ -159,7 +196,9 @@ impl Endpoint {
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
         let request = request.method(method).body(client::full(body)).map_err(|error| error.to_string())?;
         let sent = async { Connection::open(stream).await?.send(request).await };
-        sent.await.map_err(|error| error.to_string())
+        let response = sent.await.map_err(|error| error.to_string())?;
+        let refusing = proxy.filter(|_| response.head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED);
+        refusing.map_or(Ok(response), |proxy| Err(tunnel::wants_login(proxy)))
     }
 
     /// Sends a POST without a body. Returns the status, the beginning of the response and its [`retry_after`]. After an

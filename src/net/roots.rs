@@ -1,9 +1,18 @@
 //! Loads the certificate authorities that verify servers outside the cluster.
 
 use std::path::Path;
+use std::sync::Arc;
 
+use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+
+#[must_use]
+pub fn store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates);
+    Arc::new(roots)
+}
 
 /// Loads `given`, which is PEM text or the path of a PEM file, or else the system's authorities. `SSL_CERT_FILE` and
 /// `SSL_CERT_DIR` replace the system's. Fails if it finds none. Blocks.

@@ -1,6 +1,7 @@
 //! The configuration in force: this machine's own, which `app` reads from its file, over the settings of the cluster.
 //! Subsystems watch [`Settings`], so a change holds without a restart.
 
+pub mod calls;
 pub mod mail;
 pub mod release_keys;
 pub mod secrets;
@@ -51,6 +52,7 @@ pub struct Settings {
     pub names: Vec<String>,
     /// The `HOST:PORT` addresses that tasks may call besides this machine.
     pub may_call: Vec<String>,
+    pub calls: Arc<calls::Calls>,
     /// The directory whose files sources may import.
     pub import_dir: Option<PathBuf>,
     /// The size limit of change logs. `None` means a share of the disk.
@@ -224,6 +226,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
     Settings {
         names: config.names(),
         may_call: config.may_call(),
+        calls: Arc::new(calls::Calls::of(&config)),
         import_dir: config.import_dir(),
         log_bytes_max: config.log_bytes_max(),
         cors_origins: config.cors_origins(),

@@ -13,7 +13,7 @@ pub struct GroupLabel {
     pub about: &'static str,
 }
 
-pub static GROUPS: [GroupLabel; 7] = [
+pub static GROUPS: [GroupLabel; 8] = [
     GroupLabel {
         name: "backups",
         path: super::backups::PATH,
@@ -57,6 +57,13 @@ pub static GROUPS: [GroupLabel; 7] = [
         about: "Web pages on other hosts that may read and write values with a token.",
     },
     GroupLabel {
+        name: "calls",
+        path: CONNECTIONS,
+        page: "Connections",
+        title: "Outgoing calls",
+        about: "For sinks, sources, tasks, the app, the second site and single sign-on. The test connects to each allowed server and sends no data.",
+    },
+    GroupLabel {
         name: "guards",
         path: CONNECTIONS,
         page: "Connections",
@@ -66,7 +73,7 @@ pub static GROUPS: [GroupLabel; 7] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 22] = [
+const FIELDS: [(&str, &str, &str); 25] = [
     (
         "backup_dir",
         "Directory",
@@ -102,6 +109,13 @@ const FIELDS: [(&str, &str, &str); 22] = [
     ("snmp_master", "AgentX socket of snmpd", "Such as /var/agentx/master. Empty: no SNMP."),
     ("cors_origins", "Origins", "Such as https://app.example.com, with commas. Empty: none."),
     ("may_call", "Servers that jobs may call", "HOST:PORT,HOST:PORT"),
+    ("call_proxy", "Proxy for these servers", "http://USER:PASSWORD@HOST:PORT"),
+    ("call_direct", "Servers that are called without the proxy", "HOST,.DOMAIN"),
+    (
+        "call_ca",
+        "Authorities of the site",
+        "PEM text, if your servers or your proxy have their own. Those of the system count too.",
+    ),
     ("import_dir", "Directory that sources may read", "DIRECTORY"),
     ("update_keys", "More keys that may sign releases and apps", "KEY_FILE"),
     ("app_unsigned", "Run apps without a trusted signature", "true"),

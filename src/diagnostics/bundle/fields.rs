@@ -13,9 +13,11 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 15] = [
+const OF_CUSTOMER: [&str; 17] = [
     "support_mail",
     "may_call",
+    "call_direct",
+    "call_proxy",
     "cors_origins",
     "names",
     "advertise",

@@ -147,7 +147,6 @@ struct Sender {
     service: Arc<SinkService>,
     name: String,
     target: Target,
-    authorities: Vec<CertificateDer<'static>>,
     pace: Pace,
     suspects: Suspects<Item>,
 }
@@ -170,7 +169,6 @@ impl SinkService {
                         service: Arc::clone(self),
                         name,
                         target: target.clone(),
-                        authorities: Vec::new(),
                         pace: Pace::FULL,
                         suspects: Suspects::default(),
                     };
@@ -287,14 +285,10 @@ impl Sender {
         }
     }
 
-    async fn connect(&mut self) -> Result<(Endpoint, Box<dyn Stream>), String> {
-        let endpoint = Endpoint::new(&self.target.url, &self.service.settings.borrow().may_call)?;
-        if endpoint.is_tls && self.authorities.is_empty() {
-            let load = worker::block("reading certificate authorities", || Ok(roots::load(None)));
-            self.authorities = load.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        }
-        // A failed connection reads the authorities again: an admin may have added one.
-        let stream = endpoint.connect(self.authorities.clone()).await.inspect_err(|_| self.authorities.clear())?;
+    async fn connect(&self) -> Result<(Endpoint, Box<dyn Stream>), String> {
+        let settings = Arc::clone(&self.service.settings.borrow());
+        let mut endpoint = Endpoint::new(&self.target.url, &settings.may_call)?;
+        let stream = settings.calls.connect(&mut endpoint).await?;
         Ok((endpoint, stream))
     }
 

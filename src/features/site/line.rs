@@ -1,5 +1,6 @@
 //! One connection to any machine of the other site. After a failure it tries the next machine.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +13,12 @@ use super::{SiteService, failed};
 use ringfort_base::id::ClusterId;
 use ringfort_net::call::Endpoint;
 use ringfort_net::call::session::{Answer, Session};
+use ringfort_net::client::Stream;
 use ringfort_net::roots;
 use ringfort_proto::site::Dial;
 use ringfort_proto::site::exchange::{Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::calls::Calls;
 use ringfort_runtime::worker;
 
 /// How long the other site may send nothing.
@@ -167,26 +170,27 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
             let address = self.dial.addresses.get(self.next).cloned().unwrap_or_default();
             self.next = (self.next + 1) % self.dial.addresses.len();
             let endpoint = Endpoint::new(&format!("{address}{PATH}"), &self.site.settings.borrow().may_call);
-            let Ok(endpoint) = endpoint else { return Ok(None) };
-            Self::open(&self.dial, endpoint).await?
+            let Ok(mut endpoint) = endpoint else { return Ok(None) };
+            let calls = Arc::clone(&self.site.settings.borrow().calls);
+            let stream = connect(&calls, &self.dial, &mut endpoint).await?;
+            Session::open(endpoint, stream).await?
         };
         let answer = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience).await;
         let answer = answer.inspect_err(|_| self.lost_an_answer = true)?;
         self.session = answer.status.is_success().then_some(session);
         Ok(Some(answer))
     }
+}
 
-    async fn open(dial: &Dial, endpoint: Endpoint) -> Result<Session, String> {
-        let stream = match &dial.authority {
-            Some(authority) => endpoint.connect_to(OWN_NAME, vec![CertificateDer::from(authority.0.to_vec())]).await?,
-            None if endpoint.is_tls => {
-                let loaded = worker::block("reading certificate authorities", || Ok(roots::load(None))).await;
-                endpoint.connect(loaded.map_err(|error| error.to_string())??).await?
-            }
-            None => endpoint.connect(Vec::new()).await?,
-        };
-        Session::open(endpoint, stream).await
-    }
+/// Connects to a machine of the other site.
+pub async fn connect(calls: &Calls, dial: &Dial, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
+    let Some(authority) = &dial.authority else { return calls.connect(endpoint).await };
+    calls.route(endpoint);
+    let only = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
+    Box::pin(endpoint.connect_to(OWN_NAME, only)).await.map_err(|why| {
+        let advice = "a proxy must not inspect this connection; if that site has replaced its authority, link again";
+        if why.contains("UnknownIssuer") { format!("{why}; {advice}") } else { why }
+    })
 }
 
 #[cfg(test)]

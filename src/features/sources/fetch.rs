@@ -126,7 +126,7 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
     let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable)?;
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
     for _ in 0..=REDIRECTS_MAX {
-        let response = get(&endpoint, etag, secret).await?;
+        let response = get(settings, &mut endpoint, etag, secret).await?;
         if !matches!(response.head.status.as_u16(), 301..=303 | 307 | 308) {
             return Ok(response);
         }
@@ -155,10 +155,13 @@ fn charset(content_type: &str) -> Option<Encoding> {
     Encoding::named(name.trim().trim_matches('"'))
 }
 
-async fn get(endpoint: &Endpoint, etag: Option<&str>, secret: Option<&str>) -> Result<Response, Failure> {
-    let load = || worker::block("reading certificate authorities", || Ok(roots::load(None)));
-    let authorities = if endpoint.is_tls { load().await?.map_err(unreachable)? } else { Vec::new() };
-    let stream = endpoint.connect(authorities).await.map_err(unreachable)?;
+async fn get(
+    settings: &Settings,
+    endpoint: &mut Endpoint,
+    etag: Option<&str>,
+    secret: Option<&str>,
+) -> Result<Response, Failure> {
+    let stream = settings.calls.connect(endpoint).await.map_err(unreachable)?;
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
     if let Some(secret) = secret {

@@ -192,11 +192,9 @@ impl TaskService {
     async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
         let began = time::mono();
         let connect = async {
-            let endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
-            let load = || worker::block("reading certificate authorities", || Ok(roots::load(None)));
-            let authorities =
-                if endpoint.is_tls { load().await.map_err(|error| error.to_string())?? } else { Vec::new() };
-            let stream = endpoint.connect(authorities).await?;
+            let mut endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
+            let calls = Arc::clone(&self.settings.borrow().calls);
+            let stream = calls.connect(&mut endpoint).await?;
             // This node may have been suspended since it got the try.
             self.beat(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
             Ok::<_, String>((endpoint, stream))

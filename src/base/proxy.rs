@@ -1,0 +1,99 @@
+//! The address of a site's HTTP proxy, and the hosts that are called without it.
+
+use std::str::FromStr;
+
+use percent_encoding::percent_decode_str;
+
+use crate::codec;
+use crate::redact::Redacted;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proxy {
+    /// An IPv6 address has its brackets.
+    pub host: String,
+    pub port: u16,
+    /// The value of `Proxy-Authorization`.
+    pub authorization: Option<Redacted<String>>,
+}
+
+impl FromStr for Proxy {
+    /// It never quotes the text, which may have a password.
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const FORM: &str =
+            "write it as http://HOST:PORT; a login stands before the host, as USER:PASSWORD and an at sign";
+        let rest = text.strip_prefix("http://").ok_or(FORM)?;
+        let (login, place) = rest.rsplit_once('@').map_or((None, rest), |(login, place)| (Some(login), place));
+        let (host, port) = host_and_port(place.trim_end_matches('/')).ok_or(FORM)?;
+        // Other signs would keep `redact` from finding the whole password.
+        let is_plain = |login: &str| login.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._~%:!$*+".contains(&it));
+        if login.is_some_and(|login| !is_plain(login) || !login.contains(':')) {
+            return Err(
+                "write the login as USER:PASSWORD, and percent-encode its signs: %40 for an at sign, %5C for a backslash",
+            );
+        }
+        let basic = |login| format!("Basic {}", codec::base64(&percent_decode_str(login).collect::<Vec<_>>()));
+        Ok(Self { host: host.to_owned(), port, authorization: login.map(basic).map(Redacted::new) })
+    }
+}
+
+impl std::fmt::Display for Proxy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", self.host, self.port)
+    }
+}
+
+/// Whether this is a name, an IPv4 address, or an IPv6 address in brackets.
+#[must_use]
+pub fn is_host(text: &str) -> bool {
+    match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it)),
+    }
+}
+
+#[must_use]
+pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
+    let (host, port) = text.rsplit_once(':').filter(|(host, _)| is_host(host))?;
+    Some((host, port.parse().ok().filter(|port| *port > 0)?))
+}
+
+/// Whether an entry of `call_direct` covers `HOST:PORT`. An entry is that, a host, or a domain with a leading dot.
+#[must_use]
+pub fn is_exempt(entry: &str, address: &str) -> bool {
+    let entry = entry.to_ascii_lowercase();
+    let address = address.to_ascii_lowercase();
+    let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+    [host, &address].iter().any(|it| *it == entry || entry.starts_with('.') && it.ends_with(&entry))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_is_decoded_and_never_shown() {
+        let text = "http://Aladdin:open%20sesame@[::1]:3128/";
+        let proxy: Proxy = text.parse().unwrap();
+        // The example of RFC 7617.
+        assert_eq!(proxy.authorization.as_ref().unwrap().reveal(), "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
+        assert_eq!(proxy.to_string(), "[::1]:3128");
+        assert!(!crate::redact::addresses(text).contains("sesame"));
+        for wrong in
+            ["p:3128", "https://p:3128", "http://p", "http://p:0", "http://u:a/b@p:1", "http://u@p:1", "http://p:1/x"]
+        {
+            assert!(wrong.parse::<Proxy>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_exception_covers_whole_labels() {
+        for entry in ["erp.site.example", "ERP.site.example:443", ".site.example"] {
+            assert!(is_exempt(entry, "erp.site.example:443"), "{entry}");
+        }
+        for entry in ["site.example", "erp.site.example:80", ".ite.example"] {
+            assert!(!is_exempt(entry, "erp.site.example:443"), "{entry}");
+        }
+    }
+}

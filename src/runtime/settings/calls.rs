@@ -1,0 +1,78 @@
+//! How sinks, sources, tasks, the app, the site link and single sign-on reach their servers: through the site's proxy, and
+//! with its authorities.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustls::RootCertStore;
+
+use crate::worker;
+use ringfort_base::proxy::{self, Proxy};
+use ringfort_base::time;
+use ringfort_config::Config;
+use ringfort_net::call::Endpoint;
+use ringfort_net::client::Stream;
+use ringfort_net::roots;
+
+const AUTHORITIES_KEPT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub struct Calls {
+    pub proxy: Option<Proxy>,
+    direct: Vec<String>,
+    /// PEM text or a file. They count beside those of the system.
+    authorities: Option<String>,
+    loaded: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
+}
+
+impl Calls {
+    pub(super) fn of(config: &Config) -> Self {
+        Self {
+            proxy: config.named("call_proxy").and_then(|checked| checked.parse().ok()),
+            direct: config.list("call_direct"),
+            authorities: config.named("call_ca"),
+            loaded: Mutex::default(),
+        }
+    }
+
+    /// Gives an endpoint the proxy, if it is to use one.
+    pub fn route(&self, endpoint: &mut Endpoint) {
+        let is_exempt = || self.direct.iter().any(|entry| proxy::is_exempt(entry, &endpoint.address()));
+        endpoint.proxy = self.proxy.clone().filter(|_| !endpoint.is_loopback() && !is_exempt());
+    }
+
+    /// After an error the server has received no request.
+    pub async fn connect(&self, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
+        self.route(endpoint);
+        if !endpoint.is_tls {
+            return Ok(Box::new(Box::pin(endpoint.reach()).await?));
+        }
+        Box::pin(endpoint.connect(self.authorities().await?)).await.map_err(|why| {
+            if !why.contains("UnknownIssuer") {
+                return why;
+            }
+            // The owner may add the authority to the system's now.
+            *self.loaded.lock() = None;
+            format!("{why}; give the server's authority in `call_ca`")
+        })
+    }
+
+    pub async fn authorities(&self) -> Result<Arc<RootCertStore>, String> {
+        if let Some((_, kept)) = self.loaded.lock().clone().filter(|(at, _)| at.elapsed() < AUTHORITIES_KEPT) {
+            return Ok(kept);
+        }
+        let own = self.authorities.clone();
+        let load = move || match own {
+            // A container may have none of the system.
+            Some(own) => roots::load(Some(&own))
+                .map(|own| [own, roots::load(None).unwrap_or_default()].concat())
+                .map_err(|why| format!("`call_ca`: {why}")),
+            None => roots::load(None),
+        };
+        let loaded = worker::block("reading certificate authorities", move || Ok(load().map(roots::store)));
+        let loaded = loaded.await.map_err(|error| error.to_string())??;
+        *self.loaded.lock() = Some((time::mono(), Arc::clone(&loaded)));
+        Ok(loaded)
+    }
+}
