@@ -327,6 +327,7 @@ impl Manifest {
         for (name, sink) in &self.sinks {
             sink.buckets.iter().try_for_each(|bucket| require_declared(bucket, &["sinks", name, "buckets"]))?;
             require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
+            require(sink.authorization.is_none(), &["sinks", name, "authorization"], no_secret)?;
         }
         self.documents
             .keys()

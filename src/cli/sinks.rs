@@ -108,6 +108,12 @@ pub struct CreateArguments {
     /// A file with the signing secret (whsec_…) in its first line [default: keep the stored one, or make one]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// A file with a token, or the whole Authorization value, in its first line [default: keep it while the server stays]
+    #[arg(long, value_name = "FILE")]
+    authorization_file: Option<PathBuf>,
+    /// Remove the stored Authorization value
+    #[arg(long, conflicts_with = "authorization_file")]
+    no_authorization: bool,
 }
 
 #[derive(Args, Debug)]
@@ -147,15 +153,19 @@ impl Named {
 
 impl CreateArguments {
     fn document(&self) -> Result<Document, Failure> {
-        self.secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
-        let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
+        let read = |file: &PathBuf| {
+            secret::warn_if_open(file);
+            secret::read(file).map(|line| Secret::new(line.reveal().clone()))
+        };
+        let authorization = self.authorization_file.as_ref().map(read).transpose()?;
         Ok(Document {
             buckets: self.bucket.clone(),
             to: self.to.clone(),
             single: self.single,
             keep: self.keep.clone(),
             behind: self.behind.clone(),
-            secret: secret.map(|secret| Secret::new(secret.reveal().clone())),
+            secret: self.secret_file.as_ref().map(read).transpose()?,
+            authorization: authorization.or_else(|| self.no_authorization.then(|| Secret::new(String::new()))),
         })
     }
 }
@@ -310,6 +320,7 @@ fn print_sink(sink: SinkView) {
         ("buckets", sink.definition.buckets.join(", ")),
         ("to", sink.definition.to + if sink.definition.single { ", one event a request" } else { "" }),
         ("secret", text(secret.or(sink.has_secret.then_some("stored")))),
+        ("authorization", text(sink.has_authorization.then_some("stored"))),
         ("keep", text(sink.definition.keep)),
         ("behind", text(sink.definition.behind)),
         ("state", sink.state),

@@ -71,6 +71,9 @@ fn document(form: &Form) -> Document {
         keep: text("keep"),
         behind: text("behind"),
         secret: text("secret").map(Secret::new),
+        authorization: text("authorization")
+            .or_else(|| text("no_authorization").map(|_| String::new()))
+            .map(Secret::new),
     }
 }
 

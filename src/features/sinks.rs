@@ -160,6 +160,7 @@ impl SinkService {
     pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<Defined, NodeError> {
         caller.check(Need::Data)?;
         let definition = document.parse()?;
+        let authorization = document.authorization(&definition)?;
         self.control.group.catch_up().await?;
         let view = self.control.view();
         let mut made = None;
@@ -185,7 +186,10 @@ impl SinkService {
         let name = name.to_owned();
         let buckets = document.buckets;
         let secret = document.secret.or(made.clone().map(Secret::new));
-        let command = SinkCommand::Put { name, buckets, definition, secret, paused: false };
+        let command = match document.authorization {
+            Some(_) => SinkCommand::PutAuthorized { name, buckets, definition, secret, authorization },
+            None => SinkCommand::Put { name, buckets, definition, secret, paused: false },
+        };
         let is_new = self.control.order(caller, Command::Sink(command)).await? == Applied::Made;
         Ok(Defined { is_new, secret: made })
     }

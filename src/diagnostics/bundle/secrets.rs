@@ -53,18 +53,18 @@ impl Secrets {
             state.sections.app.servers.values().filter_map(|it| it.secret.as_ref()?.reveal().split_whitespace().last());
         let of_site =
             state.site_link().and_then(|link| Some(("the secret of the second site", link.dial()?.secret.reveal())));
+        let authorizations =
+            state.sections.sink_authorizations.values().filter_map(|it| it.reveal().split_whitespace().last());
+        let setting = |key: &str| state.sections.settings.get(key).map(|it| it.reveal());
+        let of_proxy = setting("call_proxy").and_then(|url| url.rsplit_once('@')?.0.splitn(3, ':').nth(2));
         Self::new(
             keys.chain(birth).chain(of_sinks),
             password
                 .map(|password| ("the password for the mail relay", password))
                 .into_iter()
-                .chain(
-                    state
-                        .sections
-                        .settings
-                        .get(MAIL_PASSWORD)
-                        .map(|it| ("the password for the mail relay", it.reveal())),
-                )
+                .chain(setting(MAIL_PASSWORD).map(|it| ("the password for the mail relay", it)))
+                .chain(of_proxy.map(|it| ("the password for the proxy", it)))
+                .chain(authorizations.map(|it| ("the authorization of a sink", it)))
                 .chain(of_sources)
                 .chain(of_servers.map(|secret| ("the secret of a server of the app", secret)))
                 .chain(of_site),

@@ -114,6 +114,7 @@ impl SinkService {
             name: name.to_owned(),
             definition: if may_define { document } else { Document { to: sink.definition.public_to(), ..document } },
             has_secret: sink.secret.is_some(),
+            has_authorization: self.control.state().sections.sink_authorizations.contains_key(name),
             secret: None,
             state: states.into_iter().find(|(is, _)| *is).map_or("idle", |(_, state)| state).to_owned(),
             paused: sink.paused,

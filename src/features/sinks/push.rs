@@ -26,6 +26,7 @@ use ringfort_base::{checksum, codec, time};
 use ringfort_net::call::{self, Endpoint};
 use ringfort_net::client::{Response, Stream};
 use ringfort_net::roots;
+use ringfort_proto::control::secret::Secret;
 use ringfort_proto::log::backlog::Item;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::delivery::{Answer, Delivery, Suspects};
@@ -66,13 +67,19 @@ struct Target {
     url: String,
     single: bool,
     key: Vec<u8>,
+    authorization: Option<Secret>,
 }
 
 impl Target {
-    fn of(sink: &Sink) -> Option<Self> {
+    fn of(sink: &Sink, authorization: Option<&Secret>) -> Option<Self> {
         let url = sink.definition.url.clone()?;
         let key = if export_of(&url).is_some() { Vec::new() } else { sink::signing_key(sink.secret.as_ref()?)? };
-        (!sink.paused).then_some(Self { url, single: sink.definition.single, key })
+        (!sink.paused).then_some(Self {
+            url,
+            single: sink.definition.single,
+            key,
+            authorization: authorization.cloned(),
+        })
     }
 }
 
@@ -158,8 +165,9 @@ impl SinkService {
         let mut moved = self.control.moved();
         loop {
             let state = self.control.state();
-            let wanted =
-                state.sections.sinks.by_name.iter().filter_map(|(name, sink)| Some((name.clone(), Target::of(sink)?)));
+            let wanted = state.sections.sinks.by_name.iter().filter_map(|(name, sink)| {
+                Some((name.clone(), Target::of(sink, state.sections.sink_authorizations.get(name))?))
+            });
             let wanted: BTreeMap<String, Target> = wanted.collect();
             senders.retain(|name, Running(target, task)| wanted.get(name) == Some(target) && !task.is_finished());
             self.errors.lock().retain(|name, _| senders.contains_key(name));
@@ -314,7 +322,7 @@ impl Sender {
         // The same events get the same id, as the standard asks of a retry.
         let id = format!("msg_{}", codec::hex(&checksum::sha256_16(&[body.as_bytes()])));
         let seconds = time::wall_ms() / 1000;
-        let headers = [
+        let mut headers = vec![
             ("user-agent", format!("ringfort/{}", release::own())),
             ("content-type", content_type.to_owned()),
             ("accept-encoding", "identity".to_owned()),
@@ -322,6 +330,7 @@ impl Sender {
             ("webhook-id", id),
             ("webhook-timestamp", seconds.to_string()),
         ];
+        headers.extend(self.target.authorization.iter().map(|it| ("authorization", it.reveal().to_owned())));
         let mut response = endpoint.request(stream, Method::POST, &headers, Bytes::from(body)).await?;
         let mut answer = Vec::new();
         while answer.len() <= ANSWER_BYTES_MAX

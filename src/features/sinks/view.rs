@@ -15,6 +15,8 @@ pub struct SinkView {
     /// Without the secret.
     pub definition: Document,
     pub has_secret: bool,
+    #[serde(default)]
+    pub has_authorization: bool,
     /// Only in the answer to the request that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,

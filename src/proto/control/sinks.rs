@@ -56,6 +56,14 @@ impl State {
                 }
                 self.put_sink(name, &buckets, definition, secret, paused)
             }
+            SinkCommand::PutAuthorized { name, buckets, definition, secret, authorization } => {
+                let put = SinkCommand::Put { name: name.clone(), buckets, definition, secret, paused: false };
+                let applied = self.apply_to_sinks(put)?;
+                let all = &mut self.sections.sink_authorizations;
+                let is_new = all.remove(&name) != authorization;
+                all.extend(authorization.map(|it| (name, it)));
+                Ok(if is_new && applied == Applied::Unchanged { Applied::Changed } else { applied })
+            }
             SinkCommand::Remove { name } => self.remove_sink(&name),
             SinkCommand::Pause { name, paused } => {
                 let sink = self.sink(&name)?.clone();
@@ -110,6 +118,10 @@ impl State {
                 super::registers::check_may_be_sent(bucket_name, bucket.definition.kind)?;
             }
         }
+        // Nobody must obtain the credential by pointing the sink at a server of their own.
+        if known.as_ref().is_some_and(|known| known.definition.public_to() != definition.public_to()) {
+            self.sections.sink_authorizations.remove(&name);
+        }
         let (mut feeds, paused, old_secret) =
             known.map_or((BTreeMap::new(), paused, None), |it| (it.feeds, it.paused, it.secret));
         feeds.retain(|bucket, _| buckets.contains(bucket));
@@ -135,6 +147,7 @@ impl State {
     pub(super) fn remove_sink(&mut self, name: &str) -> Result<Applied, Refused> {
         self.sink(name)?;
         self.sections.sinks.by_name.remove(name);
+        self.sections.sink_authorizations.remove(name);
         self.fit_logs();
         Ok(Applied::Removed)
     }
@@ -196,9 +209,10 @@ impl SinkCommand {
     /// The audit text. It names only a URL's server, because the rest may hold a secret.
     pub(super) fn in_words(&self) -> String {
         match self {
-            Self::Put { name, buckets, definition, .. } => {
+            Self::Put { name, buckets, definition, .. } | Self::PutAuthorized { name, buckets, definition, .. } => {
                 let buckets: Vec<_> = buckets.iter().map(|bucket| format!("bucket `{bucket}`")).collect();
-                format!("defines sink `{name}` for {}, to {}", buckets.join(", "), definition.public_to())
+                let more = if matches!(self, Self::Put { .. }) { "" } else { ", and changes its authorization" };
+                format!("defines sink `{name}` for {}, to {}{more}", buckets.join(", "), definition.public_to())
             }
             Self::Remove { name } => format!("removes sink `{name}`"),
             Self::Pause { name, paused } => format!("{} sink `{name}`", if *paused { "pauses" } else { "resumes" }),

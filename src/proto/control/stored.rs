@@ -19,6 +19,7 @@ use super::settings::Settings;
 use crate::app::App;
 use crate::control::State;
 use crate::control::format::Format;
+use crate::control::secret::Secret;
 use crate::control::update::Update;
 use crate::documents::Documents;
 use crate::log::sink::AllSinks;
@@ -50,6 +51,7 @@ const FIRST_BUCKET_OF_LEVEL_TWO: u32 = 13;
 const WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
 const APP: u32 = 16;
+const SINK_AUTHORIZATIONS: u32 = 17;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -72,6 +74,8 @@ pub struct Sections {
     /// See [`State::fleet_volume`].
     pub fleet_volumes: Shared<BTreeMap<String, u64>>,
     pub app: Shared<App>,
+    /// By the name of the sink, whose stored form has no room for it.
+    pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
 }
 
 impl Sections {
@@ -92,6 +96,7 @@ impl Sections {
             first_bucket_of_level_two,
             fleet_volumes,
             app,
+            sink_authorizations,
         } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
@@ -110,6 +115,7 @@ impl Sections {
             (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_stdvec(&site.without_ttl))),
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_stdvec(fleet_volumes))),
             (app.revision > 0).then(|| (APP, postcard::to_stdvec(app))),
+            (!sink_authorizations.is_empty()).then(|| (SINK_AUTHORIZATIONS, postcard::to_stdvec(sink_authorizations))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -134,6 +140,7 @@ impl Sections {
                 WITHOUT_TTL => sections.site.without_ttl = whole(bytes)?,
                 FLEET_VOLUMES => sections.fleet_volumes = whole(bytes)?,
                 APP => sections.app = whole(bytes)?,
+                SINK_AUTHORIZATIONS => sections.sink_authorizations = whole(bytes)?,
                 _ => return None,
             }
         }

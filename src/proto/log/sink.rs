@@ -21,6 +21,7 @@ pub const SINKS_MAX: usize = 16;
 /// In one sink.
 pub const BUCKETS_MAX: usize = 64;
 const URL_BYTES_MAX: usize = 2048;
+const AUTHORIZATION_BYTES_MAX: usize = 4096;
 const DAY_MS: u64 = 86_400_000;
 const KEEP_MS_MAX: u64 = 30 * DAY_MS;
 const BEHIND_MS: u64 = 5 * 60_000;
@@ -54,6 +55,10 @@ pub struct Document {
     pub behind: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
+    /// A bearer token, or the whole value of `Authorization`. Null keeps the stored one while the server stays, and an empty
+    /// one removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authorization: Option<Secret>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,6 +152,14 @@ pub enum SinkCommand {
         copies: u32,
         to: Option<Blob>,
     },
+    /// [`Self::Put`] with the value of `Authorization`, or with its removal. Needs level 2.
+    PutAuthorized {
+        name: String,
+        buckets: Vec<String>,
+        definition: Definition,
+        secret: Option<Secret>,
+        authorization: Option<Secret>,
+    },
 }
 
 fn invalid(field: &str, why: impl std::fmt::Display) -> Refused {
@@ -174,6 +187,24 @@ pub fn secret_of(key: &[u8]) -> String {
 }
 
 impl Document {
+    /// The header's value, unless `authorization` is missing or empty.
+    pub fn authorization(&self, definition: &Definition) -> Result<Option<Secret>, Refused> {
+        let text = self.authorization.as_ref().map_or("", |it| it.reveal().trim_start_matches('\u{feff}').trim());
+        if text.is_empty() {
+            return Ok(None);
+        }
+        if definition.http_url().is_none() {
+            return Err(invalid("authorization", "it is for a sink with a URL"));
+        }
+        if text.len() > AUTHORIZATION_BYTES_MAX || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+            return Err(invalid("authorization", "it is one line of at most 4 KiB in ASCII"));
+        }
+        if text.to_ascii_lowercase().starts_with("authorization:") {
+            return Err(invalid("authorization", "leave the name of the header out"));
+        }
+        Ok(Some(Secret::new(if text.contains(' ') { text.to_owned() } else { format!("Bearer {text}") })))
+    }
+
     pub fn parse(&self) -> Result<Definition, Refused> {
         let to = self.to.trim();
         let default = Definition::default();
@@ -214,6 +245,7 @@ impl Sink {
             keep: text(*keep_ms),
             behind: text(*behind_ms),
             secret: None,
+            authorization: None,
         }
     }
 }
