@@ -9,8 +9,10 @@ use std::{fs, io};
 use clap::Args;
 use serde_json::Value;
 
+use crate::client::Client;
 use crate::output::{Done, Failure};
 use crate::place::RunArguments;
+use crate::settings;
 use crate::{Arguments, Global, connect, output};
 use ringfort_api::admin::Claim;
 use ringfort_api::config::Configuration;
@@ -55,6 +57,9 @@ pub struct InstallArguments {
     /// What fails together with this machine, such as a rack
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
+    /// Add a server to the cluster's `may_call`, which only a machine's owner can do; may be repeated
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = settings::parse_server)]
+    may_call: Vec<String>,
     /// List what would be written and run, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -79,6 +84,7 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         let own: &[&str] = if is_packaged { &[] } else { &[LIST, "useradd --system ringfort"] };
         let steps = [config::INSTALLED_DATA, "systemctl enable ringfort", "systemctl restart ringfort"];
         pieces.iter().map(|piece| piece.path).chain(own.iter().copied()).chain(steps).for_each(output::line);
+        options.may_call.iter().for_each(|server| output::line(format_args!("add {server} to may_call")));
         return Ok(());
     }
     check_machine()?;
@@ -107,7 +113,12 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
     if options.join.is_some() {
         output::line("This machine joined the cluster that invited it.");
     }
-    welcome(global).await
+    let client = connect::connect(global, &RunArguments::default().load()?)?;
+    settings::allow_calls(&client, &options.may_call).await.map_err(|failure| {
+        let advice = "run `sudo ringfort install --may-call …` again";
+        Failure::new(failure.exit, format!("Ringfort runs, but `may_call` is not set: {}; {advice}", failure.message))
+    })?;
+    welcome(&client).await
 }
 
 /// The files, apart from a configuration that is there already.
@@ -293,8 +304,7 @@ fn go_on_as_before(configured: Option<Vec<u8>>, said: &str) -> Failure {
 }
 
 /// Where to go on: in a browser.
-async fn welcome(global: &Global) -> Done {
-    let client = connect::connect(global, &RunArguments::default().load()?)?;
+async fn welcome(client: &Client) -> Done {
     let status: Status = client.get("/v1/status").await?;
     output::line("Ringfort runs on this machine, and starts with it.");
     if let Ok(Claim { code: Some(code), url }) = client.get("/v1/claim-code").await {

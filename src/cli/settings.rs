@@ -1,5 +1,6 @@
 //! `ringfort config set` and its kin: the settings that hold on all machines.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Subcommand;
@@ -11,6 +12,7 @@ use crate::table::{cell, print_table};
 use crate::{output, prompt, secret};
 use ringfort_api::settings::{SettingChanged, SettingDocument, SettingsTest};
 use ringfort_base::exit::Exit;
+use ringfort_base::proxy;
 use ringfort_config::shared;
 use ringfort_diagnostics::trial::Trial;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
@@ -92,6 +94,22 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
                 .ok_or_else(|| Failure::new(Exit::CheckFailed, "the test failed"))
         }
     }
+}
+
+pub(crate) fn parse_server(text: &str) -> Result<String, &'static str> {
+    proxy::host_and_port(text.trim()).map(|_| text.trim().to_owned()).ok_or("write HOST:PORT, such as erp.example:443")
+}
+
+/// Keeps the servers that are allowed already, because a machine that joins must not stop the jobs of its cluster.
+pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
+    if servers.is_empty() {
+        return Ok(());
+    }
+    let before = client.get::<SettingView>(&path("may_call")).await?.value.unwrap_or_default();
+    let before = before.split(',').map(str::trim).filter(|it| !it.is_empty());
+    let all: BTreeSet<&str> = before.chain(servers.iter().map(String::as_str)).collect();
+    let document = SettingDocument { value: all.into_iter().collect() };
+    output::answer(&client.tell(Method::PUT, &path("may_call"), &document).await?, false, print_change)
 }
 
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
