@@ -37,7 +37,11 @@ pub(crate) const ROUTES: Routes = Routes {
             }),
             || {
                 describe::plain(&[
-                    (200, "Gzip over JSON lines; without its last line it is none", Content::File),
+                    (
+                        200,
+                        "Gzip over JSON lines, encrypted with age if `backup_key` is set; without its last line it is none",
+                        Content::File,
+                    ),
                     (503, "The node is busy, or the cluster is being restored", Content::Problem),
                 ])
             },
@@ -84,9 +88,10 @@ pub struct Backups {
 
 fn download(name: &str, pieces: Pieces) -> Response {
     let body = Body::from_stream(stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces))));
+    let media_type = if name.ends_with(backup::ENCRYPTED) { "application/octet-stream" } else { "application/gzip" };
     let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
     let headers = [
-        (header::CONTENT_TYPE, HeaderValue::from_static("application/gzip")),
+        (header::CONTENT_TYPE, HeaderValue::from_static(media_type)),
         (header::CONTENT_DISPOSITION, disposition.unwrap_or(HeaderValue::from_static("attachment"))),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
     ];
@@ -94,8 +99,8 @@ fn download(name: &str, pieces: Pieces) -> Response {
 }
 
 pub async fn make(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Response, Problem> {
-    let name = backup::name_of(&node.cluster.who.name, time::wall_ms());
-    Ok(download(&name, node.backups.make(&caller).await?))
+    let made = node.backups.make(&caller).await?;
+    Ok(download(&made.name, made.pieces))
 }
 
 pub async fn list(State(node): State<Node>) -> Result<Json<Backups>, Problem> {
@@ -120,8 +125,12 @@ pub async fn restore(
     let (parts, body) = request.into_parts();
     let query = parameter::parse(&parts.uri, RESTORE_PARAMETERS)?;
     let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
-    let options =
-        RestoreOptions { bucket: text("bucket")?, called: text("as")?, without_app: query.flag("without_app")? };
+    let options = RestoreOptions {
+        bucket: text("bucket")?,
+        called: text("as")?,
+        without_app: query.flag("without_app")?,
+        key: None,
+    };
     let restore = node.backups.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));

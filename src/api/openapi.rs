@@ -150,7 +150,10 @@ fn response(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Valu
             "application/x-ndjson": { "schema": { "type": "string" } },
             "text/csv": { "schema": { "type": "string" } },
         }),
-        Content::File => json!({ "application/gzip": { "schema": { "type": "string", "format": "binary" } } }),
+        Content::File => {
+            let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
+            json!({ "application/gzip": bytes, "application/octet-stream": bytes })
+        }
         Content::Stored => json!({ "*/*": { "schema": {} } }),
     };
     json!({ "description": text, "content": content })

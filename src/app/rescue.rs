@@ -65,8 +65,8 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
     let name = config.name();
     let names = config.names();
     let reserve = config.disk_reserve();
-    let vendor_key = config.support_key().or_else(|| support::kept_key(&data));
-    let rescue = Rescue::open(RescueOptions { data, name, names, reserve, told, vendor_key });
+    let age_key = config.support_key().or_else(|| support::kept_key(&data));
+    let rescue = Rescue::open(RescueOptions { data, name, names, reserve, told, age_key });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
     rescue.keep_log(logs);
     let listeners = bind(config).await?;

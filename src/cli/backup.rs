@@ -1,17 +1,24 @@
 //! `ringfort backup` and `ringfort restore`: everything in the cluster as one file, and back.
 
+use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
 
 use crate::client::Client;
+use crate::output::Failure;
 use crate::output::{Done, read};
+use crate::secret;
 use crate::transfer::source::Source;
 use crate::transfer::{Receiving, Sending};
 use crate::{output, transfer};
+use ringfort_api::config::Configuration;
+use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
+use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::{time, user_file};
 use ringfort_diagnostics::status::Status;
+use ringfort_features::backup::encryption;
 use ringfort_features::backup::restore::RestoreReport;
 use ringfort_proto::kv::backup;
 
@@ -36,18 +43,38 @@ pub struct RestoreArguments {
     /// Leave the app out, as when its signature is refused
     #[arg(long)]
     pub without_app: bool,
+    /// The file of age-keygen that opens an encrypted backup; the key is not sent to the cluster
+    #[arg(long, value_name = "FILE")]
+    pub key: Option<PathBuf>,
 }
 
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
-            to.join(backup::name_of(&client.get::<Status>("/v1/status").await?.name, time::wall_ms()))
+            let name = backup::name_of(&client.get::<Status>("/v1/status").await?.name, time::wall_ms());
+            let config = client.get::<Configuration>("/v1/config").await?.config;
+            let is_encrypted = config.iter().any(|entry| entry.key == "backup_key" && !entry.value.is_empty());
+            to.join(if is_encrypted { name + backup::ENCRYPTED } else { name })
         }
         to => to.to_owned(),
     };
     let receiving =
         Receiving { path: "/v1/backup", file: &file, what: "backing up", privacy: Privacy::Secret, gzip: false };
     transfer::receive(client, receiving).await
+}
+
+fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source, Failure> {
+    let key = key.as_deref().map(|key| secret::read_whole(key, PEM_BYTES_MAX)).transpose()?;
+    let bad = |why: String| Failure::new(Exit::BadData, format!("{}: {why}; nothing was sent", file.display()));
+    let opened = |source: Source| encryption::opened(source.reader, key.as_deref()).map_err(bad);
+    let source = Source::open(file)?;
+    let mut len = source.len;
+    if key.is_some() && len.is_some() {
+        // A first pass finds damage before anything is sent, and the length.
+        let copied = io::copy(&mut opened(Source::open(file)?)?, &mut io::sink());
+        len = Some(copied.map_err(|error| bad(error.to_string()))?);
+    }
+    Ok(Source { reader: opened(source)?, len })
 }
 
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
@@ -57,8 +84,7 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
         ("without_app", arguments.without_app.then_some("true")),
     ];
     let path = transfer::with_query("/v1/restore", &query);
-    let sending =
-        Sending { path, source: Source::open(&arguments.file)?, what: "the backup", plain: false, rejected: None };
+    let sending = Sending { path, source: open(arguments)?, what: "the backup", plain: false, rejected: None };
     let report = transfer::send(client, sending).await?;
     if as_json {
         output::json(&report);

@@ -130,8 +130,15 @@ pub(super) fn check_any(_value: &str) -> Result<(), String> {
 }
 
 pub(super) fn check_support_key(value: &str) -> Result<(), String> {
-    let good = value.is_empty() || value.trim().parse::<crate::vendor_key::VendorKey>().is_ok();
+    let good = value.is_empty() || value.trim().parse::<crate::age_key::AgeKey>().is_ok();
     good.then_some(()).ok_or_else(|| "is no public key as age-keygen prints it; copy it whole, from age1 on".to_owned())
+}
+
+pub(super) fn check_backup_keys(value: &str) -> Result<(), String> {
+    words(value).try_for_each(check_support_key)?;
+    let keys: Vec<_> = words(value).filter_map(|word| word.parse().ok()).collect();
+    let good = value.is_empty() || crate::age_key::encrypt(&keys, std::io::sink()).is_ok();
+    good.then_some(()).ok_or_else(|| "give one or more keys, and either all or none of them post-quantum".to_owned())
 }
 
 /// A backup of the whole cluster in less time than that would be one without end.

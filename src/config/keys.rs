@@ -20,7 +20,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 44] = [
+pub(super) const KEYS: [KeyDefinition; 45] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -307,6 +307,13 @@ pub(super) const KEYS: [KeyDefinition; 44] = [
         help: "authorities for these servers besides those of the system, as PEM text or the path of a PEM file",
         live: true,
         check: check_path_or_empty,
+    },
+    KeyDefinition {
+        name: "backup_key",
+        default: "",
+        help: "public keys (`age1…`, of age-keygen) to which all backups are encrypted; comma-separated",
+        live: true,
+        check: check::check_backup_keys,
     },
     KeyDefinition {
         name: "app_unsigned",

@@ -16,12 +16,12 @@ use ringfort_base::listen::Listen;
 use ringfort_base::{file, redact, units};
 use ringfort_proto::kv::backup::Schedule;
 
+pub mod age_key;
 mod check;
 mod keys;
 pub mod lenient;
 pub mod shared;
 mod text;
-pub mod vendor_key;
 
 use check::{check_name, check_ports, words};
 use keys::KEYS;
@@ -438,7 +438,7 @@ impl Config {
 
     /// To whom they are encrypted.
     #[must_use]
-    pub fn support_key(&self) -> Option<vendor_key::VendorKey> {
+    pub fn support_key(&self) -> Option<age_key::AgeKey> {
         self.value("support_key").trim().parse().ok()
     }
 

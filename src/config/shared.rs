@@ -27,7 +27,7 @@ pub const GUARDS: Group = Group {
 };
 
 pub const GROUPS: [Group; 8] = [
-    Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep"] },
+    Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key"] },
     Group {
         name: "mail",
         keys: &["mail_server", "mail_to", "mail_from", "mail_user", MAIL_PASSWORD, "mail_weekly", "mail_ca"],

@@ -12,7 +12,7 @@ use axum::body::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, future};
 use parking_lot::Mutex;
-use ringfort_config::vendor_key::VendorKey;
+use ringfort_config::age_key::AgeKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -370,7 +370,7 @@ pub(super) fn pack_files(
     data: &Path,
     options: BundleOptions,
     me: &str,
-    vendor: Option<&VendorKey>,
+    vendor: Option<&AgeKey>,
 ) -> Result<Bundle, String> {
     let parts = documents.into_iter().map(|(name, said)| Part { name, source: DISK, said, took_ms: 0 }).collect();
     pack(parts, Names::Shown, &Secrets::of(data, &State::default(), None), options, me, vendor)
@@ -382,7 +382,7 @@ fn pack(
     secrets: &Secrets,
     options: BundleOptions,
     me: &str,
-    vendor: Option<&VendorKey>,
+    vendor: Option<&AgeKey>,
 ) -> Result<Bundle, String> {
     let fields = Fields::declared();
     let now_ms = time::wall_ms();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use ringfort_config::vendor_key::VendorKey;
+use ringfort_config::age_key::AgeKey;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::bundle::Bundle;
@@ -57,7 +57,7 @@ pub struct RescueOptions {
     pub reserve: u64,
     pub told: RescueHandover,
     /// Bundles are encrypted to this key.
-    pub vendor_key: Option<VendorKey>,
+    pub age_key: Option<AgeKey>,
 }
 
 /// The state of a rescue console. Cheap to clone.
@@ -75,7 +75,7 @@ struct Inner {
     examining: Mutex<Examining>,
     looks: Arc<Semaphore>,
     again: Notify,
-    vendor_key: Option<VendorKey>,
+    age_key: Option<AgeKey>,
     /// The last bundle that was made.
     bundle: Mutex<Option<Arc<Bundle>>>,
 }
@@ -84,7 +84,7 @@ impl Rescue {
     /// Reads the node's identity, and opens without it if it is unreadable. Fails only if the kernel has no entropy
     /// yet.
     pub fn open(options: RescueOptions) -> Result<Self, NodeError> {
-        let RescueOptions { data, names, name, reserve, told, vendor_key } = options;
+        let RescueOptions { data, names, name, reserve, told, age_key } = options;
         let who = identity::read(&data.join("identity")).inspect_err(|error| tracing::error!(%error, "who is this?"));
         let who = who.ok().flatten();
         Ok(Self(Arc::new(Inner {
@@ -98,7 +98,7 @@ impl Rescue {
             examining: Mutex::default(),
             looks: Arc::new(Semaphore::new(RESCUE_LOOKS_MAX)),
             again: Notify::new(),
-            vendor_key,
+            age_key,
             bundle: Mutex::default(),
         })))
     }

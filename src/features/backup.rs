@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
@@ -40,6 +41,7 @@ use ringfort_runtime::{Runtime, worker};
 
 pub mod app;
 mod claim;
+pub mod encryption;
 mod file_buckets;
 mod files;
 pub mod format;
@@ -52,6 +54,15 @@ const DOING: &str = "writing a backup";
 
 /// Pieces waiting for a slow reader.
 const PIECES_AHEAD: usize = 2;
+
+/// A backup that is being made.
+pub struct NewBackup {
+    /// The name for its file.
+    pub name: String,
+    pub pieces: Pieces,
+    /// Set once a value is saved.
+    has_values: Arc<OnceLock<()>>,
+}
 
 /// Makes backups, on request and by a schedule, and restores them.
 pub struct Backups {
@@ -139,7 +150,21 @@ impl Backups {
     }
 
     /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
-    pub async fn make(&self, caller: &Caller) -> Result<Pieces, NodeError> {
+    pub async fn make(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
+        let mut name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, time::wall_ms());
+        let has_values = Arc::default();
+        let mut pieces = self.stream(caller, Arc::clone(&has_values)).await?;
+        // The key may have been set at another machine a moment ago.
+        self.configuration.change_machine(|_| {});
+        let keys = &self.configuration.now().backup_keys;
+        if !keys.is_empty() {
+            pieces = encryption::encrypted(keys, pieces).map_err(failed)?;
+            name += ringfort_proto::kv::backup::ENCRYPTED;
+        }
+        Ok(NewBackup { name, pieces, has_values })
+    }
+
+    async fn stream(&self, caller: &Caller, has_values: Arc<OnceLock<()>>) -> Result<Pieces, NodeError> {
         let place = Arc::new(self.permits.long_job()?);
         // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
         // runs.
@@ -162,7 +187,7 @@ impl Backups {
         let permits = Arc::clone(&self.permits);
         let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
-            let output = Output { to: &to, permits: &permits };
+            let output = Output { to: &to, permits: &permits, has_values: &has_values };
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for (name, bucket) in in_order_of_saving(&state) {
                 // Skip a bucket that is being restored, because a partial one would later look complete.
@@ -225,6 +250,7 @@ fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
 struct Output<'o> {
     to: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
     permits: &'o Permits,
+    has_values: &'o OnceLock<()>,
 }
 
 impl Output<'_> {
@@ -256,6 +282,9 @@ async fn save(mut writer: Writer, head: Part, mut lines: Lines, output: &Output<
         let (piece, rest) = lines.next().await?;
         let Some(piece) = piece else { return Ok(writer) };
         lines = rest;
+        if !piece.is_empty() {
+            output.has_values.get_or_init(|| ());
+        }
         writer = output.write(writer, began, move |writer| writer.lines(&piece)).await?;
     }
 }

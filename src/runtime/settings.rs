@@ -25,6 +25,7 @@ use crate::settings::support::Support;
 use crate::vendor::Vendor;
 use crate::worker;
 use ringfort_config::Config;
+use ringfort_config::age_key::AgeKey;
 use ringfort_config::shared::short;
 use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
 use ringfort_proto::kv::backup::Schedule;
@@ -62,6 +63,8 @@ pub struct Settings {
     /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
     pub token_volume: u64,
     pub backups: Option<Schedule>,
+    /// If there is one, all backups are encrypted.
+    pub backup_keys: Vec<AgeKey>,
     pub mail: Option<MailOptions>,
     pub support: Support,
     pub vendor: Option<Vendor>,
@@ -232,6 +235,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         cors_origins: config.cors_origins(),
         token_volume: config.token_volume(),
         backups: config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule }),
+        backup_keys: config.list("backup_key").iter().filter_map(|checked| checked.parse().ok()).collect(),
         mail: MailOptions::of(&config, shared.get(MAIL_PASSWORD), name),
         support: Support {
             key: config.support_key(),

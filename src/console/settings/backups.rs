@@ -11,6 +11,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
 use crate::{page, show};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_base::redact::Redacted;
 use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
@@ -57,8 +58,12 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
     let fields = upload.fields().await?;
     let text = |name: &str| Some(fields.text(name).to_owned()).filter(|text| !text.is_empty());
-    let options =
-        RestoreOptions { bucket: text("bucket"), called: text("as"), without_app: text("without_app").is_some() };
+    let options = RestoreOptions {
+        bucket: text("bucket"),
+        called: text("as"),
+        without_app: text("without_app").is_some(),
+        key: text("key").map(Redacted::new),
+    };
     let restored = match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
         Ok(restore) => restore.finish().await,
         Err(error) => Err(error),

@@ -73,7 +73,7 @@ pub static GROUPS: [GroupLabel; 8] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 25] = [
+const FIELDS: [(&str, &str, &str); 26] = [
     (
         "backup_dir",
         "Directory",
@@ -115,6 +115,11 @@ const FIELDS: [(&str, &str, &str); 25] = [
         "call_ca",
         "Authorities of the site",
         "PEM text, if your servers or your proxy have their own. Those of the system count too.",
+    ),
+    (
+        "backup_key",
+        "Public keys",
+        "From age-keygen, with commas. Each begins with age1. Without one of their private keys nobody can restore a backup. Empty: no encryption.",
     ),
     ("import_dir", "Directory that sources may read", "DIRECTORY"),
     ("update_keys", "More keys that may sign releases and apps", "KEY_FILE"),

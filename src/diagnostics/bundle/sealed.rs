@@ -1,43 +1,18 @@
-//! Encrypts a bundle to the vendor's key, and decrypts it there. The format is age-encryption.org/v1.
+//! Encrypts a bundle to the vendor's key, and decrypts it there.
 
-use std::io::Read;
+use std::io::{Read, Write};
 
-use age::{Identity, pq, x25519};
-use ringfort_config::vendor_key::VendorKey;
+use ringfort_config::age_key::{self, AgeKey};
 
-pub(super) fn encrypt(key: &VendorKey, plain: &[u8]) -> Result<Vec<u8>, String> {
-    let sealed = match key {
-        VendorKey::X25519(key) => age::encrypt(key, plain),
-        VendorKey::PostQuantum(key) => age::encrypt(&**key, plain),
-    };
+pub(super) fn encrypt(key: &AgeKey, plain: &[u8]) -> Result<Vec<u8>, String> {
+    let writer = age_key::encrypt(std::slice::from_ref(key), Vec::new());
+    let sealed = writer.and_then(|mut writer| writer.write_all(plain).and_then(|()| writer.finish()));
     sealed.map_err(|error| format!("the bundle could not be encrypted: {error}"))
 }
 
-/// Decrypts with any of the keys in a file of `age-keygen`. An error never quotes a key.
 pub fn decrypt(key_file: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
-    if key_file.starts_with(b"age-encryption.org") || key_file.starts_with(b"-----BEGIN AGE") {
-        return Err("the key file has a passphrase; give `--key <(age --decrypt FILE)`".to_owned());
-    }
-    // PowerShell redirects into UTF-16, and editors add a byte order mark. A key is ASCII, so all else can go.
-    let text: String = key_file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect();
-    let classic = text
-        .split_whitespace()
-        .filter_map(|word| Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>));
-    let post_quantum = text
-        .split_whitespace()
-        .filter_map(|word| Some(Box::new(word.parse::<pq::Identity>().ok()?) as Box<dyn Identity>));
-    let keys: Vec<_> = classic.chain(post_quantum).collect();
-    if keys.is_empty() {
-        return Err("the key file has no line AGE-SECRET-KEY-1…; give the file that age-keygen wrote".to_owned());
-    }
-    let keys = keys.iter().map(AsRef::as_ref);
-    let opened = age::Decryptor::new_buffered(sealed).and_then(|decryptor| decryptor.decrypt(keys));
-    let mut reader = opened.map_err(|error| {
-        let is_other = matches!(error, age::DecryptError::NoMatchingKeys);
-        if is_other { "it is encrypted to another key".to_owned() } else { format!("it cannot be decrypted: {error}") }
-    })?;
     let mut plain = Vec::new();
-    reader.read_to_end(&mut plain).map_err(|error| format!("it is damaged or cut short: {error}"))?;
+    age_key::decrypt(key_file, sealed)?.read_to_end(&mut plain).map_err(|error| error.to_string())?;
     Ok(plain)
 }
 

@@ -46,7 +46,7 @@ impl Rescue {
         ];
         let data = self.0.place.data.clone();
         let name = self.0.name.clone();
-        let vendor = self.0.vendor_key.clone();
+        let vendor = self.0.age_key.clone();
         let packing =
             move || pack_files(documents, &data, options, &name, vendor.as_ref()).map_err(NodeError::Unsuitable);
         let bundle = Arc::new(worker::block("packing a bundle", packing).await?);

@@ -157,7 +157,7 @@ mod tests {
         let name = "n1".to_owned();
         let names = Vec::new();
         let told = RescueHandover::default();
-        Rescue::open(RescueOptions { data: data.to_owned(), names, name, reserve: 0, told, vendor_key: None }).unwrap()
+        Rescue::open(RescueOptions { data: data.to_owned(), names, name, reserve: 0, told, age_key: None }).unwrap()
     }
 
     async fn with_ann(data: &Path) -> Rescue {

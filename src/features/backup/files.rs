@@ -1,16 +1,39 @@
 //! Lists and prunes the directory of scheduled backups. Other nodes and other clusters may use it too. All calls block.
 
 use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::path::PathBuf;
 use std::{fs, io};
 
+use serde::{Deserialize, Serialize};
+
+use super::NewBackup;
 use crate::backup::BackupFile;
 use crate::backup::format::{Line, Part, Reader};
 use ringfort_base::time;
 use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::{Saved, Schedule};
 use ringfort_runtime::cluster::Who;
+
+/// What pruning must know of an encrypted backup. It stands in `NAME.json`, because the node has no private key.
+#[derive(Serialize, Deserialize)]
+struct Label {
+    cluster: String,
+    has_values: bool,
+}
+
+impl Label {
+    /// `None` for a backup that is not encrypted.
+    fn path(backup: &Path) -> Option<PathBuf> {
+        backup.to_string_lossy().ends_with(backup::ENCRYPTED).then(|| backup.with_added_extension("json"))
+    }
+
+    fn read(backup: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(Self::path(backup)?).ok()?).ok()
+    }
+}
 
 /// All backups in a directory with their times, the newest first.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
@@ -35,13 +58,17 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
     Ok(files)
 }
 
-/// The times of the backups that this node made of this cluster. Only a file's first line names the cluster.
+/// The times of the backups that this node made of this cluster.
 pub(super) fn own(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
-    let is_own = |(at_ms, file): &(u64, BackupFile)| {
-        file.name == backup::name_of(&who.name, *at_ms)
-            && cluster_of(&dir.join(&file.name)) == Some(who.cluster.to_string())
-    };
-    Ok(list(dir)?.into_iter().filter(is_own).map(|(at_ms, _)| at_ms).collect())
+    Ok(own_files(dir, who)?.into_iter().map(|(at_ms, _)| at_ms).collect())
+}
+
+/// A file's name does not tell its cluster.
+fn own_files(dir: &Path, who: &Who) -> io::Result<Vec<(u64, PathBuf)>> {
+    let named =
+        list(dir)?.into_iter().filter(|(at_ms, it)| backup::plain_name(&it.name) == backup::name_of(&who.name, *at_ms));
+    let paths = named.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
+    Ok(paths.filter(|(_, path)| cluster_of(path) == Some(who.cluster.to_string())).collect())
 }
 
 /// Creates a file for a backup. Only the directory inside the data directory is made where it is missing: any other one
@@ -62,21 +89,36 @@ pub(super) fn create(path: &Path, is_inside: bool) -> io::Result<File> {
 }
 
 /// Renames a complete backup to its final name, and removes those that the schedule no longer keeps.
-pub(super) fn publish(schedule: &Schedule, who: &Who, part: &Path, at_ms: u64) -> io::Result<()> {
-    let path = |at_ms| schedule.dir.join(backup::name_of(&who.name, at_ms));
-    fs::rename(part, path(at_ms))?;
+pub(super) fn publish(schedule: &Schedule, who: &Who, part: &Path, made: &NewBackup) -> io::Result<()> {
+    let path = schedule.dir.join(&made.name);
+    if let Some(beside) = Label::path(&path) {
+        let label = Label { cluster: who.cluster.to_string(), has_values: made.has_values.get().is_some() };
+        let mut file = create(&beside, false)?;
+        file.write_all(&serde_json::to_vec(&label)?)?;
+        file.sync_all()?;
+    }
+    fs::rename(part, &path)?;
     // The new name must be durable before an old file goes. Some network file systems cannot sync a directory.
     match File::open(&schedule.dir)?.sync_all() {
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {}
         synced => synced?,
     }
-    let saved = |at_ms| Some(Saved { at_ms, has_values: has_values(&path(at_ms))? });
-    let new = saved(at_ms).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
-    let old = own(&schedule.dir, who)?.into_iter().filter_map(saved).collect();
-    schedule.pushed_out(old, new).into_iter().map(path).try_for_each(fs::remove_file)
+    let saved = |at_ms, path: &Path| Some(Saved { at_ms, has_values: has_values(path)? });
+    let new = backup::time_of(&made.name).and_then(|at_ms| saved(at_ms, &path));
+    let new = new.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
+    let own = own_files(&schedule.dir, who)?;
+    let pushed_out = schedule.pushed_out(own.iter().filter_map(|(at_ms, path)| saved(*at_ms, path)).collect(), new);
+    for (_, path) in own.iter().filter(|(at_ms, _)| pushed_out.contains(at_ms)) {
+        fs::remove_file(path)?;
+        Label::path(path).map_or(Ok(()), fs::remove_file)?;
+    }
+    Ok(())
 }
 
 fn cluster_of(path: &Path) -> Option<String> {
+    if let Some(label) = Label::read(path) {
+        return Some(label.cluster);
+    }
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
     let Line::Part(first) = reader.next_line().ok()?? else { return None };
     if let Part::Backup(head) = *first { Some(head.cluster) } else { None }
@@ -84,6 +126,9 @@ fn cluster_of(path: &Path) -> Option<String> {
 
 /// None for a file that cannot be read.
 fn has_values(path: &Path) -> Option<bool> {
+    if let Some(label) = Label::read(path) {
+        return Some(label.has_values);
+    }
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
     while let Some(line) = reader.next_line().ok()? {
         if matches!(line, Line::Value(_)) {

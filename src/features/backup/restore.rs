@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use super::encryption;
 use super::file_buckets::{Uploader, Verifier};
 use crate::backup::claim::Claim;
 use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
@@ -17,6 +18,7 @@ use crate::backup::{Backups, refused};
 use crate::fleets::manage::{self, SavedFleet};
 use crate::import::storing::{Progress, Storing};
 use crate::import::{ImportProgress, ImportReport, RowError, exported};
+use ringfort_base::redact::Redacted;
 use ringfort_base::time;
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::format::Level;
@@ -47,6 +49,8 @@ pub struct RestoreOptions {
     /// The bucket's new name. `None` keeps the saved one.
     pub called: Option<String>,
     pub without_app: bool,
+    /// The text of a key file, for an encrypted backup.
+    pub key: Option<Redacted<String>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -81,11 +85,26 @@ impl RestoreReport {
 pub struct Restore {
     backups: Arc<Backups>,
     caller: Caller,
-    file: File,
+    file: Upload,
     options: RestoreOptions,
     contents: Contents,
     place: Permit,
     claim: Claim,
+}
+
+/// A backup as it was uploaded. An encrypted one stays so on the disk.
+struct Upload {
+    file: File,
+    key: Option<Redacted<String>>,
+}
+
+impl Upload {
+    /// Starts a pass over the file. Blocks.
+    fn read(&self) -> Result<Reader<'_>, NodeError> {
+        (&self.file).rewind().map_err(refused)?;
+        let key_file = self.key.as_ref().map(|key| key.reveal().as_bytes());
+        encryption::opened(&self.file, key_file).and_then(Reader::open).map_err(refused)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -151,9 +170,8 @@ impl Contents {
     }
 
     /// The first pass: reads and verifies the whole file.
-    fn of(mut file: &File, options: &RestoreOptions) -> Result<Self, NodeError> {
-        file.rewind().map_err(refused)?;
-        let mut reader = Reader::open(file).map_err(refused)?;
+    fn of(file: &Upload, options: &RestoreOptions) -> Result<Self, NodeError> {
+        let mut reader = file.read()?;
         let mut contents = Self::default();
         let mut is_wanted = false;
         let mut verifier = Verifier::default();
@@ -208,7 +226,7 @@ impl Backups {
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
         self.control.recheck(caller)?;
-        let file = file?;
+        let file = Upload { file: file?, key: options.key.clone() };
         let place = self.permits.long_job()?;
         let wanted = options.clone();
         let read = worker::block("reading a backup", move || Contents::of(&file, &wanted).map(|read| (file, read)));
@@ -329,15 +347,14 @@ impl Backups {
     async fn restore_documents(
         self: &Arc<Self>,
         caller: &Caller,
-        mut file: File,
+        file: Upload,
         report: &mut RestoreReport,
-    ) -> Result<File, NodeError> {
+    ) -> Result<Upload, NodeError> {
         let backups = Arc::clone(self);
         let caller = caller.clone();
         let runtime = tokio::runtime::Handle::current();
         let read = worker::block("restoring documents", move || {
-            file.rewind().map_err(refused)?;
-            let mut reader = Reader::open(&file).map_err(refused)?;
+            let mut reader = file.read()?;
             let mut kept = Vec::new();
             let mut last_numbers = BTreeMap::new();
             while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
@@ -385,7 +402,7 @@ impl Backups {
         &self,
         caller: &Caller,
         sinks: BTreeMap<String, sink::Document>,
-        file: Option<File>,
+        file: Option<Upload>,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         let mut restored = Vec::new();
@@ -399,12 +416,11 @@ impl Backups {
                 restored.push(name);
             }
         }
-        let Some(mut file) = file else { return Ok(()) };
+        let Some(file) = file else { return Ok(()) };
         let sinks = Arc::clone(&self.sinks);
         let runtime = tokio::runtime::Handle::current();
         worker::block("restoring undelivered changes", move || {
-            file.rewind().map_err(refused)?;
-            let mut reader = Reader::open(&file).map_err(refused)?;
+            let mut reader = file.read()?;
             let mut page = Vec::new();
             let mut bytes = 0;
             while let Some(line) = reader.next_line().map_err(refused)? {
@@ -468,18 +484,17 @@ impl Backups {
 fn store(
     backups: &Backups,
     claim: &Claim,
-    mut file: &File,
+    file: &Upload,
     options: &RestoreOptions,
     mut buckets: Vec<Bucket>,
     progress: Progress,
 ) -> Result<ImportReport, NodeError> {
-    file.rewind().map_err(refused)?;
     // Each value has its own expiry. One written before its bucket got a `ttl` has none, and must not get one.
     buckets.iter_mut().for_each(|bucket| bucket.definition.ttl_ms = None);
     let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
     let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
     let mut storing = Storing::new(backups.keys.clone(), first, existing, ImportReport::default(), progress);
-    let mut reader = Reader::open(file).map_err(refused)?;
+    let mut reader = file.read()?;
     let mut buckets = buckets.iter();
     let mut current = None::<&Bucket>;
     let mut name = String::new();

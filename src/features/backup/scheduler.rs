@@ -12,6 +12,7 @@ use std::{fs, io};
 use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
+use super::NewBackup;
 use crate::backup::{BackupFile, Backups, files};
 use ringfort_base::time;
 use ringfort_proto::control::Command;
@@ -167,11 +168,10 @@ impl Backups {
         if self.next_ms(schedule, own, now_ms) > now_ms {
             return Ok(());
         }
-        let name = backup::name_of(&who.name, now_ms);
         // A fixed name, so that failed attempts do not fill the disk.
         let part = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
-        let file = match self.write_backup(&schedule.dir, &part).await {
-            Ok(file) => file,
+        let (file, made) = match self.write_backup(&schedule.dir, &part).await {
+            Ok(written) => written,
             Err(error) => {
                 // Free the space. If that fails too, the next attempt overwrites the file.
                 let _left = worker::block(KEEPING, move || fs::remove_file(part).map_err(failed)).await;
@@ -179,8 +179,9 @@ impl Backups {
             }
         };
         let schedule = schedule.clone();
+        let name = made.name.clone();
         worker::block(KEEPING, move || {
-            file.sync_all().and_then(|()| files::publish(&schedule, &who, &part, now_ms)).map_err(failed)
+            file.sync_all().and_then(|()| files::publish(&schedule, &who, &part, &made)).map_err(failed)
         })
         .await?;
         self.good_ms.store(steady_ms, Ordering::Relaxed);
@@ -193,13 +194,13 @@ impl Backups {
     }
 
     /// Creates the file first, so that a backup starts only if the directory is usable.
-    async fn write_backup(&self, dir: &Path, part: &Path) -> Result<File, NodeError> {
+    async fn write_backup(&self, dir: &Path, part: &Path) -> Result<(File, NewBackup), NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
         let is_inside = self.is_inside(dir);
         let part = part.to_owned();
         let mut file = worker::block(KEEPING, move || files::create(&part, is_inside).map_err(failed)).await?;
-        let mut pieces = self.make(&Caller::local()).await?;
-        while let Some(piece) = pieces.recv().await {
+        let mut made = self.make(&Caller::local()).await?;
+        while let Some(piece) = made.pieces.recv().await {
             let piece = piece.map_err(failed)?;
             if is_inside {
                 // A backup must not take the room that the data needs.
@@ -207,6 +208,6 @@ impl Backups {
             }
             file = worker::block(KEEPING, move || file.write_all(&piece).map(|()| file).map_err(failed)).await?;
         }
-        Ok(file)
+        Ok((file, made))
     }
 }

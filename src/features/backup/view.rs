@@ -52,7 +52,9 @@ impl Backups {
         {
             Ok((own, all)) => {
                 // Several machines may share one directory.
-                let its = all.into_iter().filter(|(at_ms, file)| file.name == backup::name_of(&view.machine, *at_ms));
+                let its = all
+                    .into_iter()
+                    .filter(|(at_ms, file)| backup::plain_name(&file.name) == backup::name_of(&view.machine, *at_ms));
                 view.backups = its.map(|(_, file)| file).take(LISTED_MAX).collect();
                 view.next = Some(time::rfc3339(self.next_ms(&schedule, own, time::wall_ms())));
             }
@@ -72,6 +74,7 @@ impl Backups {
         };
         let space = worker::block("trying a setting", write).await.map_err(|error| error.to_string())?;
         let free_mib = space.map_err(|error| format!("it cannot write in {shown}: {error}"))?.free >> 20;
-        Ok(format!("it can write in {shown}, where {free_mib} MiB are free"))
+        let not = if self.configuration.now().backup_keys.is_empty() { "not " } else { "" };
+        Ok(format!("it can write in {shown}, where {free_mib} MiB are free; backups are {not}encrypted"))
     }
 }

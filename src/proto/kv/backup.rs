@@ -7,6 +7,8 @@ use std::time::Duration;
 use ringfort_base::time::millis;
 
 const ENDING: &str = ".backup.gz";
+/// Follows the usual name of a backup that is encrypted.
+pub const ENCRYPTED: &str = ".age";
 
 /// A clock that was corrected by less than this causes no extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
@@ -80,10 +82,15 @@ pub fn name_of(node: &str, at_ms: u64) -> String {
     format!("ringfort-{node}-{at_ms}{ENDING}")
 }
 
+#[must_use]
+pub fn plain_name(name: &str) -> &str {
+    name.strip_suffix(ENCRYPTED).unwrap_or(name)
+}
+
 /// The start time in a file name; `None` if the file is no backup.
 #[must_use]
 pub fn time_of(name: &str) -> Option<u64> {
-    name.strip_prefix("ringfort-")?.strip_suffix(ENDING)?.rsplit('-').next()?.parse().ok()
+    plain_name(name).strip_prefix("ringfort-")?.strip_suffix(ENDING)?.rsplit('-').next()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use crate::error::NodeError;
 use crate::vendor::Vendor;
-use ringfort_config::vendor_key::VendorKey;
+use ringfort_config::age_key::AgeKey;
 use ringfort_store::data_dir;
 
 /// A copy of the cluster's `support_key` for the rescue console, which cannot rely on the control state.
@@ -14,7 +14,7 @@ const KEY_FILE: &str = "identity/support_key";
 #[derive(Debug, Clone, Default)]
 pub struct Support {
     /// The key to which bundles are encrypted.
-    pub key: Option<VendorKey>,
+    pub key: Option<AgeKey>,
     pub upload: Option<Vendor>,
     /// Mail addresses, for a site without an upload.
     pub mail: Vec<String>,
@@ -33,6 +33,6 @@ pub(crate) fn keep_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> 
 
 /// Blocks.
 #[must_use]
-pub fn kept_key(data: &Path) -> Option<VendorKey> {
+pub fn kept_key(data: &Path) -> Option<AgeKey> {
     fs::read_to_string(data.join(KEY_FILE)).ok()?.parse().ok()
 }

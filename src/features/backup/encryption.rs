@@ -1,0 +1,61 @@
+//! Encrypts a backup while it is written, and decrypts one while it is read. The result is a plain file of `age`.
+
+use std::io::{self, Cursor, Read, Write};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use super::Pieces;
+use ringfort_config::age_key::{self, AgeKey};
+use ringfort_runtime::worker;
+
+/// What the encrypting writer has finished. That writer lends its output to nobody.
+#[derive(Clone, Default)]
+struct Ready(Arc<Mutex<Vec<u8>>>);
+
+impl Write for Ready {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// After an error the last chunk is missing, so no reader takes the file for whole.
+pub(super) fn encrypted(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces> {
+    let ready = Ready::default();
+    let mut writer = age_key::encrypt(keys, ready.clone())?;
+    let (to, pieces) = mpsc::channel(1);
+    worker::feed("encrypting a backup", to.clone(), async move {
+        let take = || std::mem::take(&mut *ready.0.lock()).into();
+        let last = async {
+            while let Some(piece) = plain.recv().await.transpose()? {
+                let write = move || Ok(writer.write_all(&piece).map(|()| writer));
+                writer = worker::block("encrypting a backup", write).await.map_err(io::Error::other)??;
+                to.send(Ok(take())).await.map_err(|_gone| io::ErrorKind::BrokenPipe)?;
+            }
+            writer.finish().map(|_| take())
+        };
+        let _gone = to.send(last.await).await;
+    });
+    Ok(pieces)
+}
+
+/// The backup inside a file. A file that is not encrypted needs no key, and ignores one. Blocks.
+pub fn opened<'r>(
+    mut file: impl Read + Send + 'r,
+    key_file: Option<&[u8]>,
+) -> Result<Box<dyn Read + Send + 'r>, String> {
+    let mut head = Vec::new();
+    file.by_ref().take(age_key::MAGIC.len() as u64).read_to_end(&mut head).map_err(|error| error.to_string())?;
+    let is_encrypted = head == age_key::MAGIC;
+    let whole = Cursor::new(head).chain(file);
+    match key_file {
+        _ if !is_encrypted => Ok(Box::new(whole)),
+        Some(key_file) => Ok(Box::new(age_key::decrypt(key_file, whole)?)),
+        None => Err("this backup is encrypted; give the file with its private key (`--key`)".to_owned()),
+    }
+}
