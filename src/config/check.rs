@@ -119,6 +119,12 @@ pub(super) fn check_relay(value: &str) -> Result<(), String> {
     good.then_some(()).ok_or_else(|| "write it as smtps://HOST or smtp://HOST, and the user in `mail_user`".to_owned())
 }
 
+pub(super) fn check_syslog(value: &str) -> Result<(), String> {
+    let address = value.strip_prefix("tls://").or_else(|| value.strip_prefix("tcp://"));
+    let good = value.is_empty() || address.and_then(proxy::host_and_port).is_some();
+    good.then_some(()).ok_or_else(|| "write it as tls://HOST:6514 or tcp://HOST:514; UDP could lose entries".to_owned())
+}
+
 pub(super) fn check_truth(value: &str) -> Result<(), String> {
     let good = ["true", "false"].contains(&value);
     good.then_some(()).ok_or_else(|| format!("`{value}` is neither true nor false"))

@@ -20,7 +20,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 45] = [
+pub(super) const KEYS: [KeyDefinition; 47] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -314,6 +314,20 @@ pub(super) const KEYS: [KeyDefinition; 45] = [
         help: "public keys (`age1…`, of age-keygen) to which all backups are encrypted; comma-separated",
         live: true,
         check: check::check_backup_keys,
+    },
+    KeyDefinition {
+        name: "syslog_url",
+        default: "",
+        help: "the syslog server for the audit and alarms: tls://HOST:PORT or tcp://HOST:PORT",
+        live: true,
+        check: check::check_syslog,
+    },
+    KeyDefinition {
+        name: "syslog_ca",
+        default: "",
+        help: "authorities for that server, as PEM text or the path of a PEM file; default: those of the system",
+        live: true,
+        check: check_path_or_empty,
     },
     KeyDefinition {
         name: "app_unsigned",

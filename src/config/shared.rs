@@ -26,7 +26,7 @@ pub const GUARDS: Group = Group {
     keys: &["may_call", "call_proxy", "call_direct", "import_dir", "update_keys", "app_unsigned"],
 };
 
-pub const GROUPS: [Group; 8] = [
+pub const GROUPS: [Group; 9] = [
     Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key"] },
     Group {
         name: "mail",
@@ -37,6 +37,7 @@ pub const GROUPS: [Group; 8] = [
     Group { name: "snmp", keys: &["snmp_master"] },
     Group { name: "cors", keys: &["cors_origins"] },
     Group { name: "calls", keys: &["call_ca"] },
+    Group { name: "syslog", keys: &["syslog_url", "syslog_ca"] },
     GUARDS,
 ];
 

@@ -22,6 +22,7 @@ pub mod snmp;
 pub mod status;
 pub mod supervisor;
 pub mod support;
+pub mod syslog;
 pub mod timeline;
 pub mod top_clients;
 pub mod trial;

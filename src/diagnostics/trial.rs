@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::mail::outbox::Outbox;
 use crate::mail::relay::Relay;
 use crate::snmp;
+use crate::syslog;
 use ringfort_config::shared;
 use ringfort_features::backup::Backups;
 use ringfort_proto::control::Command;
@@ -97,6 +98,10 @@ impl Trials {
                 ask_vendor(settings.vendor.clone().ok_or_else(|| missing("update_url"))?, Vendor::try_list).await
             }
             "snmp" => snmp::try_master(settings.snmp.as_ref().ok_or_else(|| missing("snmp_master"))?).await,
+            "syslog" => {
+                syslog::test(settings.syslog.as_ref().ok_or_else(|| missing("syslog_url"))?, &self.cluster.who.name)
+                    .await
+            }
             "cors" => Ok(format!("it allows web pages of {}", listed(&settings.cors_origins))),
             _ => {
                 let dir = settings.import_dir.clone();

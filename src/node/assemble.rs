@@ -44,6 +44,7 @@ use ringfort_diagnostics::series::Sampler;
 use ringfort_diagnostics::shared::SharedState;
 use ringfort_diagnostics::snmp::{SnmpAgent, SnmpFailure};
 use ringfort_diagnostics::status::StatusReporter;
+use ringfort_diagnostics::syslog::Syslog;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trial::Trials;
@@ -179,6 +180,7 @@ pub(crate) fn assemble(
     let availability = Arc::new(Availability::open(runtime, sinks.clone()));
     let outbox = Arc::new(Outbox::new(&options.data, runtime.stopping.clone()));
     let snmp_failure = Arc::new(SnmpFailure::default());
+    let syslog = Arc::new(Syslog::new(runtime));
 
     // Metrics, alarms and bundles read this list.
     let subsystems: [Arc<dyn Subsystem>; _] = [
@@ -207,6 +209,7 @@ pub(crate) fn assemble(
         updates.clone(),
         outbox.clone(),
         snmp_failure.clone(),
+        syslog.clone(),
     ];
     let subsystems = Subsystems::from(subsystems);
 
@@ -332,6 +335,7 @@ pub(crate) fn assemble(
         updates,
         availability,
         outbox,
+        syslog,
         black_box,
         log_search,
         timeline,

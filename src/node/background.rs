@@ -68,6 +68,7 @@ pub fn keep_all(node: &Node) {
     kept("site", &node.site, SiteService::run);
     kept("mail", &node.mailer, Mailer::run);
     kept("snmp", &node.snmp, SnmpAgent::run);
+    kept("syslog", &(node.syslog.clone(), node.alarms.clone()), |(syslog, alarms)| syslog.run(alarms));
 }
 
 fn kept<S, F>(name: &'static str, subsystem: &S, run: impl Fn(S) -> F + Send + 'static)

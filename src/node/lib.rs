@@ -43,6 +43,7 @@ use ringfort_diagnostics::series::Sampler;
 use ringfort_diagnostics::shared::SharedState;
 use ringfort_diagnostics::snmp::SnmpAgent;
 use ringfort_diagnostics::status::StatusReporter;
+use ringfort_diagnostics::syslog::Syslog;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trial::Trials;
@@ -171,6 +172,7 @@ pub struct Parts {
     snmp: Arc<SnmpAgent>,
     pub doctor: Arc<Doctor>,
     pub trials: Arc<Trials>,
+    pub syslog: Arc<Syslog>,
     pub reloads: Arc<Reloads>,
 }
 

@@ -73,12 +73,20 @@ pub struct Settings {
     pub app_unsigned: bool,
     /// The socket of this machine's `snmpd`.
     pub snmp: Option<PathBuf>,
+    pub syslog: Option<SyslogServer>,
     /// For display, without secrets.
     pub config: Vec<ConfigEntry>,
     /// The certificate presented to clients. `None` if no listener uses HTTPS.
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
     pub refused: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SyslogServer {
+    pub url: String,
+    /// `None` for those of the system.
+    pub authorities: Option<String>,
 }
 
 /// What `app` knows of this machine's own configuration.
@@ -246,6 +254,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         update_keys: config.list("update_keys"),
         app_unsigned: config.named("app_unsigned").is_some_and(|value| value == "true"),
         snmp: config.named("snmp_master").map(Into::into),
+        syslog: config.named("syslog_url").map(|url| SyslogServer { url, authorities: config.named("syslog_ca") }),
         config: entries.collect(),
         certificate: machine.certificate.clone(),
         refused: machine.refused.clone(),

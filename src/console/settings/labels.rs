@@ -13,7 +13,7 @@ pub struct GroupLabel {
     pub about: &'static str,
 }
 
-pub static GROUPS: [GroupLabel; 8] = [
+pub static GROUPS: [GroupLabel; 9] = [
     GroupLabel {
         name: "backups",
         path: super::backups::PATH,
@@ -64,6 +64,13 @@ pub static GROUPS: [GroupLabel; 8] = [
         about: "For sinks, sources, tasks, the app, the second site and single sign-on. The test connects to each allowed server and sends no data.",
     },
     GroupLabel {
+        name: "syslog",
+        path: CONNECTIONS,
+        page: "Connections",
+        title: "Syslog",
+        about: "Each machine sends the audit and its alarms. The test sends one message from each machine.",
+    },
+    GroupLabel {
         name: "guards",
         path: CONNECTIONS,
         page: "Connections",
@@ -73,7 +80,7 @@ pub static GROUPS: [GroupLabel; 8] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 26] = [
+const FIELDS: [(&str, &str, &str); 28] = [
     (
         "backup_dir",
         "Directory",
@@ -121,6 +128,12 @@ const FIELDS: [(&str, &str, &str); 26] = [
         "Public keys",
         "From age-keygen, with commas. Each begins with age1. Without one of their private keys nobody can restore a backup. Empty: no encryption.",
     ),
+    (
+        "syslog_url",
+        "Server",
+        "Such as tls://logs.example.com:6514, or tcp://logs.example.com:514 without encryption. Empty: no syslog.",
+    ),
+    ("syslog_ca", "Authority of the server", "PEM text. Empty: the authorities of the system."),
     ("import_dir", "Directory that sources may read", "DIRECTORY"),
     ("update_keys", "More keys that may sign releases and apps", "KEY_FILE"),
     ("app_unsigned", "Run apps without a trusted signature", "true"),

@@ -13,9 +13,10 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 17] = [
+const OF_CUSTOMER: [&str; 18] = [
     "support_mail",
     "may_call",
+    "syslog_url",
     "call_direct",
     "call_proxy",
     "cors_origins",

@@ -393,6 +393,7 @@ fn rules(effect: &Entry) -> Vec<Rule> {
 }
 
 /// An alarm follows from an event, or from an alarm that it may fold under.
+#[expect(clippy::too_many_lines, reason = "a list: one line for each alarm")]
 fn raised(code: Code) -> Vec<Rule> {
     let mut rules = match code {
         Code::CrashLoop => vec![Rule::same(Kind::Crash)],
@@ -431,6 +432,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::SyslogFailing
         | Code::SiteFailing
         | Code::SiteClockSkew
         | Code::SourceFailed
@@ -521,6 +523,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::SyslogFailing
         | Code::SiteFailing
         | Code::SiteClockSkew
         | Code::SourceFailed

@@ -73,6 +73,7 @@ pub enum Code {
     TaskFailing,
     MailFailing,
     SnmpFailing,
+    SyslogFailing,
     /// A source cannot import its file.
     SourceFailed,
     /// The link to the second site does not work.
@@ -107,7 +108,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 55] = [
+pub const CODES: [Code; 56] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -147,6 +148,7 @@ pub const CODES: [Code; 55] = [
     Code::TaskFailing,
     Code::MailFailing,
     Code::SnmpFailing,
+    Code::SyslogFailing,
     Code::SourceFailed,
     Code::SiteFailing,
     Code::SiteClockSkew,
@@ -353,6 +355,9 @@ impl Code {
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
             // `snmpd` may be restarting.
             Self::SnmpFailing => warning(48, "snmp_failing", "cannot reach its snmpd").patience_ms(60_000, 0),
+            Self::SyslogFailing => {
+                warning(55, "syslog_failing", "cannot send to its syslog server").patience_ms(60_000, 0)
+            }
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
             Self::SinkParked => warning(40, "sink_parked", "holds changes that a receiver rejected"),
@@ -420,6 +425,7 @@ impl Code {
                 | Self::TaskFailing
                 | Self::MailFailing
                 | Self::SnmpFailing
+                | Self::SyslogFailing
                 | Self::SourceFailed
                 | Self::SiteFailing
                 | Self::SinkBehind

@@ -1,0 +1,232 @@
+//! Sends the audit and this machine's alarms to a syslog server. The audit is its own queue, so no request waits for the
+//! server. Every machine sends every entry, which needs no agreement and survives any loss of machines.
+
+mod transport;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::alarms::Alarms;
+use ringfort_base::{codec, tick, time};
+use ringfort_proto::access::audit::{Anchor, EntryDocument, Log};
+use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
+use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, SyslogServer};
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::data_dir;
+use transport::{CRITICAL, DAEMON, LOG_AUDIT, NOTICE, WARNING};
+
+const TICK: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(4);
+const BATCH_ENTRIES: usize = 500;
+/// A server that dies may lose what it has read lately, so that is sent again.
+const REPEATED: Duration = Duration::from_secs(60);
+/// Messages about alarms that wait for the server. Later ones are made when there is room again.
+const WAITING_MAX: usize = 1000;
+/// `URL SEQ HASH` of the last entry that the server has read. Without it, the whole audit is sent.
+const CURSOR_FILE: &str = "identity/syslog";
+
+pub struct Syslog {
+    control: Arc<Control>,
+    configuration: Arc<Configuration>,
+    machine: String,
+    cursor_file: PathBuf,
+    waiting: Mutex<Vec<String>>,
+    failure: Mutex<Option<String>>,
+    sent_seq: AtomicU64,
+}
+
+/// The number after which sending goes on. A recovery can give a sent number to another entry.
+fn resume_after(audit: &Log, sent: Anchor) -> u64 {
+    let is_replaced = audit.entries().rfind(|it| it.seq == sent.seq).is_some_and(|it| it.hash != sent.hash);
+    if is_replaced || audit.head().seq < sent.seq { 0 } else { sent.seq }
+}
+
+pub(crate) async fn test(server: &SyslogServer, machine: &str) -> Result<String, String> {
+    let text = json!({ "text": "This is a test of the syslog settings." });
+    transport::send(server, &transport::frame(DAEMON + NOTICE, time::wall_ms(), machine, "test", &text)).await?;
+    Ok(format!("{} has read a test message", server.url))
+}
+
+impl Syslog {
+    pub fn new(runtime: &Runtime) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            configuration: runtime.configuration.clone(),
+            machine: runtime.cluster.who.name.clone(),
+            cursor_file: runtime.disk.dir().join(CURSOR_FILE),
+            waiting: Mutex::default(),
+            failure: Mutex::default(),
+            sent_seq: AtomicU64::new(0),
+        }
+    }
+
+    /// Without a server it only waits for one. The alarms read this subsystem, so it gets them only here.
+    pub async fn run(self: Arc<Self>, alarms: Arc<Alarms>) {
+        let mut settings = self.configuration.watch();
+        while let Ok(Some(server)) = settings.wait_for(|it| it.syslog.is_some()).await.map(|it| it.syslog.clone()) {
+            tokio::select! {
+                () = Box::pin(self.keep_sending(&server)) => {}
+                () = self.follow(&alarms) => {}
+            }
+            *self.failure.lock() = None;
+        }
+    }
+
+    async fn follow(&self, alarms: &Alarms) {
+        let mut told = BTreeMap::<Key, Alarm>::new();
+        loop {
+            tick::next(TICK).await;
+            let now: BTreeMap<_, _> = alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), alarm)).collect();
+            let mut waiting = self.waiting.lock();
+            if waiting.len() < WAITING_MAX {
+                waiting
+                    .extend(told.values().filter(|it| !now.contains_key(&it.key())).map(|it| self.of_alarm(it, false)));
+                waiting
+                    .extend(now.values().filter(|it| !told.contains_key(&it.key())).map(|it| self.of_alarm(it, true)));
+                told = now;
+            }
+        }
+    }
+
+    fn of_alarm(&self, alarm: &Alarm, is_raised: bool) -> String {
+        let severity = match alarm.severity {
+            _ if !is_raised => NOTICE,
+            Severity::Critical => CRITICAL,
+            Severity::Warning => WARNING,
+        };
+        let document = json!({
+            "code": alarm.code.name(),
+            "state": if is_raised { "raised" } else { "cleared" },
+            "subject": alarm.subject.to_string(),
+            "since": time::rfc3339(alarm.since_ms),
+            "text": alarm.text,
+        });
+        transport::frame(DAEMON + severity, time::wall_ms(), &self.machine, "alarm", &document)
+    }
+
+    /// Returns when the settings name another server, after a last batch that tells this one who changed them.
+    async fn keep_sending(&self, server: &SyslogServer) {
+        self.control.catch_up_if_possible().await;
+        let mut sent = self.read_cursor(server).await.unwrap_or_default();
+        let mut lately = VecDeque::<(Instant, Anchor)>::new();
+        loop {
+            self.sent_seq.store(sent.seq, Ordering::Relaxed);
+            let is_last = self.configuration.now().syslog.as_ref() != Some(server);
+            let outcome = self.send_batch(server, sent).await;
+            let before = sent;
+            match &outcome {
+                Ok(reached) if *reached == sent => {}
+                Ok(reached) => {
+                    lately.retain(|(at, _)| at.elapsed() < REPEATED);
+                    lately.push_back((time::mono(), std::mem::replace(&mut sent, *reached)));
+                }
+                Err(_) => sent = std::mem::take(&mut lately).front().map_or(sent, |(_, from)| *from),
+            }
+            if sent != before {
+                self.write_cursor(server, sent).await;
+            }
+            if is_last {
+                return;
+            }
+            let was_failing = std::mem::replace(&mut *self.failure.lock(), outcome.clone().err()).is_some();
+            match outcome {
+                Err(error) if !was_failing => tracing::warn!(error, "syslog messages wait for their server"),
+                Err(_) => sleep(RETRY_AFTER).await,
+                Ok(_) => {}
+            }
+            tick::next(TICK).await;
+        }
+    }
+
+    /// Returns the last entry that the server has now.
+    async fn send_batch(&self, server: &SyslogServer, mut sent: Anchor) -> Result<Anchor, String> {
+        let audit = &self.control.state().audit;
+        let alarms = self.waiting.lock().clone();
+        if audit.head() == sent && alarms.is_empty() {
+            return Ok(sent);
+        }
+        let mut frames = alarms.concat();
+        let after = resume_after(audit, sent);
+        if after < audit.anchor().seq {
+            let gap = json!({ "from": after + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
+            frames += &transport::frame(LOG_AUDIT + WARNING, time::wall_ms(), &self.machine, "gap", &gap);
+        }
+        for (before, entry) in audit.after(after).take(BATCH_ENTRIES) {
+            let document = EntryDocument::new(before, entry);
+            frames += &transport::frame(LOG_AUDIT + NOTICE, entry.by.at_ms, &self.machine, "audit", &document);
+            sent = Anchor { seq: entry.seq, hash: entry.hash };
+        }
+        if !frames.is_empty() {
+            transport::send(server, &frames).await?;
+        }
+        self.waiting.lock().drain(..alarms.len());
+        Ok(sent)
+    }
+
+    async fn read_cursor(&self, server: &SyslogServer) -> Option<Anchor> {
+        let path = self.cursor_file.clone();
+        let text =
+            worker::block("reading the syslog cursor", move || Ok(std::fs::read_to_string(path))).await.ok()?.ok()?;
+        let (seq, hash) = text.strip_prefix(&format!("{} ", server.url))?.split_once(' ')?;
+        Some(Anchor { seq: seq.parse().ok()?, hash: codec::from_hex(hash)? })
+    }
+
+    async fn write_cursor(&self, server: &SyslogServer, sent: Anchor) {
+        let doing = "writing the syslog cursor";
+        let path = self.cursor_file.clone();
+        let text = format!("{} {} {}", server.url, sent.seq, codec::hex(&sent.hash));
+        let write =
+            move || data_dir::write_whole(&path, text.as_bytes()).map_err(|source| NodeError::Io { doing, source });
+        if let Err(error) = worker::block(doing, write).await {
+            tracing::warn!(%error, "syslog may get some entries again after a restart");
+        }
+    }
+}
+
+impl Subsystem for Syslog {
+    fn gauges(&self) -> Vec<Gauge> {
+        let behind = || self.control.state().audit.head().seq.saturating_sub(self.sent_seq.load(Ordering::Relaxed));
+        let value = self.configuration.now().syslog.as_ref().map_or(0, |_| behind());
+        vec![Gauge {
+            name: "ringfort_syslog_waiting",
+            help: "Audit entries that this machine has yet to send to syslog.",
+            value,
+        }]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let to_do = "Start the server, or correct `syslog_url`. The last 10,000 audit entries wait for it.";
+        let finding = |why| Finding::new(Code::SyslogFailing, me, format!("It cannot send to syslog: {why}."), to_do);
+        self.failure.lock().iter().map(finding).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringfort_proto::access::audit::Outcome;
+    use ringfort_runtime::caller::Caller;
+
+    #[test]
+    fn an_audit_that_a_recovery_has_rewritten_is_sent_again() {
+        let by = Caller::local().by();
+        let log = |texts: &str| {
+            let mut log = Log::default();
+            texts.chars().for_each(|text| log.push(by.clone(), text.into(), Outcome::Noted));
+            log
+        };
+        assert_eq!(["abc", "ab", "axc", "a"].map(|now| resume_after(&log(now), log("ab").head())), [2, 2, 0, 0]);
+    }
+}
