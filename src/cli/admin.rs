@@ -136,7 +136,15 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
         }
         UserCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/users").await?, as_json, |Users { users }| {
             let head = ["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS"];
-            print_fields(users, &head, |it| (it.name, it.scopes, it.made, it.password.to_string(), it.sessions));
+            print_fields(users, &head, |it| {
+                (
+                    it.name,
+                    it.scopes,
+                    it.made,
+                    if it.single_sign_on { "single sign-on".to_owned() } else { it.password.to_string() },
+                    it.sessions,
+                )
+            });
         })?,
         UserCommand::Rm { name } => {
             client.ask(Method::DELETE, &path(name)).await?;

@@ -15,6 +15,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::proxy;
 use ringfort_config::shared;
 use ringfort_diagnostics::trial::Trial;
+use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
 use ringfort_runtime::settings::release_keys;
 use ringfort_runtime::settings::shared::{Lock, SettingView, SettingsView};
@@ -25,7 +26,7 @@ pub enum SettingCommand {
     Set {
         /// Such as backup_dir or mail_to; `config list` shows all
         key: String,
-        /// Lists have commas. Leave it out for mail_password, which is asked for or read from standard input
+        /// Lists have commas. Leave it out for mail_password and oidc_secret, which are asked for or read from standard input
         #[arg(allow_hyphen_values = true)]
         value: Option<String>,
         /// Take the value from this file, such as the PEM text of mail_ca
@@ -47,7 +48,7 @@ pub enum SettingCommand {
     List,
     /// Test a group of settings on every machine
     Test {
-        /// backups, mail, support, updates, snmp, cors or guards, or one of their keys
+        /// backups, mail, support, updates, snmp, cors, calls, syslog, oidc or guards, or one of their keys
         group: String,
     },
 }
@@ -115,12 +116,14 @@ pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
     let bad = |why: String| Failure::new(Exit::BadData, format!("{why}; nothing was changed"));
     let value = match (key, value, file) {
-        (MAIL_PASSWORD, None, None) => Some(prompt::new_password()?)
+        (MAIL_PASSWORD | OIDC_SECRET, None, None) => Some(prompt::new_password()?)
             .filter(|it| !it.is_empty())
             .ok_or_else(|| bad("the password is empty".to_owned()))?,
-        (MAIL_PASSWORD, None, Some(file)) => secret::read(file)?.reveal().trim_start_matches('\u{feff}').to_owned(),
+        (MAIL_PASSWORD | OIDC_SECRET, None, Some(file)) => {
+            secret::read(file)?.reveal().trim_start_matches('\u{feff}').to_owned()
+        }
         (_, Some(value), _) => {
-            if key == MAIL_PASSWORD {
+            if shared::is_password(key) {
                 output::note(
                     "other users of this machine can read an argument; leave the password out to be asked for it",
                 );
@@ -147,7 +150,11 @@ fn print_change(SettingChanged { setting, dropped_password }: SettingChanged) {
         if setting.is_set { "set for the cluster" } else { "not set any more" }
     ));
     note_locks(&setting);
-    if dropped_password {
+    if dropped_password && setting.group == "oidc" {
+        output::note(
+            "the client's secret was for the old issuer, so it is removed; set it with `ringfort config set oidc_secret`",
+        );
+    } else if dropped_password {
         output::note(
             "the password was for the old relay and its authority, so it is removed; set it with `ringfort config set mail_password`",
         );

@@ -125,6 +125,13 @@ pub(super) fn check_syslog(value: &str) -> Result<(), String> {
     good.then_some(()).ok_or_else(|| "write it as tls://HOST:6514 or tcp://HOST:514; UDP could lose entries".to_owned())
 }
 
+pub(super) fn check_issuer(value: &str) -> Result<(), String> {
+    if value.contains(['@', '?', '#', ' ']) || value.contains("/.well-known/") {
+        return Err("give only the issuer, such as https://login.example/realms/site, without /.well-known".to_owned());
+    }
+    check_url_or_empty(value)
+}
+
 pub(super) fn check_truth(value: &str) -> Result<(), String> {
     let good = ["true", "false"].contains(&value);
     good.then_some(()).ok_or_else(|| format!("`{value}` is neither true nor false"))

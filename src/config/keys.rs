@@ -7,6 +7,7 @@ use crate::check::{
     check_path_or_empty, check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key,
     check_truth, check_url_or_empty, check_volume, check_weight,
 };
+use ringfort_proto::access::sign_on;
 
 /// A key of the configuration.
 pub(super) struct KeyDefinition {
@@ -20,7 +21,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 47] = [
+pub(super) const KEYS: [KeyDefinition; 51] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -328,6 +329,34 @@ pub(super) const KEYS: [KeyDefinition; 47] = [
         help: "authorities for that server, as PEM text or the path of a PEM file; default: those of the system",
         live: true,
         check: check_path_or_empty,
+    },
+    KeyDefinition {
+        name: "oidc_issuer",
+        default: "",
+        help: "the OpenID provider for single sign-on, exactly as it names itself; `may_call` must allow it",
+        live: true,
+        check: check::check_issuer,
+    },
+    KeyDefinition {
+        name: "oidc_client",
+        default: "",
+        help: "the client id at that provider",
+        live: true,
+        check: check_any,
+    },
+    KeyDefinition {
+        name: "oidc_scopes",
+        default: "",
+        help: "the scopes that the provider's groups give: GROUP=SCOPE; comma-separated",
+        live: true,
+        check: |text| sign_on::parse_grants(text).map(drop),
+    },
+    KeyDefinition {
+        name: "oidc_claim",
+        default: "groups",
+        help: "the claim that lists a person's groups, such as roles or realm_access.roles",
+        live: true,
+        check: check_any,
     },
     KeyDefinition {
         name: "app_unsigned",

@@ -7,6 +7,7 @@ use crate::{Config, Source};
 use ringfort_base::redact;
 use ringfort_proto::control::difference;
 use ringfort_proto::control::format::Level;
+use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, Settings};
 
 /// The value of `backup_dir` that means a directory of this name inside each machine's data directory.
@@ -26,7 +27,7 @@ pub const GUARDS: Group = Group {
     keys: &["may_call", "call_proxy", "call_direct", "import_dir", "update_keys", "app_unsigned"],
 };
 
-pub const GROUPS: [Group; 9] = [
+pub const GROUPS: [Group; 10] = [
     Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key"] },
     Group {
         name: "mail",
@@ -38,6 +39,7 @@ pub const GROUPS: [Group; 9] = [
     Group { name: "cors", keys: &["cors_origins"] },
     Group { name: "calls", keys: &["call_ca"] },
     Group { name: "syslog", keys: &["syslog_url", "syslog_ca"] },
+    Group { name: "oidc", keys: &["oidc_issuer", "oidc_client", OIDC_SECRET, "oidc_scopes", "oidc_claim"] },
     GUARDS,
 ];
 
@@ -56,7 +58,12 @@ pub fn group(name: &str) -> Option<Group> {
 #[must_use]
 pub fn about(name: &str) -> (&'static str, &'static str) {
     let key = KEYS.iter().find(|key| key.name == name);
-    key.map_or(("", "the password at the relay; it can be set and never read"), |key| (key.default, key.help))
+    let of_password = if name == OIDC_SECRET {
+        "the client's secret; it can be set and never read"
+    } else {
+        "the password at the relay; it can be set and never read"
+    };
+    key.map_or(("", of_password), |key| (key.default, key.help))
 }
 
 /// Why a key cannot be set for the cluster.
@@ -76,6 +83,12 @@ pub fn level(key: &str) -> Level {
     if is_new { Level::TWO } else { Level::ONE }
 }
 
+/// Whether a key can be set and never read.
+#[must_use]
+pub fn is_password(key: &str) -> bool {
+    [MAIL_PASSWORD, OIDC_SECRET].contains(&key)
+}
+
 #[must_use]
 pub fn is_pem(value: &str) -> bool {
     value.contains(PEM)
@@ -84,7 +97,7 @@ pub fn is_pem(value: &str) -> bool {
 /// A value without the passwords and signatures of its addresses; `None` for a password.
 #[must_use]
 pub fn public(key: &str, value: &str) -> Option<String> {
-    (key != MAIL_PASSWORD).then(|| if is_pem(value) { value.to_owned() } else { redact::addresses(value) })
+    (!is_password(key)).then(|| if is_pem(value) { value.to_owned() } else { redact::addresses(value) })
 }
 
 /// The same on one line.
@@ -96,7 +109,7 @@ pub fn short(value: &str) -> String {
 /// A change of a key for the audit, without secrets.
 #[must_use]
 pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
-    if key == MAIL_PASSWORD {
+    if is_password(key) {
         return format!("`{key}` is {}", if new.is_empty() { "removed" } else { "set" });
     }
     let shown = |value: &str| match value {
@@ -122,7 +135,7 @@ impl Config {
         if !is_text && value.contains(char::is_control) {
             return Err("must be one line of text".to_owned());
         }
-        if key == MAIL_PASSWORD {
+        if is_password(key) {
             return Ok(());
         }
         if value.contains('…') {

@@ -204,6 +204,10 @@ const ROUTES: &[Route] = &[
         "The same by a button, where the link was not opened by hand",
         || post(login::use_link),
     ),
+    Route::new("GET", "/sign-in/oidc", Need::Nothing, "Begin a single sign-on", || get(login::sign_on::begin)),
+    Route::new("GET", login::sign_on::CALLBACK, Need::Nothing, "Return from the provider", || {
+        get(login::sign_on::finish)
+    }),
     Route::new("POST", "/sign-out", Need::SignedIn, "Sign out", || post(login::sign_out)),
     Route::new("GET", "/claim", Need::Nothing, "The first run: who owns this node?", || get(login::ask_claim)),
     Route::new("POST", "/claim", Need::Nothing, "Make the first user with the claim code", || post(login::claim)),
@@ -284,6 +288,7 @@ const ROUTES: &[Route] = &[
     Route::new("POST", certificates::REMOVE, Need::Admin, "Remove the uploaded certificate", || {
         post(certificates::remove)
     }),
+    Route::new("GET", labels::SIGN_ON, Need::Admin, "Settings of single sign-on", || get(shared::show)),
     Route::new("GET", labels::MAIL, Need::Observe, "Settings of alarm mail", || get(shared::show)),
     Route::new("GET", labels::VENDOR, Need::Observe, "The vendor's addresses", || get(shared::show)),
     Route::new("GET", labels::CONNECTIONS, Need::Observe, "SNMP, CORS and what the owner allows", || get(shared::show)),

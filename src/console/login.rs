@@ -1,6 +1,8 @@
 //! `/sign-in`, `/sign-out`, `/claim` and one-time links begin and end sessions. `Node` checks the credentials. These
 //! handlers turn its result into a cookie or a message.
 
+pub mod sign_on;
+
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
@@ -25,6 +27,7 @@ struct SignIn {
     page: Page,
     name: String,
     next: String,
+    has_provider: bool,
     wrong: String,
 }
 
@@ -43,11 +46,17 @@ pub async fn ask(State(node): State<Node>, visit: Visit, headers: HeaderMap, uri
     let answer = if visit.partial {
         // A fragment was asked for after the session ended: the whole page has to go.
         Ok(whole_page(&headers))
-    } else if node.access.is_unclaimed() {
+    } else if node.access.is_unclaimed() && !node.sign_on.is_set_up() {
         Ok(page::see_other("/claim"))
     } else {
         let page = Page::new(&node, &visit, Section::Outside, "Sign in");
-        page::render(&SignIn { page, name: String::new(), next, wrong: String::new() })
+        page::render(&SignIn {
+            page,
+            name: String::new(),
+            next,
+            has_provider: node.sign_on.is_set_up(),
+            wrong: String::new(),
+        })
     };
     std::future::ready(answer).await
 }
@@ -69,13 +78,20 @@ pub async fn sign_in(State(node): State<Node>, visit: Visit, request: Request) -
     let password = Redacted::new(form.text("password").to_owned());
     match node.access.sign_in(name, password, visit.caller.from).await {
         Ok(session) => Ok(signed_in(&node, &visit, &session, next)),
-        Err(error) => {
-            let problem = Problem::from(error);
-            let page = Page::new(&node, &visit, Section::Outside, "Sign in");
-            let wrong = show::sentence(&problem.detail);
-            page::render_refused(&problem, &SignIn { page, name: name.to_owned(), next: next.to_owned(), wrong })
-        }
+        Err(error) => ask_again(&node, &visit, error, name, next),
     }
+}
+
+fn ask_again(node: &Node, visit: &Visit, error: SignInError, name: &str, next: &str) -> Answer {
+    let problem = Problem::from(error);
+    let form = SignIn {
+        page: Page::new(node, visit, Section::Outside, "Sign in"),
+        name: name.to_owned(),
+        next: next.to_owned(),
+        has_provider: node.sign_on.is_set_up(),
+        wrong: show::sentence(&problem.detail),
+    };
+    page::render_refused(&problem, &form)
 }
 
 #[derive(Template)]
@@ -114,9 +130,12 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     let session = node.access.use_link(&code, visit.caller.from).await.map_err(|error| match error {
         // The page of a code that is used up is one that is not there any more.
         SignInError::WrongCode => Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string()),
-        SignInError::Wrong | SignInError::WrongCurrent | SignInError::TooMany { .. } | SignInError::Node(_) => {
-            error.into()
-        }
+        SignInError::Wrong
+        | SignInError::WrongCurrent
+        | SignInError::Refused(_)
+        | SignInError::ProviderFails
+        | SignInError::TooMany { .. }
+        | SignInError::Node(_) => error.into(),
     })?;
     Ok(signed_in(node, visit, &session, "/"))
 }

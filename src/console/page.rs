@@ -150,7 +150,7 @@ const MENU: [Entry; 7] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 32] = [
+const TABS: [Entry; 33] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -171,6 +171,7 @@ const TABS: [Entry; 32] = [
     entry(Section::Activity, "Crashes", "/crashes", Need::Observe),
     entry(Section::Activity, "Support", "/support", Need::Observe),
     entry(Section::Access, "Users", "/settings/users", Need::Admin),
+    entry(Section::Access, "Single sign-on", "/settings/sign-on", Need::Admin),
     entry(Section::Access, "Tokens", "/settings/tokens", Need::Admin),
     entry(Section::Access, "Fleets", "/fleets", Need::Admin),
     entry(Section::Access, "Invites", "/settings/invites", Need::Admin),

@@ -3,6 +3,7 @@
 
 use axum::body::Body;
 use axum::extract::Request;
+use axum::http::HeaderMap;
 use axum::http::{HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -13,7 +14,7 @@ const HEADER: &str = "x-forwarded-prefix";
 
 /// Passes a request on, and leads the addresses of its answer back to the proxy.
 pub async fn add_prefix(request: Request, next: Next) -> Response {
-    let prefix = request.headers().get(HEADER).and_then(prefix);
+    let prefix = prefix_of(request.headers());
     let response = next.run(request).await;
     let Some(prefix) = prefix else { return response };
     let (mut parts, body) = response.into_parts();
@@ -27,6 +28,10 @@ pub async fn add_prefix(request: Request, next: Next) -> Response {
     parts.headers.remove(header::CONTENT_LENGTH);
     let body = body.map_frame(move |frame| frame.map_data(|data| in_text(&prefix, &data)));
     Response::from_parts(parts, Body::new(body))
+}
+
+pub(crate) fn prefix_of(headers: &HeaderMap) -> Option<String> {
+    headers.get(HEADER).and_then(prefix)
 }
 
 /// `/store` of a header that has nothing else than a path in it.

@@ -10,6 +10,7 @@ use crate::mail::outbox::Outbox;
 use crate::mail::relay::Relay;
 use crate::snmp;
 use crate::syslog;
+use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_config::shared;
 use ringfort_features::backup::Backups;
 use ringfort_proto::control::Command;
@@ -41,16 +42,18 @@ pub struct Trials {
     control: Arc<Control>,
     outbox: Arc<Outbox>,
     backups: Arc<Backups>,
+    sign_on: Arc<SignOn>,
 }
 
 impl Trials {
-    pub fn new(runtime: &Runtime, outbox: Arc<Outbox>, backups: Arc<Backups>) -> Self {
+    pub fn new(runtime: &Runtime, outbox: Arc<Outbox>, backups: Arc<Backups>, sign_on: Arc<SignOn>) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
             outbox,
             backups,
+            sign_on,
         }
     }
 
@@ -102,6 +105,7 @@ impl Trials {
                 syslog::test(settings.syslog.as_ref().ok_or_else(|| missing("syslog_url"))?, &self.cluster.who.name)
                     .await
             }
+            "oidc" => self.sign_on.test().await,
             "cors" => Ok(format!("it allows web pages of {}", listed(&settings.cors_origins))),
             _ => {
                 let dir = settings.import_dir.clone();

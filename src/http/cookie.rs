@@ -4,10 +4,13 @@
 use axum::http::{HeaderMap, HeaderValue, header};
 
 use ringfort_admin::access::session::Session;
+use ringfort_admin::access::session::sign_on::Flow;
 use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
 
-const ATTRIBUTES: &str = "Path=/; HttpOnly; SameSite=Strict";
+const FLOW_SUFFIX: &str = "-sign-on";
+/// The time for signing in at a provider.
+const FLOW_SECONDS: u64 = 600;
 
 /// `Set-Cookie` for a session that has just begun; `secure` is whether the connection is TLS.
 #[must_use]
@@ -32,9 +35,23 @@ pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, "", 0)
 }
 
+/// `Set-Cookie` for a single sign-on that begins, or with `None` for its end.
+#[must_use]
+pub fn set_flow(flow: Option<&Flow>, secure: bool, cluster: ClusterId) -> HeaderValue {
+    let (value, max_age_s) = flow.map(|flow| (flow.to_cookie(), FLOW_SECONDS)).unwrap_or_default();
+    header_value(&(name(secure, cluster) + FLOW_SUFFIX), secure, &value, max_age_s)
+}
+
+#[must_use]
+pub fn read_flow(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<Flow> {
+    Flow::of_cookie(read_named(headers, &(name(secure, cluster) + FLOW_SUFFIX))?)
+}
+
 fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> HeaderValue {
     let end = if secure { "; Secure" } else { "" };
-    let text = format!("{name}={value}; Max-Age={max_age_s}; {ATTRIBUTES}{end}");
+    // The browser returns from the provider's site, and would not send a strict cookie then.
+    let sites = if name.ends_with(FLOW_SUFFIX) { "Lax" } else { "Strict" };
+    let text = format!("{name}={value}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite={sites}{end}");
     // Base64url and these constants are always a valid header value.
     let mut value = HeaderValue::from_str(&text).unwrap_or_else(|_never| HeaderValue::from_static(""));
     value.set_sensitive(true);

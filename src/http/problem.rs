@@ -256,6 +256,8 @@ impl From<SignInError> for Problem {
                 Self::new(StatusCode::FORBIDDEN, "wrong_password", detail)
             }
             SignInError::WrongCode => Self::new(StatusCode::FORBIDDEN, "wrong_code", detail),
+            SignInError::Refused(_) => Self::new(StatusCode::FORBIDDEN, "sign_on_refused", detail),
+            SignInError::ProviderFails => Self::new(StatusCode::BAD_GATEWAY, "provider_fails", detail),
             SignInError::TooMany { retry_after_s } => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", detail).retry_after(retry_after_s)
             }

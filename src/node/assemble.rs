@@ -6,6 +6,7 @@ use ringfort_admin::access::certificate::Certificates;
 use ringfort_admin::access::certificate::uploaded::Uploads;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
+use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_admin::access::{Access, departure};
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
@@ -177,6 +178,8 @@ pub(crate) fn assemble(
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
     let updates = Arc::new(Updates::new(runtime));
+    let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?);
+    let sign_on = Arc::new(SignOn::new(runtime, access.clone()));
     let availability = Arc::new(Availability::open(runtime, sinks.clone()));
     let outbox = Arc::new(Outbox::new(&options.data, runtime.stopping.clone()));
     let snmp_failure = Arc::new(SnmpFailure::default());
@@ -210,6 +213,7 @@ pub(crate) fn assemble(
         outbox.clone(),
         snmp_failure.clone(),
         syslog.clone(),
+        sign_on.clone(),
     ];
     let subsystems = Subsystems::from(subsystems);
 
@@ -278,7 +282,7 @@ pub(crate) fn assemble(
         exports: Exports::new(runtime, keys.clone()),
         restarts: Restarts::new(runtime, updates.switches.clone()),
         uploads: Uploads::new(runtime),
-        access: Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?),
+        access,
         certificates: Arc::new(Certificates::new(runtime, identity)),
         snmp: Arc::new(SnmpAgent::new(runtime, snmp_failure, membership.clone(), alarms.clone(), status.clone())),
         joins: Arc::new(Joins::new(runtime, ring.clone())),
@@ -301,7 +305,7 @@ pub(crate) fn assemble(
         )),
         mailer: Arc::new(Mailer::new(runtime, outbox.clone(), availability.clone(), alarms.clone(), bundles.clone())),
         doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
-        trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone())),
+        trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone(), sign_on.clone())),
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
         deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),
         app,
@@ -336,6 +340,7 @@ pub(crate) fn assemble(
         availability,
         outbox,
         syslog,
+        sign_on,
         black_box,
         log_search,
         timeline,

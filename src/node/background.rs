@@ -3,6 +3,7 @@
 use crate::Node;
 use ringfort_admin::access::Access;
 use ringfort_admin::access::operators::IdentityFiles;
+use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_admin::update::Updates;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
@@ -35,6 +36,7 @@ pub fn keep_all(node: &Node) {
     kept("figures", &node.black_box, BlackBox::run_figures);
     kept("health", &node.disk_monitor, DiskMonitor::run);
     kept("sign-ins", &node.access, Access::run);
+    kept("single sign-on", &node.sign_on, SignOn::run);
     kept("ring", &node.handoff, Handoff::run);
     kept("views", &node.control, Control::follow_views);
     kept("settings", &node.configuration, Configuration::run);

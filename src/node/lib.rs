@@ -9,6 +9,7 @@ use ringfort_admin::access::certificate::Certificates;
 use ringfort_admin::access::certificate::uploaded::Uploads;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
+use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
 use ringfort_apps::host::Host;
@@ -172,6 +173,7 @@ pub struct Parts {
     snmp: Arc<SnmpAgent>,
     pub doctor: Arc<Doctor>,
     pub trials: Arc<Trials>,
+    pub sign_on: Arc<SignOn>,
     pub syslog: Arc<Syslog>,
     pub reloads: Arc<Reloads>,
 }

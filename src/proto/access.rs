@@ -8,4 +8,5 @@ pub mod maker;
 pub mod password;
 pub mod rights;
 pub mod scope;
+pub mod sign_on;
 pub mod throttle;

@@ -6,6 +6,7 @@ pub mod mail;
 pub mod release_keys;
 pub mod secrets;
 pub mod shared;
+pub mod sign_on;
 pub mod support;
 
 use std::path::{Path, PathBuf};
@@ -74,6 +75,7 @@ pub struct Settings {
     /// The socket of this machine's `snmpd`.
     pub snmp: Option<PathBuf>,
     pub syslog: Option<SyslogServer>,
+    pub sign_on: Option<sign_on::SignOnOptions>,
     /// For display, without secrets.
     pub config: Vec<ConfigEntry>,
     /// The certificate presented to clients. `None` if no listener uses HTTPS.
@@ -254,6 +256,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         update_keys: config.list("update_keys"),
         app_unsigned: config.named("app_unsigned").is_some_and(|value| value == "true"),
         snmp: config.named("snmp_master").map(Into::into),
+        sign_on: sign_on::SignOnOptions::of(&config, shared),
         syslog: config.named("syslog_url").map(|url| SyslogServer { url, authorities: config.named("syslog_ca") }),
         config: entries.collect(),
         certificate: machine.certificate.clone(),

@@ -84,7 +84,7 @@ impl IdentityFiles {
 }
 
 fn operators_of(state: &State) -> Operators {
-    let sees = |user: &&User| user.password_hash != NO_PASSWORD && Need::Observe.met_by(&user.scopes);
+    let sees = |user: &&User| user.has_password() && Need::Observe.met_by(&user.scopes);
     let noted = |user: &User| Operator { scopes: user.scopes.clone(), password_hash: user.password_hash.clone() };
     let people = state.users.iter().filter(|(_, user)| sees(user));
     people.map(|(name, user)| (name.clone(), noted(user))).collect()

@@ -18,6 +18,7 @@ use ringfort_runtime::error::NodeError;
 pub mod claim;
 pub mod guard;
 pub mod link;
+pub mod sign_on;
 
 /// A new session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +40,12 @@ pub enum SignInError {
     /// A wrong claim code or one-time link.
     #[error("this code is not right, was used already or has ended; nothing was changed; ask for a new one")]
     WrongCode,
+    #[error("{0}; you are not signed in")]
+    Refused(String),
+    #[error(
+        "single sign-on does not work now; sign in with a password or a one-time link; an admin sees the cause with the test under Access, Single sign-on"
+    )]
+    ProviderFails,
     #[error("too many attempts; nothing was checked; try again in {retry_after_s} s")]
     TooMany { retry_after_s: u32 },
     #[error(transparent)]

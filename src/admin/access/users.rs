@@ -21,8 +21,11 @@ pub struct UserView {
     pub scopes: Vec<Scope>,
     #[schemars(transform = schema::time)]
     pub made: String,
-    /// Whether the user has a password. Without one it can sign in only with one-time links.
+    /// Whether the user has a password.
     pub password: bool,
+    /// Whether the user signs in at the OpenID provider, whose groups then replace its scopes.
+    #[serde(default)]
+    pub single_sign_on: bool,
     pub sessions: usize,
 }
 
@@ -95,7 +98,8 @@ impl Access {
             name: name.clone(),
             scopes: user.scopes.clone(),
             made: time::rfc3339(user.made_ms),
-            password: user.password_hash != NO_PASSWORD,
+            password: user.has_password(),
+            single_sign_on: user.is_of_provider(),
             sessions: sessions.get(name.as_str()).copied().unwrap_or_default(),
         };
         state.users.iter().map(view).collect()
@@ -103,7 +107,7 @@ impl Access {
 
     #[must_use]
     pub fn has_password(&self, name: &str) -> bool {
-        self.control.state().users.get(name).is_some_and(|user| user.password_hash != NO_PASSWORD)
+        self.control.state().users.get(name).is_some_and(User::has_password)
     }
 
     pub(crate) async fn new_user(

@@ -3,6 +3,7 @@
 pub const MAIL: &str = "/settings/mail";
 pub const VENDOR: &str = "/settings/vendor";
 pub const CONNECTIONS: &str = "/settings/connections";
+pub const SIGN_ON: &str = "/settings/sign-on";
 
 pub struct GroupLabel {
     pub name: &'static str,
@@ -13,7 +14,7 @@ pub struct GroupLabel {
     pub about: &'static str,
 }
 
-pub static GROUPS: [GroupLabel; 9] = [
+pub static GROUPS: [GroupLabel; 10] = [
     GroupLabel {
         name: "backups",
         path: super::backups::PATH,
@@ -71,6 +72,13 @@ pub static GROUPS: [GroupLabel; 9] = [
         about: "Each machine sends the audit and its alarms. The test sends one message from each machine.",
     },
     GroupLabel {
+        name: "oidc",
+        path: SIGN_ON,
+        page: "Single sign-on",
+        title: "OpenID Connect",
+        about: "At the provider, register each machine's address with the path /sign-in/oidc/callback as a redirect URI. Local users and one-time links keep working. The test reads the provider's keys and tries the client's secret.",
+    },
+    GroupLabel {
         name: "guards",
         path: CONNECTIONS,
         page: "Connections",
@@ -80,7 +88,7 @@ pub static GROUPS: [GroupLabel; 9] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 28] = [
+const FIELDS: [(&str, &str, &str); 33] = [
     (
         "backup_dir",
         "Directory",
@@ -134,6 +142,23 @@ const FIELDS: [(&str, &str, &str); 28] = [
         "Such as tls://logs.example.com:6514, or tcp://logs.example.com:514 without encryption. Empty: no syslog.",
     ),
     ("syslog_ca", "Authority of the server", "PEM text. Empty: the authorities of the system."),
+    (
+        "oidc_issuer",
+        "Issuer",
+        "Such as https://login.example.com/realms/site. The owner must allow its host under Settings, Connections. Empty: no single sign-on.",
+    ),
+    ("oidc_client", "Client id", "As the provider shows it."),
+    (
+        "oidc_secret",
+        "Client secret",
+        "It is never shown again. Another issuer needs it again. A public client has none.",
+    ),
+    (
+        "oidc_scopes",
+        "Groups and their scopes",
+        "Such as it-admins=admin, helpdesk=support. A person in none of them cannot sign in.",
+    ),
+    ("oidc_claim", "Claim with the groups", "Such as roles or realm_access.roles."),
     ("import_dir", "Directory that sources may read", "DIRECTORY"),
     ("update_keys", "More keys that may sign releases and apps", "KEY_FILE"),
     ("app_unsigned", "Run apps without a trusted signature", "true"),

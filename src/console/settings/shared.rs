@@ -106,7 +106,8 @@ async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome, problem:
         return page::render_or_refuse(problem, &backups::Backups::of(node, visit, forms).await);
     }
     let title = forms.groups.first().map_or("", |group| group.page);
-    page::render_or_refuse(problem, &Whole { page: Page::new(node, visit, Section::Settings, title), forms })
+    let section = if path == labels::SIGN_ON { Section::Access } else { Section::Settings };
+    page::render_or_refuse(problem, &Whole { page: Page::new(node, visit, section, title), forms })
 }
 
 /// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.
@@ -139,7 +140,7 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
     for (key, _) in shared::keys().filter(|(_, of)| of.name == group && *of != GUARDS) {
         let Some(typed) = form.all(key).next() else { continue };
         let is_changed = match key {
-            MAIL_PASSWORD => !typed.is_empty() || !form.text("no_password").is_empty(),
+            _ if shared::is_password(key) => !typed.is_empty() || !form.text("no_password").is_empty(),
             // The form showed the value without its secrets. If it comes back so, it stays as it is.
             _ => {
                 stored.get(key).and_then(|value| shared::public(key, value.reveal())).unwrap_or_default()
@@ -148,11 +149,13 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
         };
         changes.extend(is_changed.then_some((key, typed)));
     }
-    let set = changes.iter().filter(|(key, value)| *key == MAIL_PASSWORD || !value.trim().is_empty());
+    let set = changes.iter().filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());
     let set = set.map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned())))).collect();
-    if secrets::drops_password(&stored, &set, visit.caller.may(Need::Owner)) {
-        let detail = "the stored password is for the old relay and its authority; type the password for the new one, or remove \
-                      it; nothing was changed";
+    if let Some(key) = secrets::dropped_passwords(&stored, &set, visit.caller.may(Need::Owner)).pop() {
+        let old = if key == MAIL_PASSWORD { "relay and its authority" } else { "issuer" };
+        let detail = format!(
+            "the stored password is for the old {old}; type the password for the new one, or remove it; nothing was changed"
+        );
         return Err(Problem::unprocessable("password_needed", detail));
     }
     if !changes.is_empty() {

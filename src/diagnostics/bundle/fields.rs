@@ -13,9 +13,12 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 18] = [
+const OF_CUSTOMER: [&str; 21] = [
     "support_mail",
     "may_call",
+    "oidc_scopes",
+    "oidc_client",
+    "oidc_issuer",
     "syslog_url",
     "call_direct",
     "call_proxy",

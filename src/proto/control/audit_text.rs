@@ -35,7 +35,11 @@ impl Command {
             }
             Self::RemoveToken { id } => format!("removes token {id}"),
             Self::PutUser { name, user } => {
-                let password = if user.password_hash == NO_PASSWORD { "without a password" } else { "with a password" };
+                let password = match user {
+                    _ if user.is_of_provider() => "of single sign-on",
+                    _ if user.has_password() => "with a password",
+                    _ => "without a password",
+                };
                 format!("sets user `{name}` {password} for {}", scope::in_words(&user.scopes))
             }
             Self::RemoveUser { name } => format!("removes user `{name}`"),

@@ -12,6 +12,7 @@ pub const VALUE_BYTES_MAX: usize = 32 * 1024;
 const SETTINGS_MAX: usize = 64;
 pub const MAIL_SERVER: &str = "mail_server";
 pub const MAIL_PASSWORD: &str = "mail_password";
+pub const OIDC_SECRET: &str = "oidc_secret";
 
 /// By key. Any value may hold a secret: an address can have a password or a signature.
 pub type Settings = BTreeMap<String, Secret>;

@@ -432,6 +432,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::SignOnFailing
         | Code::SyslogFailing
         | Code::SiteFailing
         | Code::SiteClockSkew
@@ -523,6 +524,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::SignOnFailing
         | Code::SyslogFailing
         | Code::SiteFailing
         | Code::SiteClockSkew

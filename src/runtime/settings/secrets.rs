@@ -2,6 +2,7 @@
 //! naming one of their own. The owner of a machine can read its disk anyway.
 
 use ringfort_base::redact;
+use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
 
 const ADDRESSES: [&str; 2] = ["update_url", "support_url"];
@@ -25,9 +26,18 @@ pub(super) fn revealed(settings: &Settings, changes: &Changes) -> Option<(&'stat
     })
 }
 
+/// The passwords that these changes must also remove.
+#[must_use]
+pub fn dropped_passwords(settings: &Settings, changes: &Changes, is_owner: bool) -> Vec<&'static str> {
+    let moves = is_new(settings, changes, "oidc_issuer") && (!is_owner || settings.contains_key("oidc_issuer"));
+    let drops_secret = moves && settings.contains_key(OIDC_SECRET) && !changes.contains_key(OIDC_SECRET);
+    let of_mail = drops_mail_password(settings, changes, is_owner).then_some(MAIL_PASSWORD);
+    of_mail.into_iter().chain(drops_secret.then_some(OIDC_SECRET)).collect()
+}
+
 /// Whether these changes must also remove the mail password. The relay that it was set for may be in a machine's file.
 #[must_use]
-pub fn drops_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
+fn drops_mail_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
     let moves = !is_owner && [MAIL_SERVER, "mail_ca"].into_iter().any(|key| is_new(settings, changes, key));
     let is_kept = settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
     moves && is_kept || settings::drops_password(settings, changes)

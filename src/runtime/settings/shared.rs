@@ -56,7 +56,7 @@ pub struct SettingsView {
 /// The side effects of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Changed {
-    /// The relay or its authority has changed, so the password must be set again.
+    /// The relay, its authority or the issuer has changed, so its password must be set again.
     pub dropped_password: bool,
 }
 
@@ -87,7 +87,7 @@ impl Configuration {
                 group: group.name.to_owned(),
                 value: value.and_then(|value| shared::public(key, value.reveal())),
                 is_set: value.is_some(),
-                is_secret: key == MAIL_PASSWORD,
+                is_secret: shared::is_password(key),
                 is_for_owner: group == GUARDS,
                 default: default.to_owned(),
                 help: help.to_owned(),
@@ -133,8 +133,9 @@ impl Configuration {
                 ))
                 .into());
         }
-        let dropped_password = secrets::drops_password(&old, &changes, is_owner);
-        changes.extend(dropped_password.then(|| (MAIL_PASSWORD.to_owned(), None)));
+        let dropped = secrets::dropped_passwords(&old, &changes, is_owner);
+        let dropped_password = !dropped.is_empty();
+        changes.extend(dropped.into_iter().map(|key| (key.to_owned(), None)));
         let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
         let differing = changes.iter().filter(|(key, new)| old.get(*key) != new.as_ref());
         let words: Vec<_> = differing

@@ -161,6 +161,7 @@ impl Access {
         let how = match account {
             claim::THROTTLED_AS => "with a claim code".to_owned(),
             link::THROTTLED_AS => "with a one-time link".to_owned(),
+            super::sign_on::THROTTLED_AS => "with single sign-on".to_owned(),
             name if self.control.state().users.contains_key(name) => format!("as `{name}`"),
             _unknown => "as nobody of this cluster".to_owned(),
         };

@@ -73,6 +73,7 @@ pub enum Code {
     TaskFailing,
     MailFailing,
     SnmpFailing,
+    SignOnFailing,
     SyslogFailing,
     /// A source cannot import its file.
     SourceFailed,
@@ -108,7 +109,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 56] = [
+pub const CODES: [Code; 57] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -148,6 +149,7 @@ pub const CODES: [Code; 56] = [
     Code::TaskFailing,
     Code::MailFailing,
     Code::SnmpFailing,
+    Code::SignOnFailing,
     Code::SyslogFailing,
     Code::SourceFailed,
     Code::SiteFailing,
@@ -355,6 +357,7 @@ impl Code {
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
             // `snmpd` may be restarting.
             Self::SnmpFailing => warning(48, "snmp_failing", "cannot reach its snmpd").patience_ms(60_000, 0),
+            Self::SignOnFailing => warning(56, "sign_on_failing", "cannot offer single sign-on").patience_ms(60_000, 0),
             Self::SyslogFailing => {
                 warning(55, "syslog_failing", "cannot send to its syslog server").patience_ms(60_000, 0)
             }
@@ -425,6 +428,7 @@ impl Code {
                 | Self::TaskFailing
                 | Self::MailFailing
                 | Self::SnmpFailing
+                | Self::SignOnFailing
                 | Self::SyslogFailing
                 | Self::SourceFailed
                 | Self::SiteFailing

@@ -1,0 +1,300 @@
+//! Single sign-on with OpenID Connect. A sign-in that has begun lives only in the browser's cookie, so strangers fill no
+//! table, and any machine behind a load balancer can finish it.
+
+mod provider;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::{Session, SignInError, signing_in};
+use crate::access::Access;
+use provider::{Failure, Person, Provider};
+use ringfort_base::{checksum, codec, time};
+use ringfort_proto::access::sign_on;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Command, Refused, User};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::random_secret;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::settings::sign_on::SignOnOptions;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+
+pub const CALLBACK: &str = "/sign-in/oidc/callback";
+/// The account under which failures are throttled. It is not a valid user name.
+pub(super) const THROTTLED_AS: &str = "<sign-on>";
+/// Anybody can begin a sign-in, so that asks the provider at most this often.
+const DESCRIPTION_KEPT: Duration = Duration::from_secs(5);
+/// Requests that wait for the provider. More would take the slots of devices.
+const AT_ONCE: usize = 16;
+/// The time between two checks of the provider: while it works, and while it fails.
+const CHECK_EVERY: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
+
+/// A sign-in between its start and the browser's return.
+#[derive(Serialize, Deserialize)]
+pub struct Flow {
+    secret: [u8; 32],
+    /// The redirect URI.
+    callback: String,
+    /// The page that the person wanted.
+    pub next: String,
+}
+
+impl Flow {
+    /// `base` is where the browser finds the console.
+    pub fn new(base: &str, next: &str) -> Result<Self, NodeError> {
+        Ok(Self { secret: random_secret()?, callback: format!("{base}{CALLBACK}"), next: next.to_owned() })
+    }
+
+    #[must_use]
+    pub fn to_cookie(&self) -> String {
+        codec::base64url(&codec::seal(1, CALLBACK.as_bytes(), self))
+    }
+
+    #[must_use]
+    pub fn of_cookie(text: &str) -> Option<Self> {
+        codec::unseal(1, CALLBACK.as_bytes(), &codec::from_base64url(text)?).ok()
+    }
+
+    /// State, nonce and PKCE verifier. Whoever sees the first two cannot make the cookie from them (Core, 15.5.2).
+    fn proofs(&self) -> [String; 3] {
+        ["state", "nonce", "verifier"].map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
+    }
+}
+
+/// The parameters with which the provider sends the browser back.
+pub struct Returned {
+    pub state: Option<String>,
+    pub code: Option<String>,
+    pub issuer: Option<String>,
+    pub error: Option<String>,
+}
+
+type Described = (Instant, Result<Arc<Provider>, String>);
+
+pub struct SignOn {
+    access: Arc<Access>,
+    control: Arc<Control>,
+    configuration: Arc<Configuration>,
+    places: Semaphore,
+    described: Mutex<Option<Described>>,
+    failure: Mutex<Option<String>>,
+    accepted: AtomicU64,
+    failed: AtomicU64,
+}
+
+impl SignOn {
+    pub fn new(runtime: &Runtime, access: Arc<Access>) -> Self {
+        Self {
+            access,
+            control: runtime.control.clone(),
+            configuration: runtime.configuration.clone(),
+            places: Semaphore::new(AT_ONCE),
+            described: Mutex::default(),
+            failure: Mutex::default(),
+            accepted: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
+        }
+    }
+
+    pub fn is_set_up(&self) -> bool {
+        self.configuration.now().sign_on.is_some()
+    }
+
+    /// The provider's addresses, as far as they are known.
+    pub fn urls(&self) -> Vec<String> {
+        let Some(options) = self.configuration.now().sign_on.clone() else { return Vec::new() };
+        let named = self.described.lock().as_ref().and_then(|(_, provider)| Some(provider.as_ref().ok()?.urls()));
+        named.into_iter().flatten().chain([options.issuer]).collect()
+    }
+
+    async fn discover(&self) -> Result<Arc<Provider>, String> {
+        let provider = Box::pin(Provider::discover(self.configuration.now())).await.map(Arc::new);
+        *self.described.lock() = Some((time::mono(), provider.clone()));
+        provider
+    }
+
+    /// Returns where the browser goes next.
+    pub async fn begin(&self, flow: &Flow) -> Result<String, SignInError> {
+        self.control.check_membership()?;
+        let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
+        let kept = self.described.lock().clone().filter(|(at, _)| at.elapsed() < DESCRIPTION_KEPT);
+        let provider = if let Some((_, provider)) = kept { provider } else { self.discover().await };
+        provider.map_err(Failure::Provider).and_then(|it| it.sign_in_url(flow)).map_err(|failure| self.note(failure))
+    }
+
+    /// `flow` is `None` if the browser has no cookie of one.
+    pub async fn finish(
+        &self,
+        flow: Option<&Flow>,
+        returned: Returned,
+        from: Option<IpAddr>,
+    ) -> Result<Session, SignInError> {
+        self.control.check_membership()?;
+        let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
+        let attempt = self.access.attempt(THROTTLED_AS, from)?;
+        let session = match Box::pin(self.identify(flow, returned)).await {
+            Ok((options, person)) => {
+                *self.failure.lock() = None;
+                Box::pin(self.sign_in(&options, &person, from)).await
+            }
+            Err(failure) => Err(self.note(failure)),
+        };
+        if session.is_ok() {
+            self.accepted.fetch_add(1, Ordering::Relaxed);
+            self.access.guard.lock().succeeded(&attempt);
+        } else {
+            self.failed.fetch_add(1, Ordering::Relaxed);
+            self.access.note_failure(THROTTLED_AS, from).await;
+        }
+        session
+    }
+
+    /// Only admins learn why the provider fails, because the reason names servers of the site.
+    fn note(&self, failure: Failure) -> SignInError {
+        match failure {
+            Failure::Refused(why) => {
+                // The rest may quote a claim.
+                tracing::warn!(why = why.split('`').next(), "a single sign-on is refused");
+                SignInError::Refused(why)
+            }
+            Failure::Provider(why) => {
+                self.note_provider(Some(why));
+                SignInError::ProviderFails
+            }
+        }
+    }
+
+    fn note_provider(&self, failure: Option<String>) {
+        let failure = failure.filter(|_| self.is_set_up());
+        if std::mem::replace(&mut *self.failure.lock(), failure.clone()).is_none()
+            && let Some(error) = failure
+        {
+            tracing::warn!(error, "the provider of single sign-on fails");
+        }
+    }
+
+    async fn identify(&self, flow: Option<&Flow>, returned: Returned) -> Result<(SignOnOptions, Person), Failure> {
+        let refused = |why: &str| Failure::Refused(why.to_owned());
+        let flow = flow.filter(|flow| flow.proofs().first() == returned.state.as_ref());
+        let flow = flow.ok_or_else(|| {
+            refused("the state is wrong: this is not the browser's last sign-in, or it took too long")
+        })?;
+        let Some(code) = returned.code else {
+            return Err(refused(&format!("the provider answers `{:.60}`", returned.error.unwrap_or_default())));
+        };
+        // Each sign-in reads the keys, so a new one works at once and a withdrawn one does not.
+        let provider = self.discover().await.map_err(Failure::Provider)?;
+        // RFC 9207.
+        if returned.issuer.is_some_and(|issuer| issuer != provider.options.issuer) {
+            return Err(refused("the answer is from another issuer"));
+        }
+        Ok((provider.options.clone(), provider.identify(flow, &code).await?))
+    }
+
+    async fn sign_in(
+        &self,
+        options: &SignOnOptions,
+        person: &Person,
+        from: Option<IpAddr>,
+    ) -> Result<Session, SignInError> {
+        self.control.group.catch_up().await.map_err(NodeError::from)?;
+        let state = self.control.state();
+        let mark = sign_on::mark(&options.issuer, &person.subject);
+        let name = sign_on::user_name(&state, &mark, &person.name);
+        let name = name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
+        let caller = signing_in(&name, from);
+        let scopes = person.groups.as_ref().map(|groups| sign_on::scopes(&options.grants, groups)).unwrap_or_default();
+        if scopes.is_empty() {
+            // Their sessions in other browsers end too.
+            if state.users.contains_key(&name) {
+                match self.access.remove_user(&caller, &name).await {
+                    Ok(()) | Err(NodeError::Control(Refused::LastAdmin(_))) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            return Err(self.note(Failure::Refused(match person.groups {
+                Some(_) => "none of your groups has a right here; an admin can name one in `oidc_scopes`".to_owned(),
+                None => format!("the provider names no groups of yours in the claim `{}`", options.claim),
+            })));
+        }
+        if state.users.get(&name).is_none_or(|known| known.scopes != scopes) {
+            // An older release would show the mark as a password.
+            self.control.require_level(&caller, Level::TWO).await?;
+            let user = User { password_hash: mark.clone(), scopes, made_ms: time::wall_ms() };
+            self.control.order(&caller, Command::PutUser { name: name.clone(), user }).await?;
+            self.access.end_revoked(&caller).await;
+            self.access.close_claim();
+        }
+        self.access.begin_session(&name, from, "signs in with single sign-on", Some(mark)).await
+    }
+
+    /// Redeems a code that cannot exist. A provider checks the client first (RFC 6749, 4.1.3).
+    pub async fn test(&self) -> Result<String, String> {
+        let tested = async {
+            let flow = Flow::new("https://localhost", "").map_err(|error| error.to_string())?;
+            match self.discover().await?.redeem(&flow, "ringfort-test").await {
+                Err(Failure::Refused(_)) => {
+                    Ok("it reads the provider's keys, and the provider does not refuse the client".to_owned())
+                }
+                Err(Failure::Provider(why)) => Err(why),
+                Ok(_) => Err("it accepts a code that it never issued".to_owned()),
+            }
+        };
+        let tested = Box::pin(tested).await;
+        self.note_provider(tested.clone().err());
+        tested
+    }
+
+    /// Notices a failure before somebody needs to sign in, and its end. Without a provider it only waits for one.
+    pub async fn run(self: Arc<Self>) {
+        let mut settings = self.configuration.watch();
+        loop {
+            let is_set_up = settings.borrow_and_update().sign_on.is_some();
+            *self.described.lock() = None;
+            if !is_set_up {
+                self.note_provider(None);
+            } else if self.failure.lock().is_some() {
+                let _is_noted = self.test().await;
+            } else if let Err(why) = self.discover().await {
+                self.note_provider(Some(why));
+            }
+            let [working, failing] = CHECK_EVERY;
+            let began = time::mono();
+            while timeout(if is_set_up { failing } else { Duration::MAX }, settings.changed()).await.is_err() {
+                if began.elapsed() >= working || self.failure.lock().is_some() {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+impl Subsystem for SignOn {
+    fn gauges(&self) -> Vec<Gauge> {
+        [
+            ("ringfort_sign_ons_total", "Single sign-ons at this machine.", &self.accepted),
+            ("ringfort_sign_ons_failed_total", "Returns from the provider that began no session.", &self.failed),
+        ]
+        .map(|(name, help, value)| Gauge { name, help, value: value.load(Ordering::Relaxed) })
+        .into()
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let to_do = "Correct that, and run `ringfort config test oidc`. Local users and one-time links still work.";
+        let finding =
+            |why| Finding::new(Code::SignOnFailing, me, format!("The provider of single sign-on fails: {why}."), to_do);
+        self.failure.lock().iter().map(finding).collect()
+    }
+}

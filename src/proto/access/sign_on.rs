@@ -1,0 +1,103 @@
+//! How a person of an OpenID provider becomes a user: which scopes their groups give, and what they are called.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::access::scope::{self, Scope};
+use crate::control::{State, User};
+use ringfort_base::limits::NAME_BYTES_MAX;
+use ringfort_base::{checksum, codec};
+
+/// Begins what stands in the place of such a user's password hash. No password matches it.
+const MARK: &str = "!oidc:";
+/// Digits of the mark that tell two people of one name apart.
+const SUFFIX_DIGITS: usize = 8;
+
+/// Parses `GROUP=SCOPE,GROUP=SCOPE`.
+pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
+    let grant = |item: &str| {
+        let (group, scope) = item.rsplit_once('=').filter(|(group, _)| !group.trim().is_empty())?;
+        Some((group.trim().to_owned(), Scope::parse(scope.trim())?))
+    };
+    let wrong = |item| format!("`{item}` is not GROUP=SCOPE; the scopes are {}", scope::in_words(&Scope::ALL));
+    text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| grant(it).ok_or_else(|| wrong(it))).collect()
+}
+
+#[must_use]
+pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scope> {
+    let is_granted = |scope: &Scope| grants.iter().any(|(group, of)| of == scope && groups.contains(group));
+    Scope::ALL.into_iter().filter(is_granted).collect()
+}
+
+/// `claim` is a name, or a path such as `realm_access.roles`. `None` if it is missing, or neither a text nor a list of them.
+#[must_use]
+pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
+    let found = claims.get(claim).or_else(|| claim.split('.').try_fold(claims, |inner, name| inner.get(name)))?;
+    let all = found.as_array().map_or(std::slice::from_ref(found), Vec::as_slice);
+    all.iter().map(|group| Some(group.as_str()?.to_owned())).collect()
+}
+
+/// Only issuer and subject identify a person (OpenID Connect Core, 5.7). People can often choose their other claims.
+#[must_use]
+pub fn mark(issuer: &str, subject: &str) -> String {
+    format!("{MARK}{}", codec::hex(&checksum::sha256(&[issuer.as_bytes(), b"\0", subject.as_bytes()])))
+}
+
+impl User {
+    #[must_use]
+    pub fn has_password(&self) -> bool {
+        !self.password_hash.starts_with(crate::control::NO_PASSWORD)
+    }
+
+    #[must_use]
+    pub fn is_of_provider(&self) -> bool {
+        self.password_hash.starts_with(MARK)
+    }
+}
+
+/// The name that this person has, or else a free one like `wish`.
+#[must_use]
+pub fn user_name(state: &State, mark: &str, wish: &str) -> Option<String> {
+    if let Some((name, _)) = state.users.iter().find(|(_, user)| user.password_hash == mark) {
+        return Some(name.clone());
+    }
+    let plain = |c: char| if c.is_ascii_alphanumeric() || "._-@".contains(c) { c } else { '_' };
+    let name: String = wish.chars().map(plain).take(NAME_BYTES_MAX - SUFFIX_DIGITS - 1).collect();
+    let longer = format!("{name}-{}", mark.strip_prefix(MARK)?.get(..SUFFIX_DIGITS)?);
+    // A name of dots alone cannot stand in a URL's path.
+    let is_free =
+        |name: &String| name.contains(|c| c != '.') && !state.users.keys().any(|it| it.eq_ignore_ascii_case(name));
+    [name, longer].into_iter().find(is_free)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn groups_give_scopes() {
+        let grants = parse_grants("Help Desk = support, /ops=operate,/ops=data,").unwrap();
+        let of = |claims, claim| groups(&claims, claim).map(|groups| scopes(&grants, &groups));
+        assert_eq!(of(json!({ "a": { "b": ["/ops", "x"] } }), "a.b"), Some(vec![Scope::Data, Scope::Operate]));
+        assert_eq!(of(json!({ "a.b": "Help Desk" }), "a.b"), Some(vec![Scope::Support]));
+        assert_eq!(of(json!({ "g": ["help desk"] }), "g"), Some(vec![]));
+        assert_eq!(of(json!({ "g": { "/ops": 1 } }), "g"), None);
+        assert!(["ops", "=admin", "ops=root"].iter().all(|wrong| parse_grants(wrong).is_err()));
+    }
+
+    #[test]
+    fn nobody_gets_the_account_of_another_by_its_name() {
+        let user = |hash: &str| User { password_hash: hash.to_owned(), scopes: Vec::new(), made_ms: 0 };
+        let [known, new] = ["1", "2"].map(|subject| mark("https://id.example", subject));
+        let mut state = State::default();
+        state.users.extend([("admin".to_owned(), user("$argon2id$")), ("first".to_owned(), user(&known))]);
+        assert_eq!(user_name(&state, &known, "renamed").unwrap(), "first");
+        assert_eq!(user_name(&state, &new, "<ü>").unwrap(), "___");
+        for taken in ["Admin", "first", "", ".."] {
+            assert_eq!(user_name(&state, &new, taken).unwrap(), format!("{taken}-{}", &new[6..14]));
+        }
+    }
+}
