@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::parameter::{self, Form};
+use ringfort_diagnostics::contacts::ContactList;
 use ringfort_diagnostics::trial::Trial;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -24,6 +25,12 @@ const ONE: &str = "/v1/settings/{name}";
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/contacts", Need::Observe, "Every address that the cluster may contact", || {
+                routing::get(contacts)
+            }),
+            || describe::ok::<ContactList>("The addresses of all machines that answer"),
+        ),
         Endpoint::new(
             Route::new("GET", "/v1/settings", Need::Observe, "The settings of the cluster, without secrets", || {
                 routing::get(list)
@@ -81,6 +88,10 @@ pub struct SettingsTest {
 pub struct SettingDocument {
     #[schemars(extend("type" = ["string", "number", "boolean", "array"], "items" = { "type": "string" }))]
     pub value: Value,
+}
+
+async fn contacts(State(node): State<Node>) -> Json<ContactList> {
+    Json(node.contacts.of_all().await)
 }
 
 async fn list(State(node): State<Node>) -> Json<SettingsView> {

@@ -14,6 +14,7 @@ use ringfort_api::settings::{SettingChanged, SettingDocument, SettingsTest};
 use ringfort_base::exit::Exit;
 use ringfort_base::proxy;
 use ringfort_config::shared;
+use ringfort_diagnostics::contacts::{Contact, ContactList};
 use ringfort_diagnostics::trial::Trial;
 use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
@@ -46,6 +47,8 @@ pub enum SettingCommand {
     /// List the settings of the cluster, and the machines whose own file wins
     #[command(visible_alias = "ls")]
     List,
+    /// List every address that the cluster may contact
+    Contacts,
     /// Test a group of settings on every machine
     Test {
         /// backups, mail, support, updates, snmp, cors, calls, syslog, oidc or guards, or one of their keys
@@ -85,6 +88,9 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
             output::answer(&client.ask(Method::DELETE, &path(key)).await?, as_json, print_change)
         }
         SettingCommand::Get { key } => output::answer(&client.ask(Method::GET, &path(key)).await?, as_json, print_one),
+        SettingCommand::Contacts => {
+            output::answer(&client.ask(Method::GET, "/v1/contacts").await?, as_json, print_contacts)
+        }
         SettingCommand::List => output::answer(&client.ask(Method::GET, "/v1/settings").await?, as_json, print_all),
         SettingCommand::Test { group } => {
             let test = client.ask(Method::POST, &format!("{}/test", path(group))).await?;
@@ -173,6 +179,12 @@ fn print_all(all: SettingsView) {
         [it.group, it.key, value, if it.is_set { "cluster" } else { "default" }.to_owned(), locked]
     };
     print_table(all.settings, ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"], row, "");
+    crate::monitoring::note_unanswered(&all.unanswered);
+}
+
+fn print_contacts(all: ContactList) {
+    let row = |it: Contact| [it.address.clone(), it.route(), it.machines_in_words(), it.purpose];
+    print_table(all.contacts, ["ADDRESS", "ROUTE", "FROM", "FOR"], row, "the cluster contacts no address");
     crate::monitoring::note_unanswered(&all.unanswered);
 }
 

@@ -289,6 +289,9 @@ const ROUTES: &[Route] = &[
         post(certificates::remove)
     }),
     Route::new("GET", labels::SIGN_ON, Need::Admin, "Settings of single sign-on", || get(shared::show)),
+    Route::new("GET", "/settings/contacts", Need::Observe, "What the cluster may contact", || {
+        get(settings::contacts::show)
+    }),
     Route::new("GET", labels::MAIL, Need::Observe, "Settings of alarm mail", || get(shared::show)),
     Route::new("GET", labels::VENDOR, Need::Observe, "The vendor's addresses", || get(shared::show)),
     Route::new("GET", labels::CONNECTIONS, Need::Observe, "SNMP, CORS and what the owner allows", || get(shared::show)),

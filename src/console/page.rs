@@ -150,7 +150,7 @@ const MENU: [Entry; 7] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 33] = [
+const TABS: [Entry; 34] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -182,6 +182,7 @@ const TABS: [Entry; 33] = [
     entry(Section::Settings, "Mail", "/settings/mail", Need::Observe),
     entry(Section::Settings, "Vendor", "/settings/vendor", Need::Observe),
     entry(Section::Settings, "Connections", "/settings/connections", Need::Observe),
+    entry(Section::Settings, "Outgoing", "/settings/contacts", Need::Observe),
     entry(Section::Settings, "Certificates", "/settings/certificates", Need::Observe),
     entry(Section::Settings, "Updates", "/settings/updates", Need::Observe),
 ];

@@ -10,6 +10,7 @@ use ringfort_proto::access::scope::Scope;
 pub mod audit;
 pub mod backups;
 pub mod certificates;
+pub mod contacts;
 pub mod invites;
 pub mod labels;
 pub mod password;

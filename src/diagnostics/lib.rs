@@ -6,6 +6,7 @@ pub mod alarms;
 pub mod availability;
 pub mod blackbox;
 pub mod bundle;
+pub mod contacts;
 pub mod crashes;
 pub mod doctor;
 pub mod events;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::contacts::Contacts;
 use crate::mail::outbox::Outbox;
 use crate::mail::relay::Relay;
 use crate::snmp;
@@ -43,10 +44,17 @@ pub struct Trials {
     outbox: Arc<Outbox>,
     backups: Arc<Backups>,
     sign_on: Arc<SignOn>,
+    contacts: Arc<Contacts>,
 }
 
 impl Trials {
-    pub fn new(runtime: &Runtime, outbox: Arc<Outbox>, backups: Arc<Backups>, sign_on: Arc<SignOn>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        outbox: Arc<Outbox>,
+        backups: Arc<Backups>,
+        sign_on: Arc<SignOn>,
+        contacts: Arc<Contacts>,
+    ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
@@ -54,11 +62,14 @@ impl Trials {
             outbox,
             backups,
             sign_on,
+            contacts,
         }
     }
 
     /// Tests the group with this name or key, and sorts the results by machine name. Fails if there is no such group.
     pub async fn on_all(&self, caller: &Caller, name: &str) -> Result<Vec<Trial>, NodeError> {
+        // The proxy is among the guards, but the calls test it.
+        let name = if ["call_proxy", "call_direct"].contains(&name) { "calls" } else { name };
         let group = shared::group(name).ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
         // The test must also work while the cluster has no majority.
         if self.control.group.catch_up().await.is_ok() {
@@ -106,6 +117,7 @@ impl Trials {
                     .await
             }
             "oidc" => self.sign_on.test().await,
+            "calls" => self.contacts.test(settings).await,
             "cors" => Ok(format!("it allows web pages of {}", listed(&settings.cors_origins))),
             _ => {
                 let dir = settings.import_dir.clone();

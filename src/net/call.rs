@@ -201,6 +201,11 @@ impl Endpoint {
         refusing.map_or(Ok(response), |proxy| Err(tunnel::wants_login(proxy)))
     }
 
+    /// Sends a HEAD, and returns the status.
+    pub async fn head(&self, stream: Box<dyn Stream>) -> Result<u16, String> {
+        Ok(self.request(stream, Method::HEAD, &[], Bytes::new()).await?.head.status.as_u16())
+    }
+
     /// Sends a POST without a body. Returns the status, the beginning of the response and its [`retry_after`]. After an
     /// error the program may have received the request.
     pub async fn post(

@@ -35,6 +35,13 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
     if addresses.is_empty() { Err(failed("it has no address".to_owned())) } else { Ok(addresses) }
 }
 
+/// The DNS servers that [`resolve`] asks. It asks none if their list cannot be read. Blocks.
+#[must_use]
+pub fn servers() -> Vec<SocketAddr> {
+    let Ok((config, _)) = hickory_resolver::system_conf::read_system_conf() else { return Vec::new() };
+    config.name_servers().iter().map(|server| SocketAddr::new(server.ip, 53)).collect()
+}
+
 /// Looks up a name in the hosts file. The resolver does that too, but it queries DNS for the address family that the
 /// file lacks, and does not start without a configured server.
 fn listed(hosts: &Hosts, name: &str) -> Vec<IpAddr> {

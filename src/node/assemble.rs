@@ -32,6 +32,7 @@ use ringfort_diagnostics::availability::Availability;
 use ringfort_diagnostics::blackbox::BlackBox;
 use ringfort_diagnostics::blackbox::last_minutes::LastMinutes;
 use ringfort_diagnostics::bundle::Bundles;
+use ringfort_diagnostics::contacts::Contacts;
 use ringfort_diagnostics::crashes::CrashReports;
 use ringfort_diagnostics::doctor::Doctor;
 use ringfort_diagnostics::events::watcher::EventWatcher;
@@ -184,6 +185,7 @@ pub(crate) fn assemble(
     let outbox = Arc::new(Outbox::new(&options.data, runtime.stopping.clone()));
     let snmp_failure = Arc::new(SnmpFailure::default());
     let syslog = Arc::new(Syslog::new(runtime));
+    let contacts = Arc::new(Contacts::new(runtime, sign_on.clone()));
 
     // Metrics, alarms and bundles read this list.
     let subsystems: [Arc<dyn Subsystem>; _] = [
@@ -305,7 +307,7 @@ pub(crate) fn assemble(
         )),
         mailer: Arc::new(Mailer::new(runtime, outbox.clone(), availability.clone(), alarms.clone(), bundles.clone())),
         doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
-        trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone(), sign_on.clone())),
+        trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone(), sign_on.clone(), contacts.clone())),
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
         deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),
         app,
@@ -340,6 +342,7 @@ pub(crate) fn assemble(
         availability,
         outbox,
         syslog,
+        contacts,
         sign_on,
         black_box,
         log_search,

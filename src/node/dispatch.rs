@@ -212,6 +212,7 @@ impl Node {
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.of_this_machine().await),
             Question::Locks => answer(&self.configuration.locks()),
+            Question::Contacts => answer(&self.contacts.here().await),
             Question::App(question) => self.app.answer(question).await,
             Question::Test(group) => answer(&self.trials.here(&group).await),
             Question::Restart => self.restarts.here().await.map_or_else(DiagnosisResponse::Refused, |()| answer(&())),

@@ -31,6 +31,7 @@ use ringfort_diagnostics::availability::Availability;
 use ringfort_diagnostics::blackbox::BlackBox;
 use ringfort_diagnostics::blackbox::last_minutes::LastMinutes;
 use ringfort_diagnostics::bundle::Bundles;
+use ringfort_diagnostics::contacts::Contacts;
 use ringfort_diagnostics::crashes::CrashReports;
 use ringfort_diagnostics::doctor::Doctor;
 use ringfort_diagnostics::events::watcher::EventWatcher;
@@ -173,6 +174,7 @@ pub struct Parts {
     snmp: Arc<SnmpAgent>,
     pub doctor: Arc<Doctor>,
     pub trials: Arc<Trials>,
+    pub contacts: Arc<Contacts>,
     pub sign_on: Arc<SignOn>,
     pub syslog: Arc<Syslog>,
     pub reloads: Arc<Reloads>,

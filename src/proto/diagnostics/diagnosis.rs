@@ -89,6 +89,7 @@ pub enum Question {
     Restart,
     /// Needs format level 2.
     App(crate::app::AppQuestion),
+    Contacts,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
