@@ -1,6 +1,7 @@
-# An image with nothing but Ringfort and a list of certificate authorities; see build-image.
+# An image with nothing but Ringfort, its licence notices and a list of certificate authorities; see build-image.
 FROM scratch
 COPY ringfort /ringfort
+COPY notices.txt /usr/share/doc/ringfort/notices.txt
 COPY etc /etc
 # A new volume gets its owner from these.
 COPY --chown=10001:10001 data /data

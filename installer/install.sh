@@ -1,10 +1,16 @@
 #!/bin/sh
 # Installs Ringfort from the release beside this file, after checking who signed it: sudo sh install.sh [OPTIONS of ringfort install]
 set -eu
-name="@NAME@"
+machines="@MACHINES@"
+machine="$(uname -m)"
+name="ringfort-@RELEASE@-$machine-unknown-linux-gnu"
 key="@KEY@"
 here="$(cd "$(dirname "$0")" && pwd)"
 fail() { echo "$1; nothing was installed" >&2; exit 1; }
+case " $machines " in
+    *" $machine "*) ;;
+    *) fail "this release is not for $machine, only for: $machines" ;;
+esac
 for file in "$name.tar.gz" "$name.tar.gz.sig"; do
     [ -f "$here/$file" ] || fail "$file is missing: it belongs beside install.sh"
 done
