@@ -16,6 +16,8 @@ use crate::{
     events, install, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status, tasks, timeline,
     transfer, update,
 };
+use ringfort_manual::legal;
+use ringfort_runtime::program::TARGET;
 
 /// Runs the command and returns its exit status. It is not `async`, because the crate that awaits a future compiles it.
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
@@ -91,7 +93,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Certificate(command) => machine::certificate(&client()?, command, as_json).await,
         Command::Config(command) => config(command, client, as_json).await,
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
-        Command::Version => version(as_json).await,
+        Command::Version { sbom, notices } => version(*sbom, *notices, as_json).await,
         Command::Paths(options) => place::paths(options, as_json),
         Command::Manual => output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error)),
         Command::Completions { shell } => completions(*shell),
@@ -115,7 +117,12 @@ async fn config(command: &ConfigCommand, client: impl Fn() -> Result<Client, Fai
     }
 }
 
-async fn version(as_json: bool) -> Done {
+async fn version(sbom: bool, notices: bool, as_json: bool) -> Done {
+    if sbom || notices {
+        let file = if sbom { legal::bill_of_materials(TARGET) } else { legal::notices(TARGET) };
+        let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING))?;
+        return output::raw(&file).map_err(|error| Failure::io("standard output", &error));
+    }
     status::version(as_json).await;
     Ok(())
 }

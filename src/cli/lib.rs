@@ -355,7 +355,14 @@ pub enum Command {
     /// Check all files and stored data
     Doctor(doctor::DoctorArguments),
     /// Print the release
-    Version,
+    Version {
+        /// Print this program's bill of materials instead, as CycloneDX
+        #[arg(long, conflicts_with = "notices")]
+        sbom: bool,
+        /// Print the licence notices of its parts instead
+        #[arg(long)]
+        notices: bool,
+    },
     /// Print where files are
     Paths(place::RunArguments),
     /// Print completions for a shell

@@ -292,6 +292,13 @@ const ROUTES: &[Route] = &[
     Route::new("GET", "/settings/contacts", Need::Observe, "What the cluster may contact", || {
         get(settings::contacts::show)
     }),
+    Route::new("GET", "/settings/about", Need::Observe, "This release and its parts", || get(settings::about::show)),
+    Route::new("GET", "/settings/about/sbom", Need::Observe, "The bill of materials", || {
+        get(settings::about::bill_of_materials)
+    }),
+    Route::new("GET", "/settings/about/notices", Need::Observe, "The licence notices", || {
+        get(settings::about::notices)
+    }),
     Route::new("GET", labels::MAIL, Need::Observe, "Settings of alarm mail", || get(shared::show)),
     Route::new("GET", labels::VENDOR, Need::Observe, "The vendor's addresses", || get(shared::show)),
     Route::new("GET", labels::CONNECTIONS, Need::Observe, "SNMP, CORS and what the owner allows", || get(shared::show)),

@@ -150,7 +150,7 @@ const MENU: [Entry; 7] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 34] = [
+const TABS: [Entry; 35] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -185,6 +185,7 @@ const TABS: [Entry; 34] = [
     entry(Section::Settings, "Outgoing", "/settings/contacts", Need::Observe),
     entry(Section::Settings, "Certificates", "/settings/certificates", Need::Observe),
     entry(Section::Settings, "Updates", "/settings/updates", Need::Observe),
+    entry(Section::Settings, "About", "/settings/about", Need::Observe),
 ];
 
 /// Who visits, and how.

@@ -7,6 +7,7 @@ use crate::page;
 use ringfort_http::problem::Problem;
 use ringfort_proto::access::scope::Scope;
 
+pub mod about;
 pub mod audit;
 pub mod backups;
 pub mod certificates;

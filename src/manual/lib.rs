@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use crate::page::Page;
 
 mod files;
+pub mod legal;
 mod markdown;
 mod page;
 mod search;

@@ -1,0 +1,49 @@
+//! `/settings/about`: this release, the parts that it contains, and their licences.
+
+use std::borrow::Cow;
+
+use askama::Template;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use serde_json::Value;
+
+use crate::page::{self, Answer, Page, Section, Visit};
+use ringfort_http::problem::Problem;
+use ringfort_manual::legal;
+use ringfort_node::Node;
+use ringfort_runtime::program::{COMMIT, TARGET};
+
+#[derive(Template)]
+#[template(path = "settings/about.html")]
+struct About {
+    page: Page,
+    /// Name, version and licence. `None` without a bill of materials.
+    components: Option<Vec<[String; 3]>>,
+}
+
+fn components() -> Option<Vec<[String; 3]>> {
+    let bill: Value = serde_json::from_slice(&legal::bill_of_materials(TARGET)?).ok()?;
+    let row = |component: &Value| {
+        let text = |path| component.pointer(path).and_then(Value::as_str).unwrap_or("–").to_owned();
+        ["/name", "/version", "/licenses/0/expression"].map(text)
+    };
+    Some(bill.get("components")?.as_array()?.iter().map(row).collect())
+}
+
+pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
+    page::render(&About { page: Page::new(&node, &visit, Section::Settings, "About"), components: components() })
+}
+
+pub async fn bill_of_materials() -> Answer {
+    file("application/vnd.cyclonedx+json", legal::bill_of_materials(TARGET))
+}
+
+pub async fn notices() -> Answer {
+    file("text/plain; charset=utf-8", legal::notices(TARGET))
+}
+
+fn file(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) -> Answer {
+    let bytes = bytes.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_such_asset", legal::MISSING))?;
+    Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())
+}

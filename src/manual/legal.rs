@@ -1,0 +1,23 @@
+//! The bill of materials and the licence notices, if `installer/bill-of-materials` ran before the build.
+
+use std::borrow::Cow;
+
+use rust_embed::Embed;
+
+pub const MISSING: &str = "this build has none, because `installer/bill-of-materials` did not run before it";
+
+#[derive(Embed)]
+#[folder = "../../static/legal/"]
+#[allow_missing = true]
+struct Files;
+
+/// CycloneDX in JSON.
+#[must_use]
+pub fn bill_of_materials(target: &str) -> Option<Cow<'static, [u8]>> {
+    Some(Files::get(&format!("{target}.cdx.json"))?.data)
+}
+
+#[must_use]
+pub fn notices(target: &str) -> Option<Cow<'static, [u8]>> {
+    Some(Files::get(&format!("{target}.notices.txt"))?.data)
+}
