@@ -31,6 +31,33 @@ const PURGE_TICK: Duration = Duration::from_secs(1);
 const PURGE_AGAIN: Duration = Duration::from_secs(10);
 /// Tombstones per purge request: 512 KiB with the longest keys.
 const TOMBSTONES_AT_ONCE: usize = 500;
+/// A busy node pauses this long after a purge of very few tombstones, and not at all after a full batch.
+const BUSY_PAUSE_MS: usize = 2000;
+const LOAD_SPAN_MS: u64 = 3000;
+
+/// Whether the journal has lately taken more than 1,000 records a second.
+#[derive(Default)]
+struct Load {
+    /// The journal's position and the time, when the current span began.
+    since: Option<(u64, u64)>,
+    is_high: bool,
+}
+
+impl Load {
+    fn note(&mut self, position: u64, now_ms: u64) {
+        let (before, began_ms) = *self.since.get_or_insert((position, now_ms));
+        if now_ms >= began_ms + LOAD_SPAN_MS {
+            *self =
+                Self { since: Some((position, now_ms)), is_high: position.saturating_sub(before) > now_ms - began_ms };
+        }
+    }
+}
+
+/// Each purge syncs a file on every member, whatever its size, and that holds up the journal's syncs. So a busy node lets its
+/// batches grow.
+fn pause_after(batch: usize) -> Duration {
+    Duration::from_millis((BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch) / TOMBSTONES_AT_ONCE) as u64)
+}
 
 /// Keys with the fingerprints of their objects.
 type Tombstones = Vec<(IndexKey, u64)>;
@@ -46,19 +73,25 @@ impl Repair {
     /// Purges tombstones until the node stops.
     pub async fn run_purges(self: Arc<Self>) {
         let mut not_before: BTreeMap<PartitionId, u64> = BTreeMap::new();
+        let mut load = Load::default();
         loop {
             tokio::select! {
                 () = self.stopping.begun() => return,
                 () = tick::next(PURGE_TICK) => {}
             }
+            load.note(self.store.journal().durable(), now_ms());
             for partition in PartitionId::all() {
                 let now = now_ms();
                 if self.stopping.has_begun() {
                     return;
                 }
                 if not_before.get(&partition).is_none_or(|at| *at <= now) && self.has_tombstones(partition, now) {
-                    self.purge(partition).await;
+                    let batch = self.purge(partition).await;
                     not_before.insert(partition, now_ms() + time::millis(PURGE_AGAIN));
+                    load.note(self.store.journal().durable(), now_ms());
+                    if let Some(batch) = batch.filter(|_| load.is_high) {
+                        tokio::time::sleep(pause_after(batch)).await;
+                    }
                 }
             }
         }
@@ -78,8 +111,8 @@ impl Repair {
         self.cluster.is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
     }
 
-    /// Purges one batch of tombstones, if this node is the first owner and all members are up.
-    async fn purge(self: &Arc<Self>, partition: PartitionId) {
+    /// Purges one batch of tombstones, if this node is the first owner and all members are up. Returns its size.
+    async fn purge(self: &Arc<Self>, partition: PartitionId) -> Option<usize> {
         let view = self.control.view();
         let me = self.cluster.who.node;
         let members: BTreeSet<NodeId> =
@@ -88,16 +121,17 @@ impl Repair {
         // Just after a start, no tombstone counts as due.
         let begins = view.assignment(partition).now.owners.first() == Some(&me) && !memory().just_begun;
         if !begins || !self.is_at_rest(&view, partition) || !members.iter().all(|node| live.contains(node)) {
-            return;
+            return None;
         }
-        let Ok((tombstones, highest)) = self.tombstones(&view, partition).await else { return };
+        let (tombstones, highest) = self.tombstones(&view, partition).await.ok()?;
+        let batch = tombstones.len();
         if tombstones.is_empty() {
             // The next scan may be minutes away. It finds the tombstones that are not due yet.
             let changed = self.store.changed(partition);
             if let Some(outdated) = self.surveys.lock().get_mut(&partition).filter(|survey| survey.as_of < changed) {
                 outdated.tombstones_from_ms = None;
             }
-            return;
+            return Some(0);
         }
         let others = members.into_iter().filter(|node| *node != me).collect();
         let floor = self.store.floor(partition).saturating_add(1);
@@ -126,6 +160,7 @@ impl Repair {
                 () = tokio::time::sleep(rest) => core.handle_timeout(now_ms()),
             }
         }
+        Some(batch)
     }
 
     async fn perform(
