@@ -178,10 +178,13 @@ impl Workers {
         let Worker { export, timeout_ms, .. } =
             self.worker_of(name).filter(|_| time::mono() < latest_start).ok_or(Report::Release)?;
         let job = serde_json::to_string(job).map_err(|error| failure(error.to_string()))?;
-        let input = format!(r#"{{"export":"{export}","job":{job}}}"#);
+        // Other jobs can hold the process up, so it checks this again.
+        let start_by = time::system_ms() + time::millis(latest_start.saturating_duration_since(time::mono()));
+        let input = format!(r#"{{"export":"{export}","start_by":{start_by},"job":{job}}}"#);
         let work = Work::Job { role: Role::Workers, export, input, lease: None };
         let outcome = self.host.current.borrow().queue(work, None).map_err(report_of)?;
         let too_slow = |_| failure(format!("the try took longer than {}", units::short_duration(timeout_ms)));
-        timeout(Duration::from_millis(timeout_ms), outcome).await.map_err(too_slow)?.map(drop).map_err(report_of)
+        let answer = timeout(Duration::from_millis(timeout_ms), outcome).await.map_err(too_slow)?.map_err(report_of)?;
+        if answer.body() == "late" { Err(Report::Release) } else { Ok(()) }
     }
 }

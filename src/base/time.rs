@@ -20,10 +20,16 @@ pub fn move_wall(by_ms: i64) {
 
 /// Milliseconds since 1970 by this machine's wall clock; 0 for a clock before that.
 #[must_use]
-#[expect(clippy::disallowed_methods, reason = "the one reader of the wall clock")]
 pub fn wall_ms() -> u64 {
+    system_ms().saturating_add_signed(MOVED_MS.load(Ordering::Relaxed))
+}
+
+/// The same as other processes see it, which [`move_wall`] does not reach.
+#[must_use]
+#[expect(clippy::disallowed_methods, reason = "the one reader of the wall clock")]
+pub fn system_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_add_signed(MOVED_MS.load(Ordering::Relaxed))
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The monotonic clock. It stops while the machine sleeps.

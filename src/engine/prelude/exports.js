@@ -9,7 +9,7 @@ import { Response } from "./response.js";
 /** @typedef {import("./context.js").Context} Context */
 /** @typedef {import("./object.js").Class} Class */
 /** @typedef {{ export: string, is_task: boolean, input: unknown }} Job */
-/** @typedef {{ export: string, job: { content_type: string, value?: unknown, text?: string, value_b64?: string } }} QueuedJob */
+/** @typedef {{ export: string, start_by: number, job: { content_type: string, value?: unknown, text?: string, value_b64?: string } }} QueuedJob */
 
 /**
  * Gives `Class.method` for all that can be called.
@@ -43,6 +43,7 @@ export async function runExport(exports, json, ctx, about) {
   if ("class" in call) return runMethod(/** @type {Class} */ (exports[call.class]), call, ctx, about);
   const run = /** @type {Class[string]} */ (exports[call.export]);
   if ("job" in call) {
+    if (Date.now() >= call.start_by) return "late";
     const { text, value_b64: bytes, ...job } = call.job;
     // Bytes that happen to be UTF-8 arrive as a text.
     const plain = job.content_type === "application/octet-stream" ? native.encode(text ?? "") : text;

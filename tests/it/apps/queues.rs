@@ -82,3 +82,22 @@ async fn a_full_group_holds_back_only_its_own_job() {
     assert_eq!(send(&owner, json!([])).await.status, 200);
     assert_eq!(take(&owner, "group=full").await["value"], 1);
 }
+
+#[tokio::test]
+async fn a_job_that_waits_for_a_busy_process_does_not_start_after_its_ttl() {
+    let code = "export async function work({ value, expires_at }, ctx) {
+          if (value !== 'busy') throw new Error(Date.now() > Date.parse(expires_at) ? 'began late' : 'began in time');
+          await ctx.enqueue('q', 'urgent', { delay: '500ms', ttl: '1500ms' });
+          for (const end = Date.now() + 2500; Date.now() < end; );
+        }
+        export default { fetch() {} };";
+    let (_vendor, _node, owner) = start("queues.q = { to = 'app:work' }", code).await;
+    put(&owner, "", "busy").await;
+    // Once the busy job is done, the process has also dealt with the other.
+    until(&owner, "/v1/queue/q/dead", "urgent", true).await;
+    until(&owner, "/v1/queue/q", r#""running":0"#, true).await;
+    put(&owner, "tries=1", "last").await;
+    until(&owner, "/v1/queue/q/dead", r#""last""#, true).await;
+    let log = get(&owner, "/v1/app/logs").await;
+    assert!(log.text().contains("began in time") && !log.text().contains("began late"), "{}", log.text());
+}

@@ -84,6 +84,8 @@ declare namespace Ringfort {
     /** From 1. */
     try: number;
     tries: number;
+    /** RFC 3339, if the job has a TTL. */
+    expires_at?: string;
     value: Value;
   }
 
