@@ -15,7 +15,6 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, IMPORT_STALL_TIMEOUT};
-use ringfort_base::time;
 use ringfort_features::backup::BackupFile;
 use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_features::backup::view::MachineBackups;

@@ -2,13 +2,11 @@
 //! host. The app never sees the secret.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{self, BoxFuture};
 use http::{HeaderName, HeaderValue, Method, Response};
-use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -16,20 +14,17 @@ use tokio::time::timeout;
 use crate::call::Role;
 use crate::manifest::Manifest;
 use crate::messages::{self, refusal};
-use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
-use ringfort_net::client::Stream;
-use ringfort_net::roots;
 use ringfort_proto::app::{AppCommand, Server};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::{Runtime, worker};
 
 /// The path of such a nested request is `server:NAME PATH`.
 pub(crate) const PATH_PREFIX: &str = "server:";

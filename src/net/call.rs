@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use hyper::body::Bytes;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri, header};
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 

@@ -320,7 +320,11 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
                 assert!((1..=60).contains(&retry_after_s), "{retry_after_s}");
                 too_many += 1;
             }
-            other @ (SignInError::WrongCurrent | SignInError::WrongCode | SignInError::Node(_)) => panic!("{other}"),
+            other @ (SignInError::WrongCurrent
+            | SignInError::WrongCode
+            | SignInError::Refused(_)
+            | SignInError::ProviderFails
+            | SignInError::Node(_)) => panic!("{other}"),
         }
     }
     assert!((20..=30).contains(&wrong) && wrong + too_many == 1000, "{wrong} looked at, {too_many} not");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::access::departure;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::{NO_PASSWORD, State, User};
+use ringfort_proto::control::{State, User};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;

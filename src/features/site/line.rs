@@ -19,7 +19,6 @@ use ringfort_proto::site::Dial;
 use ringfort_proto::site::exchange::{Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::calls::Calls;
-use ringfort_runtime::worker;
 
 /// How long the other site may send nothing.
 const PATIENCE: Duration = Duration::from_secs(20);

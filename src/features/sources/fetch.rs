@@ -19,7 +19,6 @@ use ringfort_base::checksum::Running;
 use ringfort_base::{compressed, release};
 use ringfort_net::call::{self, Endpoint};
 use ringfort_net::client::Response;
-use ringfort_net::roots;
 use ringfort_proto::sources::definition::{Definition, Mode};
 use ringfort_proto::sources::guard::Trouble;
 use ringfort_proto::sources::state::{FileHash, Source};

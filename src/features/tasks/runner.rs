@@ -15,7 +15,6 @@ use crate::tasks::TaskService;
 use crate::tasks::lease::{LeaseRenewer, LeaseWatch};
 use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
 use ringfort_base::time;
-use ringfort_net::roots;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::schedule::tick_text;
