@@ -61,6 +61,7 @@ mod site;
 mod sources;
 pub mod stored;
 mod tasks;
+pub mod trust;
 mod unmatched;
 pub mod update;
 pub mod voters;
@@ -316,6 +317,7 @@ pub enum Command {
         bucket: String,
     },
     App(AppCommand),
+    Trust(trust::TrustCommand),
 }
 
 /// Sent between nodes: variants are appended, never reordered.
@@ -493,6 +495,7 @@ impl State {
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::StartCacheDrops => Ok(self.start_cache_drops()),
             Command::App(command) => self.apply_to_app(command),
+            Command::Trust(command) => self.apply_to_trust(command),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

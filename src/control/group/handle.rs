@@ -16,6 +16,7 @@ use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX};
 use ringfort_base::time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
+use ringfort_proto::control::trust::TrustCommand;
 
 /// The largest snapshot that a node accepts from a leader: sixteen times what the limits of its parts allow in
 /// practice.
@@ -51,7 +52,8 @@ fn speaks_for_another(command: &Command, from: NodeId) -> bool {
         | Change::Lost { node }
         | Change::Announce { node, .. }
         | Change::Alter { node, .. },
-    ) = command
+    )
+    | Command::Trust(TrustCommand::Pin { node, .. } | TrustCommand::Done { node, .. }) = command
     {
         return *node != from;
     }

@@ -60,6 +60,26 @@ pub fn read(der: &[u8]) -> Option<Facts> {
     })
 }
 
+/// A certificate that names a node, in the parts that a check of its signature needs.
+#[derive(Debug)]
+pub struct OfNode {
+    pub node: NodeId,
+    pub key: Vec<u8>,
+    pub signed: Vec<u8>,
+    pub signature: Vec<u8>,
+}
+
+#[must_use]
+pub fn of_node(der: &[u8]) -> Option<OfNode> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    Some(OfNode {
+        node: peer(&read(der)?)?.1,
+        key: certificate.public_key().subject_public_key.data.to_vec(),
+        signed: certificate.tbs_certificate.as_ref().to_vec(),
+        signature: certificate.signature_value.data.to_vec(),
+    })
+}
+
 fn address(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(four) = <[u8; 4]>::try_from(bytes) {
         return Some(four.into());

@@ -52,6 +52,7 @@ impl State {
             | Command::StartCacheDrops
             | Command::StopPresence { .. }
             | Command::App(_)
+            | Command::Trust(_)
             | Command::Document(_)
             | Command::Source(_)
             | Command::Sink(_)

@@ -4,7 +4,7 @@
 use crate::access::{rights, scope};
 use crate::control::members::{Change, LayoutCommit};
 use crate::control::part::{Drain, Part, Pause};
-use crate::control::{Command, NO_PASSWORD, Token};
+use crate::control::{Command, Token};
 use ringfort_base::time;
 
 impl Command {
@@ -35,11 +35,7 @@ impl Command {
             }
             Self::RemoveToken { id } => format!("removes token {id}"),
             Self::PutUser { name, user } => {
-                let password = match user {
-                    _ if user.is_of_provider() => "of single sign-on",
-                    _ if user.has_password() => "with a password",
-                    _ => "without a password",
-                };
+                let password = way_in(user);
                 format!("sets user `{name}` {password} for {}", scope::in_words(&user.scopes))
             }
             Self::RemoveUser { name } => format!("removes user `{name}`"),
@@ -70,6 +66,7 @@ impl Command {
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
             Self::App(command) => command.in_words(),
+            Self::Trust(command) => command.in_words(),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
             Self::Site(command) => command.in_words(),
@@ -105,6 +102,7 @@ impl Command {
             | Self::Site(_)
             | Self::Fleet(_)
             | Self::App(_)
+            | Self::Trust(_)
             | Self::Recovered { .. } => true,
             Self::Ordered { command, .. } => command.concerns_access(),
             Self::Cluster(change) => change.concerns_access(),
@@ -209,6 +207,14 @@ impl Change {
             | Self::Report { .. }
             | Self::Lost { .. } => false,
         }
+    }
+}
+
+fn way_in(user: &super::User) -> &'static str {
+    match user {
+        _ if user.is_of_provider() => "of single sign-on",
+        _ if user.has_password() => "with a password",
+        _ => "without a password",
     }
 }
 

@@ -71,7 +71,7 @@ impl Command {
             Self::Schema(SchemaCommand::PutIndex { index, .. }) if index.of_type == index::Type::NumberWithComma => {
                 Level::TWO
             }
-            Self::Sink(SinkCommand::PutAuthorized { .. }) => Level::TWO,
+            Self::Sink(SinkCommand::PutAuthorized { .. }) | Self::Trust(_) => Level::TWO,
             Self::Sink(SinkCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,
             Self::Task(TaskCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,
             Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,

@@ -64,7 +64,7 @@ pub struct Member {
     pub release: String,
     /// Wall time.
     pub admitted_ms: u64,
-    /// SHA-256 of the public key that it was admitted with; none for a cluster's first node.
+    /// SHA-256 of the nonce that it was admitted with; none for a cluster's first node.
     pub key: Option<[u8; 32]>,
     /// Why it is in this state.
     pub reason: String,
@@ -90,7 +90,7 @@ pub struct Invite {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
     pub node: NodeId,
-    /// SHA-256 of its public key.
+    /// SHA-256 of its nonce.
     pub key: [u8; 32],
 }
 
@@ -99,7 +99,7 @@ pub struct Used {
 pub struct Admission {
     /// SHA-256 of the invite's secret.
     pub secret_hash: [u8; 32],
-    /// SHA-256 of its public key, by which a retry is recognized.
+    /// SHA-256 of its nonce, by which a retry is recognized.
     pub key: [u8; 32],
     pub name: String,
     pub zone: String,

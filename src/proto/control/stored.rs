@@ -20,6 +20,7 @@ use crate::app::App;
 use crate::control::State;
 use crate::control::format::Format;
 use crate::control::secret::Secret;
+use crate::control::trust::Trust;
 use crate::control::update::Update;
 use crate::documents::Documents;
 use crate::log::sink::AllSinks;
@@ -52,6 +53,7 @@ const WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
 const APP: u32 = 16;
 const SINK_AUTHORIZATIONS: u32 = 17;
+const TRUST: u32 = 18;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -76,6 +78,7 @@ pub struct Sections {
     pub app: Shared<App>,
     /// By the name of the sink, whose stored form has no room for it.
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
+    pub trust: Shared<Trust>,
 }
 
 impl Sections {
@@ -97,6 +100,7 @@ impl Sections {
             fleet_volumes,
             app,
             sink_authorizations,
+            trust,
         } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
@@ -116,6 +120,7 @@ impl Sections {
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_stdvec(fleet_volumes))),
             (app.revision > 0).then(|| (APP, postcard::to_stdvec(app))),
             (!sink_authorizations.is_empty()).then(|| (SINK_AUTHORIZATIONS, postcard::to_stdvec(sink_authorizations))),
+            (**trust != Trust::default()).then(|| (TRUST, postcard::to_stdvec(trust))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -141,6 +146,7 @@ impl Sections {
                 FLEET_VOLUMES => sections.fleet_volumes = whole(bytes)?,
                 APP => sections.app = whole(bytes)?,
                 SINK_AUTHORIZATIONS => sections.sink_authorizations = whole(bytes)?,
+                TRUST => sections.trust = whole(bytes)?,
                 _ => return None,
             }
         }

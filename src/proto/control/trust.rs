@@ -1,0 +1,239 @@
+//! Which key each member has, and the replacement of the cluster's authority (ADR 41). No private key enters this state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::rejection::Reason;
+use crate::control::{Applied, Refused, State};
+use ringfort_base::codec;
+use ringfort_base::id::NodeId;
+
+#[cfg(test)]
+mod tests;
+
+/// Vouchers that a node shows. It needs more than one only for a member that missed its admitter's admission too.
+pub const VOUCHERS_MAX: usize = 8;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trust {
+    /// Public keys. A pin never changes.
+    pub pins: BTreeMap<NodeId, Vec<u8>>,
+    /// All members were pinned at some time. Since then the authority's signature alone admits nobody.
+    pub is_enforced: bool,
+    /// The last one.
+    pub replacement: Option<Replacement>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// SHA-256 of the new authority's certificate.
+    pub authority: [u8; 32],
+    pub step: Step,
+    /// The members that have made the step durable.
+    pub done: BTreeSet<NodeId>,
+}
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Gets the new authority, and trusts both.
+    Prepare,
+    /// Shows certificates of the new one.
+    Switch,
+    /// Stops trusting the old one.
+    Finish,
+    /// Forgets the new one.
+    Cancel,
+}
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TrustCommand {
+    /// Only the node itself sends this.
+    Pin {
+        node: NodeId,
+        key: Vec<u8>,
+    },
+    Begin {
+        authority: [u8; 32],
+        step: Step,
+    },
+    /// Only the node itself sends this.
+    Done {
+        node: NodeId,
+        authority: [u8; 32],
+        step: Step,
+    },
+}
+
+/// A certificate in which the member that admitted a node has signed that node's key with its own.
+pub trait Voucher {
+    fn subject(&self) -> (NodeId, &[u8]);
+    fn is_signed_by(&self, key: &[u8]) -> bool;
+}
+
+impl Step {
+    pub const ALL: [Self; 4] = [Self::Prepare, Self::Switch, Self::Finish, Self::Cancel];
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Prepare => "prepare",
+            Self::Switch => "switch",
+            Self::Finish => "finish",
+            Self::Cancel => "cancel",
+        }
+    }
+
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|step| step.name() == name)
+    }
+
+    #[must_use]
+    pub fn is_last(self) -> bool {
+        matches!(self, Self::Finish | Self::Cancel)
+    }
+}
+
+impl TrustCommand {
+    pub(super) fn in_words(&self) -> String {
+        match self {
+            Self::Pin { node, .. } => format!("pins the key of node {node}"),
+            Self::Done { node, step, .. } => format!("reports `ca {}` of node {node}", step.name()),
+            Self::Begin { authority, step } => {
+                format!("runs `ca {}` for the new certificate authority {:.16}", step.name(), codec::hex(authority))
+            }
+        }
+    }
+}
+
+impl State {
+    /// Whether a peer that has proved this key is that node. The transport refuses a removed one by itself.
+    /// `vouchers` begin with the peer's own, and go on with those of its admitters.
+    pub fn is_key_of(&self, node: NodeId, key: &[u8], vouchers: &[impl Voucher]) -> bool {
+        let Trust { pins, is_enforced, .. } = &*self.sections.trust;
+        if let Some(pin) = pins.get(&node) {
+            return pin == key;
+        }
+        if !is_enforced {
+            return true;
+        }
+        let mut below = None;
+        for voucher in vouchers.iter().take(VOUCHERS_MAX) {
+            let (subject, its_key) = voucher.subject();
+            let is_linked = match below.replace(voucher) {
+                None => (subject, its_key) == (node, key),
+                Some(below) => !self.is_gone(subject) && !pins.contains_key(&subject) && below.is_signed_by(its_key),
+            };
+            if !is_linked {
+                return false;
+            }
+            if pins.iter().any(|(member, pin)| self.member(*member).is_some() && voucher.is_signed_by(pin)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn names_of_members(&self, is_wanted: impl Fn(&NodeId) -> bool) -> Vec<String> {
+        self.members
+            .keys()
+            .filter(|node| is_wanted(node))
+            .filter_map(|node| Some(self.member(*node)?.name.clone()))
+            .collect()
+    }
+
+    #[must_use]
+    pub fn unpinned(&self) -> Vec<String> {
+        self.names_of_members(|node| !self.sections.trust.pins.contains_key(node))
+    }
+
+    /// The members that have yet to do the last step of a replacement.
+    #[must_use]
+    pub fn behind_in_replacement(&self) -> Vec<String> {
+        self.names_of_members(|node| self.sections.trust.replacement.as_ref().is_some_and(|it| !it.done.contains(node)))
+    }
+
+    /// Whether this node must send [`TrustCommand::Pin`]. It does so again if the last unpinned member was removed.
+    #[must_use]
+    pub fn needs_pin_of(&self, node: NodeId) -> bool {
+        let trust = &self.sections.trust;
+        self.member(node).is_some()
+            && (!trust.pins.contains_key(&node) || !trust.is_enforced && self.unpinned().is_empty())
+    }
+
+    /// Whether a node with this authority may pass it on to a new machine.
+    #[must_use]
+    pub fn may_admit_with(&self, authority: [u8; 32]) -> bool {
+        self.sections.trust.replacement.as_ref().is_none_or(|it| it.step != Step::Switch || it.authority == authority)
+    }
+
+    /// Whether this step may begin, or has begun.
+    pub fn check_step(&self, step: Step) -> Result<(), Refused> {
+        let refuse = |why: &str| Err(Reason::Conflict.because(why));
+        let last = self.sections.trust.replacement.as_ref().map(|it| it.step);
+        let (behind, what) = match (last, step) {
+            _ if last == Some(step) => return Ok(()),
+            (Some(Step::Prepare), Step::Cancel) => return Ok(()),
+            // The new key must reach only machines that have proved who they are.
+            (_, Step::Prepare) if !self.sections.trust.is_enforced && !self.unpinned().is_empty() => {
+                (self.unpinned(), "pin its key")
+            }
+            (None | Some(Step::Finish | Step::Cancel), Step::Prepare)
+            | (Some(Step::Prepare), Step::Switch)
+            | (Some(Step::Switch), Step::Finish) => (self.behind_in_replacement(), "do the previous step"),
+            (Some(Step::Prepare), _) => {
+                return refuse("the machines still use the old authority; run `ringfort ca switch` first");
+            }
+            (Some(Step::Switch), _) => {
+                return refuse("the machines use the new authority already; run `ringfort ca finish`");
+            }
+            (None | Some(Step::Finish | Step::Cancel), _) => {
+                return refuse("no replacement is open; `ringfort ca prepare` begins one");
+            }
+        };
+        behind
+            .first()
+            .map_or(Ok(()), |name| refuse(&format!("{name} has yet to {what}; start or remove it if it is down")))
+    }
+
+    pub(super) fn apply_to_trust(&mut self, command: TrustCommand) -> Result<Applied, Refused> {
+        match command {
+            TrustCommand::Pin { node, key } => {
+                self.known(node)?;
+                if *self.sections.trust.pins.entry(node).or_insert_with(|| key.clone()) != key {
+                    return Err(Reason::Conflict.because(format!("node {node} has another key")));
+                }
+                self.sections.trust.pins.retain(|node, _| self.members.contains_key(node));
+                self.sections.trust.is_enforced |= self.unpinned().is_empty();
+                Ok(Applied::Changed)
+            }
+            TrustCommand::Begin { authority, step } => self.begin_step(authority, step),
+            TrustCommand::Done { node, authority, step } => {
+                let open =
+                    self.sections.trust.replacement.as_mut().filter(|it| (it.authority, it.step) == (authority, step));
+                Ok(if open.is_some_and(|it| it.done.insert(node)) { Applied::Changed } else { Applied::Unchanged })
+            }
+        }
+    }
+
+    fn begin_step(&mut self, authority: [u8; 32], step: Step) -> Result<Applied, Refused> {
+        self.check_step(step)?;
+        match &self.sections.trust.replacement {
+            Some(last) if last.step == step => return Ok(Applied::Unchanged),
+            Some(last) if (last.authority == authority) == (step == Step::Prepare) => {
+                return Err(Reason::Conflict.because("another replacement came in between; see `ringfort ca status`"));
+            }
+            Some(_) | None => {}
+        }
+        if step == Step::Switch {
+            // They name the old authority.
+            self.invites.retain(|_, invite| invite.used_by.is_some());
+        }
+        self.sections.trust.is_enforced = true;
+        self.sections.trust.replacement = Some(Replacement { authority, step, done: BTreeSet::new() });
+        Ok(Applied::Changed)
+    }
+}
