@@ -12,6 +12,8 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir;
@@ -20,11 +22,13 @@ use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{file, release, rng};
+use ringfort_proto::access::certificate;
 use ringfort_proto::control::format::{Format, Level};
 
 pub mod operators;
 pub mod peer;
 pub mod removed;
+pub mod replacement;
 pub mod server;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,6 +177,7 @@ pub fn join(
 
 /// Issues the credentials for a joining node.
 pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdentity, IdentityError> {
+    let _settled = replacement::settled(dir)?;
     let peer::PeerFiles { authority, certificate, key } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
     Ok(IssuedIdentity { authority, authority_key, certificate, key })
@@ -230,7 +235,7 @@ fn write_with(dir: &Path, identity: &Identity, format: Option<Format>) -> Result
 
 fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4], rcgen::Error> {
     let ca_key = KeyPair::generate()?;
-    let ca = authority_params(identity.cluster)?;
+    let ca = authority_params(format!("Ringfort cluster {}", identity.cluster))?;
     let ca_certificate = ca.self_signed(&ca_key)?;
     let node_key = KeyPair::generate()?;
     let issuer = Issuer::from_params(&ca, &ca_key);
@@ -245,18 +250,23 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
 
 /// The authority's certificate does not expire, whatever the clock showed at creation: trust ends when clients remove
 /// it. The parameters must be the same on every call, so that issued certificates match the authority.
-fn authority_params(cluster: ClusterId) -> Result<CertificateParams, rcgen::Error> {
+fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
-    ca.distinguished_name.push(DnType::CommonName, format!("Ringfort cluster {cluster}"));
+    ca.distinguished_name.push(DnType::CommonName, name);
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(ca)
 }
 
-fn authority(dir: &Path, cluster: ClusterId) -> Result<Issuer<'static, KeyPair>, IdentityError> {
-    let path = dir.join(AUTHORITY_KEY_FILE);
-    let key = read_text(&path, Privacy::Secret)?;
-    Ok(Issuer::new(authority_params(cluster)?, KeyPair::from_pem(&key)?))
+fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
+    let key = read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?;
+    let der = CertificateDer::from_pem_slice(server::authority(dir)?.as_bytes());
+    let facts = der.ok().and_then(|der| certificate::read(&der)).ok_or(rcgen::Error::CouldNotParseCertificate)?;
+    Ok(Issuer::new(authority_params(facts.issuer)?, KeyPair::from_pem(&key)?))
+}
+
+fn write_text(path: PathBuf, text: &str) -> Result<(), IdentityError> {
+    data_dir::write_whole(&path, text.as_bytes()).map_err(|source| IdentityError::Io { path, source })
 }
 
 fn read_text(path: &Path, privacy: Privacy) -> Result<String, IdentityError> {

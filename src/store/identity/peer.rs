@@ -4,16 +4,18 @@
 
 use std::path::Path;
 
+use rcgen::Issuer;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+use crate::identity;
 use crate::identity::{AUTHORITY_FILE, Identity, IdentityError};
-use crate::{data_dir, identity};
 use ringfort_base::file::Privacy;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::redact::Redacted;
 use ringfort_proto::access::certificate;
+use ringfort_proto::control::trust::VOUCHERS_MAX;
 
 pub(super) const CERTIFICATE_FILE: &str = "node.pem";
 pub(super) const KEY_FILE: &str = "node.key";
@@ -37,21 +39,46 @@ pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
         certificate::read(&der).and_then(|facts| certificate::peer(&facts))
     };
     if names(&certificate) != Some((who.cluster, who.node)) {
-        let issuer = identity::authority(dir, who.cluster)?;
-        certificate = params(who.cluster, who.node)?.signed_by(&KeyPair::from_pem(&key)?, &issuer)?.pem();
-        data_dir::write_whole(&path, certificate.as_bytes()).map_err(|source| IdentityError::Io { path, source })?;
+        certificate = reissue(dir, who)?;
     }
-    let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
+    let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
+        + &identity::replacement::other(dir)?.unwrap_or_default();
     Ok(PeerFiles { authority, certificate, key: Redacted::new(key) })
 }
 
-/// Creates a key and a certificate for a newly admitted node.
+/// Creates a key and a certificate for a newly admitted node, and vouches for it. Older releases ignore the vouchers.
 pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, IdentityError> {
-    let issuer = identity::authority(dir, cluster)?;
+    let issuer = identity::authority(dir)?;
     let key = KeyPair::generate()?;
-    let certificate = params(cluster, node)?.signed_by(&key, &issuer)?.pem();
+    let mut certificate = params(cluster, node)?.signed_by(&key, &issuer)?.pem();
+    let mut admitter = CertificateParams::default();
+    admitter.distinguished_name.push(DnType::CommonName, "Ringfort member");
+    certificate += &params(cluster, node)?.signed_by(&key, &Issuer::new(admitter, own_key(dir)?))?.pem();
+    certificate += &vouchers(dir, VOUCHERS_MAX - 1)?;
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
     Ok(PeerFiles { authority, certificate, key: Redacted::new(key.serialize_pem()) })
+}
+
+/// Has the current authority sign this node's key.
+pub(super) fn reissue(dir: &Path, who: &Identity) -> Result<String, IdentityError> {
+    let own = params(who.cluster, who.node)?.signed_by(&own_key(dir)?, &identity::authority(dir)?)?;
+    let text = own.pem() + &vouchers(dir, VOUCHERS_MAX)?;
+    identity::write_text(dir.join(CERTIFICATE_FILE), &text).map(|()| text)
+}
+
+fn own_key(dir: &Path) -> Result<KeyPair, IdentityError> {
+    Ok(KeyPair::from_pem(&identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?)?)
+}
+
+/// As it is pinned.
+pub fn public_key(dir: &Path) -> Result<Vec<u8>, IdentityError> {
+    Ok(own_key(dir)?.public_key_raw().to_vec())
+}
+
+/// They follow this node's certificate in its file.
+fn vouchers(dir: &Path, most: usize) -> Result<String, IdentityError> {
+    let text = identity::read_text(&dir.join(CERTIFICATE_FILE), Privacy::Secret)?;
+    Ok(text.split_inclusive("-----END CERTIFICATE-----\n").skip(1).take(most).collect())
 }
 
 /// The certificate is valid from 1970, because many clocks start there.

@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use crate::data_dir;
 use crate::identity::AUTHORITY_KEY_FILE;
+use crate::identity::replacement;
 
 const FILE: &str = "removed";
 
@@ -17,8 +18,6 @@ pub fn reason(dir: &Path) -> Option<String> {
 /// Deletes the authority's key and marks the node. The key goes first, because that also works on a full disk. Safe to
 /// retry.
 pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
-    match fs::remove_file(dir.join(AUTHORITY_KEY_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => data_dir::write_whole(&dir.join(FILE), reason.as_bytes()),
-    }
+    [AUTHORITY_KEY_FILE, replacement::NEW_FILE].into_iter().try_for_each(|file| replacement::remove(dir, file))?;
+    data_dir::write_whole(&dir.join(FILE), reason.as_bytes())
 }

@@ -58,7 +58,8 @@ pub fn is_for(der: &[u8], names: &[String]) -> bool {
 /// Issues and stores a new key and certificate for these names and addresses. Returns what [`read`] would. After an
 /// error the previous one remains.
 pub fn issue(dir: &Path, who: &Identity, names: &[String], now_ms: u64) -> Result<Vec<u8>, IdentityError> {
-    let issuer = identity::authority(dir, who.cluster)?;
+    let _settled = identity::replacement::settled(dir)?;
+    let issuer = identity::authority(dir)?;
     let mut params = CertificateParams::new(names)?;
     for address in repeated(names) {
         params.subject_alt_names.push(SanType::DnsName(address.as_str().try_into()?));

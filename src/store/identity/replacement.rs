@@ -1,0 +1,181 @@
+//! The files of a replacement of the authority. Each step can be repeated. All calls block.
+//!
+//! | After | `ca.pem`, `ca.key` | `ca-new.key` | `ca-old.pem` |
+//! |---|---|---|---|
+//! | prepare | old | the new key and certificate | |
+//! | switch | new | | the old certificate |
+//! | finish | new | | |
+//!
+//! A switch changes several files. It is decided when both extra files exist, and [`settled`] completes it.
+
+use std::path::Path;
+use std::{fs, io};
+
+use parking_lot::{Mutex, MutexGuard};
+use rcgen::KeyPair;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::identity::{self, AUTHORITY_FILE, AUTHORITY_KEY_FILE, IdentityError, peer, server, write_text};
+use ringfort_base::file::Privacy;
+use ringfort_base::id::ClusterId;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec};
+use ringfort_proto::control::trust::Step;
+
+pub(super) const NEW_FILE: &str = "ca-new.key";
+const OLD_FILE: &str = "ca-old.pem";
+/// The SHA-256 of each earlier authority, one in a line.
+const FORMER_FILE: &str = "ca-former";
+
+/// Nothing is issued in the middle of a switch.
+static SWITCHING: Mutex<()> = Mutex::new(());
+
+/// SHA-256 of the first certificate in a PEM text.
+#[must_use]
+pub fn sha256(pem: &str) -> Option<[u8; 32]> {
+    Some(checksum::sha256(&[&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?]))
+}
+
+fn key_and_certificate(both: &str) -> (&str, &str) {
+    both.split_at(both.find("-----BEGIN CERTIFICATE").unwrap_or(both.len()))
+}
+
+fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityError> {
+    let path = dir.join(file);
+    match path.try_exists() {
+        Ok(exists) => exists.then(|| identity::read_text(&path, Privacy::Public)).transpose(),
+        Err(source) => Err(IdentityError::Io { path, source }),
+    }
+}
+
+pub(super) fn remove(dir: &Path, file: &str) -> io::Result<()> {
+    match fs::remove_file(dir.join(file)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => fs::File::open(dir)?.sync_all(),
+    }
+}
+
+fn forget(dir: &Path, file: &str) -> Result<(), IdentityError> {
+    remove(dir, file).map_err(|source| IdentityError::Io { path: dir.join(file), source })
+}
+
+/// The certificate that this node trusts besides `ca.pem`.
+pub fn other(dir: &Path) -> Result<Option<String>, IdentityError> {
+    Ok(read(dir, OLD_FILE)?.or(read(dir, NEW_FILE)?.map(|both| key_and_certificate(&both).1.to_owned())))
+}
+
+/// Whether this is, or was, the authority of this node's cluster. A container keeps starting with its first join token.
+pub fn is_or_was(dir: &Path, authority: [u8; 32]) -> Result<bool, IdentityError> {
+    let was = read(dir, FORMER_FILE)?.is_some_and(|all| all.contains(&codec::hex(&authority)));
+    Ok(was || sha256(&server::authority(dir)?) == Some(authority))
+}
+
+/// Makes a new authority, unless an attempt with an unknown outcome has left one. Returns its SHA-256.
+pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError> {
+    let _settled = settled(dir)?;
+    if let Some(left) = read(dir, NEW_FILE)?.and_then(|both| sha256(&both)) {
+        return Ok(left);
+    }
+    let key = KeyPair::generate()?;
+    // Some clients choose among their authorities by name alone.
+    let name = format!("Ringfort cluster {cluster} {:.8}", codec::hex(&checksum::sha256(&[key.public_key_raw()])));
+    let certificate = identity::authority_params(name)?.self_signed(&key)?;
+    write_new(dir, &(key.serialize_pem() + &certificate.pem()))?;
+    Ok(checksum::sha256(&[certificate.der()]))
+}
+
+/// Stores what [`find`] gave on another node.
+pub fn receive(dir: &Path, both: &str) -> Result<(), IdentityError> {
+    let _settled = settled(dir)?;
+    KeyPair::from_pem(key_and_certificate(both).0)?;
+    write_new(dir, both)
+}
+
+fn write_new(dir: &Path, both: &str) -> Result<(), IdentityError> {
+    // A directory from a snapshot may have missed the last finish, and the two files together would mean a switch.
+    forget(dir, OLD_FILE)?;
+    write_text(dir.join(NEW_FILE), both)
+}
+
+/// The key and the certificate of this authority, if this node has them.
+pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>, IdentityError> {
+    let _settled = settled(dir)?;
+    let current = read(dir, AUTHORITY_KEY_FILE)?.zip(read(dir, AUTHORITY_FILE)?).map(|(key, pem)| key + &pem);
+    Ok(read(dir, NEW_FILE)?.into_iter().chain(current).find(|both| sha256(both) == Some(authority)).map(Redacted::new))
+}
+
+/// Does a step. Returns false, and changes nothing, if this node must first [`receive`] the authority.
+pub fn take_step(dir: &Path, authority: [u8; 32], step: Step) -> Result<bool, IdentityError> {
+    let _settled = settled(dir)?;
+    let current = server::authority(dir)?;
+    let is_current = sha256(&current) == Some(authority);
+    let is_prepared = read(dir, NEW_FILE)?.and_then(|both| sha256(&both)) == Some(authority);
+    match step {
+        Step::Cancel if is_prepared => forget(dir, NEW_FILE)?,
+        Step::Cancel => {}
+        _ if !is_current && !is_prepared => return Ok(false),
+        Step::Switch | Step::Finish if !is_current => {
+            write_text(dir.join(OLD_FILE), &current).and_then(|()| complete(dir))?
+        }
+        Step::Prepare | Step::Switch | Step::Finish => {}
+    }
+    if step == Step::Finish {
+        forget(dir, OLD_FILE)?;
+    }
+    Ok(true)
+}
+
+/// Completes a switch that a crash or an error has interrupted. No other begins while the result lives.
+pub fn settled(dir: &Path) -> Result<MutexGuard<'static, ()>, IdentityError> {
+    let alone = SWITCHING.lock();
+    complete(dir).map(|()| alone)
+}
+
+fn complete(dir: &Path) -> Result<(), IdentityError> {
+    let (Some(old), Some(new)) = (read(dir, OLD_FILE)?, read(dir, NEW_FILE)?) else { return Ok(()) };
+    let former = read(dir, FORMER_FILE)?.unwrap_or_default();
+    if let Some(line) = sha256(&old).map(|old| codec::hex(&old) + "\n").filter(|line| !former.contains(line)) {
+        write_text(dir.join(FORMER_FILE), &(former + &line))?;
+    }
+    let (key, certificate) = key_and_certificate(&new);
+    write_text(dir.join(AUTHORITY_KEY_FILE), key)?;
+    write_text(dir.join(AUTHORITY_FILE), certificate)?;
+    identity::read(dir)?.map(|who| peer::reissue(dir, &who)).transpose()?;
+    forget(dir, NEW_FILE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringfort_proto::access::certificate;
+
+    #[test]
+    fn a_switch_that_stops_at_any_file_is_completed() {
+        for stops_at in [FORMER_FILE, AUTHORITY_KEY_FILE, AUTHORITY_FILE, peer::CERTIFICATE_FILE] {
+            let dir = tempfile::tempdir().unwrap();
+            let dir = dir.path();
+            let who = identity::create(dir, "n1").unwrap();
+            let old = server::authority(dir).unwrap();
+            let pin = peer::public_key(dir).unwrap();
+            assert!(!take_step(dir, [1; 32], Step::Switch).unwrap());
+            let new = create(dir, who.cluster).unwrap();
+            let both = find(dir, new).unwrap().unwrap();
+
+            let obstacle = dir.join(format!("{stops_at}.new"));
+            fs::create_dir(&obstacle).unwrap();
+            assert!(take_step(dir, new, Step::Switch).is_err() && server::issue(dir, &who, &[], 0).is_err());
+            fs::remove_dir(obstacle).unwrap();
+            drop(settled(dir).unwrap());
+
+            assert!(!dir.join(NEW_FILE).exists() && find(dir, new).unwrap() == Some(both));
+            let files = peer::read(dir, &who).unwrap();
+            let [own, authority] =
+                [&files.certificate, &files.authority].map(|it| CertificateDer::from_pem_slice(it.as_bytes()).unwrap());
+            assert_eq!(certificate::read(&own).unwrap().issuer, certificate::read(&authority).unwrap().issuer);
+            assert_eq!(certificate::of_node(&own).unwrap().key, pin);
+            assert!(files.authority.ends_with(&old) && take_step(dir, new, Step::Finish).unwrap());
+            assert!(other(dir).unwrap().is_none() && is_or_was(dir, sha256(&old).unwrap()).unwrap());
+        }
+    }
+}
