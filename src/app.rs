@@ -303,7 +303,7 @@ async fn serve(
     let listeners =
         listeners.map_err(|error| Failure::new(Exit::Unavailable, format!("{error}; nothing was started")))?;
     let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
-    tracing::info!(?addresses, authority = node.authority.fingerprint, "serving");
+    tracing::info!(?addresses, authority = node.authority.now().fingerprint, "serving");
     node.addresses.set(addresses);
     supervisor::service::is_ready();
     // `ringfort dev` makes the first user itself.

@@ -37,6 +37,7 @@ pub mod hasher;
 pub mod operators;
 pub mod refusals;
 pub mod session;
+pub mod trust;
 pub mod users;
 
 /// Lets people and scanners recognise a leaked token.

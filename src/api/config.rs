@@ -10,10 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::trust::Step;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 use ringfort_runtime::settings::{ConfigEntry, Reloaded};
@@ -46,8 +48,48 @@ pub(crate) const ROUTES: Routes = Routes {
             Route::new("GET", "/v1/ca", Need::Nothing, "The certificate of the cluster's authority", || {
                 routing::get(authority)
             }),
-            || describe::plain(&[(200, "The certificate in PEM", Content::Pem)]),
+            || {
+                describe::plain(&[(
+                    200,
+                    "The certificate in PEM; during a replacement, the other one follows",
+                    Content::Pem,
+                )])
+            },
         ),
+        Endpoint::new(
+            Route::new("GET", "/v1/ca/status", Need::Observe, "The pins, and the replacement of the authority", || {
+                routing::get(status)
+            }),
+            || describe::ok::<AuthorityStatus>("As this machine knows it"),
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/ca/prepare", Need::Admin, "Make a new authority, and trust both", || {
+                routing::post(|node, caller| replace(node, caller, Step::Prepare))
+            }),
+            describe_step,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/ca/switch", Need::Admin, "Use the new authority", || {
+                routing::post(|node, caller| replace(node, caller, Step::Switch))
+            }),
+            describe_step,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/ca/finish", Need::Admin, "Stop trusting the old authority", || {
+                routing::post(|node, caller| replace(node, caller, Step::Finish))
+            }),
+            describe_step,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/ca/cancel", Need::Admin, "Forget a prepared authority", || {
+                routing::post(|node, caller| replace(node, caller, Step::Cancel))
+            }),
+            describe_step,
+        )
+        .without_body(),
     ],
     in_path: &[],
 };
@@ -69,7 +111,7 @@ pub async fn show(State(node): State<Node>) -> Json<Configuration> {
     let answer = Configuration {
         config: settings.config.clone(),
         certificate: settings.certificate.clone(),
-        authority: AuthorityView { fingerprint: node.authority.fingerprint.clone() },
+        authority: AuthorityView { fingerprint: node.authority.now().fingerprint.clone() },
     };
     Json(answer)
 }
@@ -80,6 +122,28 @@ pub async fn reload(State(node): State<Node>, Extension(caller): Extension<Calle
 
 /// `GET /v1/ca`: the authority's certificate, for whoever wants to trust it.
 pub async fn authority(State(node): State<Node>) -> Response {
-    let pem = node.authority.pem.clone();
+    let authority = node.authority.now();
+    let pem = authority.pem.clone() + authority.other.as_deref().unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
+}
+
+async fn status(State(node): State<Node>) -> Json<AuthorityStatus> {
+    node.control.catch_up_if_possible().await;
+    Json(node.trust.status())
+}
+
+async fn replace(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    step: Step,
+) -> Result<Json<AuthorityStatus>, Problem> {
+    Ok(Json(Box::pin(node.trust.order(&caller, step)).await?))
+}
+
+fn describe_step() -> describe::Described {
+    describe::change().with(&[
+        (200, "The step has begun. It is complete if `waiting_for` is empty", Content::json::<AuthorityStatus>()),
+        (409, "It is not the next step, or a machine has yet to do the previous one", Content::Problem),
+        (500, "The new key cannot be stored", Content::Problem),
+    ])
 }

@@ -128,7 +128,7 @@ async fn invite(
     body: Body,
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
     let asked = body::document(&node, &headers, body).await?;
-    Ok((StatusCode::CREATED, Json(node.site.invite(&caller, asked, &node.authority).await?)))
+    Ok((StatusCode::CREATED, Json(node.site.invite(&caller, asked, &node.authority.now()).await?)))
 }
 
 async fn link(

@@ -1,4 +1,4 @@
-//! `ringfort ca`: the certificate of the cluster's authority, for clients that should trust it.
+//! `ringfort ca`: the certificate of the cluster's authority, for clients that should trust it, and its replacement.
 
 use std::path::{Path, PathBuf};
 
@@ -12,11 +12,13 @@ use crate::client::{Client, Target};
 use crate::output::{Done, Failure};
 use crate::trust::Trust;
 use crate::{Global, connect, output, trust};
+use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file;
 use ringfort_config::Config;
 use ringfort_net::client::full;
+use ringfort_proto::control::trust::Step;
 use ringfort_runtime::certificate;
 
 /// `ringfort ca`.
@@ -35,6 +37,16 @@ pub enum CaCommand {
     Show(ShowArguments),
     /// Fetch it from another machine, and check its fingerprint
     Fetch(FetchArguments),
+    /// Show how far its replacement is, and whether the machines' keys are pinned
+    Status,
+    /// Replace it, step 1: make a new authority; `ringfort ca` then prints both
+    Prepare,
+    /// Step 2: use the new authority; a device that lacks it can no longer connect, and there is no way back
+    Switch,
+    /// Step 3: stop trusting the old authority
+    Finish,
+    /// Forget a prepared authority, before the switch
+    Cancel,
 }
 
 /// How to print it.
@@ -61,11 +73,41 @@ pub struct FetchArguments {
 /// # Errors
 /// Where there is no node and no data directory, or the node is another one.
 pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Done {
+    let client = || connect::connect(global, config);
     match &arguments.command {
         None => show(&arguments.show, global, config).await,
         Some(CaCommand::Show(arguments)) => show(arguments, global, config).await,
         Some(CaCommand::Fetch(arguments)) => fetch(arguments, global).await,
+        Some(CaCommand::Status) => {
+            output::answer(&client()?.ask(Method::GET, "/v1/ca/status").await?, global.json, print_status)
+        }
+        Some(CaCommand::Prepare) => replace(&client()?, Step::Prepare, global.json).await,
+        Some(CaCommand::Switch) => replace(&client()?, Step::Switch, global.json).await,
+        Some(CaCommand::Finish) => replace(&client()?, Step::Finish, global.json).await,
+        Some(CaCommand::Cancel) => replace(&client()?, Step::Cancel, global.json).await,
     }
+}
+
+async fn replace(client: &Client, step: Step, as_json: bool) -> Done {
+    let status = client.ask(Method::POST, &format!("/v1/ca/{}", step.name())).await?;
+    output::answer(&status, as_json, print_status)?;
+    let waiting = "the step has begun, and each machine does it when it is up; the same command waits again";
+    let is_complete = output::read::<AuthorityStatus>(&status)?.waiting_for.is_empty();
+    is_complete.then_some(()).ok_or_else(|| Failure::new(Exit::TryAgain, waiting))
+}
+
+fn print_status(status: AuthorityStatus) {
+    let listed = |names: &[String]| Some(if names.is_empty() { "none".to_owned() } else { names.join(", ") });
+    let is_coming = |new: &String| *new != status.fingerprint && status.step.as_deref() != Some(Step::Cancel.name());
+    let rows = [
+        ("authority", Some(status.fingerprint.clone())),
+        ("new authority", status.new_fingerprint.clone().filter(is_coming)),
+        ("last step", status.step.clone()),
+        ("waiting for", status.step.as_ref().and(listed(&status.waiting_for))),
+        ("not pinned", listed(&status.unpinned)),
+    ];
+    output::table(&Vec::from_iter(rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?]))));
+    status.advice.iter().for_each(output::note);
 }
 
 async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Done {

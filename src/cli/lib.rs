@@ -344,7 +344,7 @@ pub enum Command {
     Audit(audit::AuditArguments),
     /// Print the code that makes the first user
     ClaimCode,
-    /// Print or fetch the certificate that devices and browsers trust
+    /// Print, fetch or replace the certificate that devices and browsers trust
     Ca(ca::CaArguments),
     /// Give a machine a certificate of your own for HTTPS
     #[command(subcommand)]

@@ -43,7 +43,7 @@ impl Membership {
     async fn find_at(&self, address: String) -> FoundView {
         let nobody =
             |reason: String| FoundView { address: address.clone(), node: None, name: None, reason: Some(reason) };
-        let there = match guest::identify(&address, self.authority.sha256, PEER_DIAL_TIMEOUT).await {
+        let there = match guest::identify(&address, self.authority.now().sha256, PEER_DIAL_TIMEOUT).await {
             Ok(there) if there == self.cluster.who.node => return nobody("this node itself is there".to_owned()),
             Ok(there) => there,
             Err(error) => return nobody(error.to_string()),

@@ -29,7 +29,7 @@ use ringfort_proto::control::{Applied, Command, Refused};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::certificate::CurrentAuthority;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
@@ -46,6 +46,7 @@ const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const KNOCK_REST: Duration = Duration::from_millis(500);
 /// How long a node that has just started may take to announce its address.
 const SEEDS_PATIENCE: Duration = Duration::from_secs(3);
+const SWITCHING: &str = "the machine has yet to switch to the cluster's new certificate authority";
 /// Holds the nonce until the node has joined. After a lost response, the cluster recognises the retry by it.
 pub const NONCE_FILE: &str = "knock";
 
@@ -230,7 +231,7 @@ fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
 /// Invites and admits new nodes.
 pub struct Joins {
     addresses: Arc<Addresses>,
-    authority: Arc<Authority>,
+    authority: Arc<CurrentAuthority>,
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
@@ -280,6 +281,10 @@ impl Joins {
         replaces: Option<&str>,
         gone_for_good: bool,
     ) -> Result<Invitation, NodeError> {
+        let authority = self.authority.now().sha256;
+        if !self.control.state().may_admit_with(authority) {
+            return Err(NodeError::Unsuitable(format!("{SWITCHING}; nothing was changed; try again")));
+        }
         let replaces = replaces.map(|which| self.control.node_named(which)).transpose()?;
         if let Some(old) = replaces {
             self.ring.check_replaceable(old, gone_for_good)?;
@@ -296,7 +301,6 @@ impl Joins {
         let expires_ms = made_ms.saturating_add(time::millis(ttl));
         let invite = Invite { hash: invite::secret_hash(&secret), made_ms, expires_ms, replaces, used_by: None };
         let id = self.invites().add(caller, invite).await?;
-        let authority = self.authority.sha256;
         let token = JoinToken { seeds: seeds.clone(), authority, secret, expires_ms }.reveal();
         let (command, devices) = line(&token, &listen::everywhere(self.addresses.listening()), program::is_packaged());
         Ok(Invitation { id: Some(id), token, expires_at: time::rfc3339(expires_ms), seeds, command, devices })
@@ -343,6 +347,9 @@ impl Joins {
             }
             Ok(_) | Err(_) => return JoinResponse::Later("the cluster cannot take a decision now".to_owned()),
         };
+        if !self.control.state().may_admit_with(self.authority.now().sha256) {
+            return JoinResponse::Later(SWITCHING.to_owned());
+        }
         let dir = self.disk.dir().join("identity");
         let given = match identity::give(&dir, self.cluster.who.cluster, id) {
             Ok(given) => given,

@@ -30,7 +30,7 @@ use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::control::voters::Candidate;
 use ringfort_proto::diagnostics::alarm::judge::Lateness;
 use ringfort_runtime::addresses::Addresses;
-use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::certificate::CurrentAuthority;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::{LoadReport, PeerStatuses, drain_of};
 use ringfort_runtime::cluster::view::now_ms;
@@ -107,7 +107,7 @@ pub struct DrainView {
 /// Tracks which nodes are up, and their addresses.
 pub struct Membership {
     pub(crate) addresses: Arc<Addresses>,
-    pub(crate) authority: Arc<Authority>,
+    pub(crate) authority: Arc<CurrentAuthority>,
     pub(crate) closing: Stopping,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,

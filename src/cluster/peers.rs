@@ -12,6 +12,7 @@ use ringfort_control::lane::{Call, LaneError, RaftLane};
 use ringfort_net::peer::round_trips::Pings;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::peer::{CallError, Peers};
+use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire;
 use ringfort_proto::message::Vouched;
 use ringfort_runtime::cluster::view::{NotAnswered, Waiting, Wire};
@@ -110,6 +111,10 @@ impl Wire for Lanes {
 
     fn heard_ago(&self, from: NodeId) -> Option<Duration> {
         self.peers.as_ref()?.heard_ago(from)
+    }
+
+    fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()> {
+        self.peers.as_ref().map_or(Ok(()), |peers| peers.renew(identity))
     }
 
     fn waiting_bytes(&self) -> usize {

@@ -285,6 +285,9 @@ const ROUTES: &[Route] = &[
     Route::new("POST", certificates::PATH, Need::Admin, "Upload a certificate for this machine", || {
         post(certificates::upload)
     }),
+    Route::new("POST", certificates::REPLACE, Need::Admin, "A step in replacing the authority", || {
+        post(certificates::replace)
+    }),
     Route::new("POST", certificates::REMOVE, Need::Admin, "Remove the uploaded certificate", || {
         post(certificates::remove)
     }),

@@ -98,7 +98,7 @@ pub async fn invite(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     let addresses = words(&form, "addresses");
     let asked =
         InviteRequest { buckets, addresses, direction: Direction::named(form.text("direction")), ..Default::default() };
-    match node.site.invite(&visit.caller, asked, &node.authority).await {
+    match node.site.invite(&visit.caller, asked, &node.authority.now()).await {
         Ok(invited) => page::render(&Frame { invited: Some(invited), ..Frame::of(&node, &visit).await }),
         Err(error) => refuse(&node, &visit, form, error).await,
     }

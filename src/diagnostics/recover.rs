@@ -23,6 +23,7 @@ use ringfort_control::types::Id;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::peer::{Inbox, LaneState, Peers, Settings};
 use ringfort_net::tls::PeerIdentity;
+use ringfort_net::tls::pins::Proof;
 use ringfort_net::wire::Lane;
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::control::State;
@@ -212,8 +213,7 @@ fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
 }
 
 /// Ignores all input except reports that this node was removed.
-#[derive(Default)]
-struct RemovalInbox(Mutex<BTreeMap<NodeId, String>>);
+struct RemovalInbox(Mutex<BTreeMap<NodeId, String>>, State);
 
 impl Inbox for RemovalInbox {
     fn message(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) {}
@@ -224,6 +224,10 @@ impl Inbox for RemovalInbox {
 
     fn guest(&self, _from: SocketAddr, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
+    }
+
+    fn has_its_key(&self, proof: &Proof) -> bool {
+        proof.holds_in(&self.1)
     }
 
     fn may_speak(&self, _node: NodeId) -> bool {
@@ -251,7 +255,7 @@ async fn ask_all(
     let proof = PeerIdentity { cluster: identity.cluster, node: identity.node, authority, certificate, key };
     // Only makes outgoing calls, and advertises this address to nobody.
     let settings = Settings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(failed)?;
-    let ear = Arc::new(RemovalInbox::default());
+    let ear = Arc::new(RemovalInbox(Mutex::default(), state.clone()));
     let peers = Peers::start(settings, &proof, Arc::<RemovalInbox>::clone(&ear)).map_err(failed)?;
     for (node, addresses) in &others {
         peers.know(*node, addresses.clone());

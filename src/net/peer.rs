@@ -28,6 +28,7 @@ use crate::peer::stream::Ended;
 use crate::peer::trouble::Trouble;
 use crate::peer::twins::DuplicateNode;
 use crate::task::Tasks;
+use crate::tls::pins::Proof;
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::Lane;
 use crate::wire::hello::{Incarnation, VERSIONS, Versions};
@@ -104,6 +105,9 @@ pub trait Inbox: Send + Sync + 'static {
     fn crash_sender(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
+
+    /// Whether a peer with a valid certificate also has the key of the node that it names.
+    fn has_its_key(&self, proof: &Proof) -> bool;
 
     /// Whether an unknown node may use the control lane. The local member list may be stale, and its updates arrive on
     /// that lane. False for a node that is known to be removed and to have lost its vote.
@@ -198,7 +202,7 @@ struct Shared {
     arrival_timeout: Duration,
     twin_remembered: Duration,
     incarnation: Option<Incarnation>,
-    tls: PeerTls,
+    tls: RwLock<PeerTls>,
     inbox: Arc<dyn Inbox>,
     counters: Counters,
     peers: RwLock<Known>,
@@ -242,7 +246,7 @@ impl Peers {
             arrival_timeout: settings.arrival_timeout,
             twin_remembered: settings.twin_remembered,
             incarnation: settings.incarnation,
-            tls,
+            tls: RwLock::new(tls),
             inbox,
             counters: Counters::default(),
             peers: RwLock::default(),
@@ -258,6 +262,12 @@ impl Peers {
         });
         shared.tasks.vital("peers", arrive::listen(Arc::clone(&shared), listener));
         Ok(Self(shared))
+    }
+
+    /// Uses these certificates for new connections. Open ones stay, because their keys are pinned.
+    pub fn renew(&self, identity: &PeerIdentity) -> io::Result<()> {
+        *self.0.tls.write() = PeerTls::new(identity).map_err(io::Error::other)?;
+        Ok(())
     }
 
     #[must_use]
@@ -467,6 +477,10 @@ impl Shared {
             shared.tasks.dial(lane, dial::keep(Arc::clone(shared), Arc::clone(&peer), lane));
         }
         Some(peer)
+    }
+
+    fn tls(&self) -> PeerTls {
+        self.tls.read().clone()
     }
 
     fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {

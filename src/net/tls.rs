@@ -25,6 +25,7 @@ use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::redact::Redacted;
 use ringfort_proto::access::certificate;
 
+pub mod pins;
 pub mod verify;
 
 /// The ALPN name. It keeps out connections that were meant for another protocol.
@@ -35,8 +36,9 @@ const PROTOCOL: &[u8] = b"ringfort-peer";
 pub struct PeerIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
+    /// While it is being replaced, the other authority follows.
     pub authority: String,
-    /// Names the cluster and the node.
+    /// Names the cluster and the node. Its vouchers follow.
     pub certificate: String,
     pub key: Redacted<String>,
 }
@@ -59,9 +61,10 @@ impl PeerTls {
             .map_err(|error| Error::General(format!("the node's key: {error}")))?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
+        following(&identity.authority)?.into_iter().try_for_each(|other| roots.add(other))?;
         let peers = Arc::new(Peers { cluster: Some(identity.cluster), authority: verifier(roots)? });
         // Include the authority, because a guest knows only its fingerprint.
-        let chain = vec![own, authority];
+        let chain = [vec![own, authority], following(&identity.certificate)?].concat();
         let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let listening = Arc::<Peers>::clone(&peers);
         let mut server =
@@ -172,6 +175,12 @@ fn ready(mut client: ClientConfig) -> ClientConfig {
 
 fn certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| Error::General(format!("a certificate: {error}")))
+}
+
+/// All certificates but the first.
+fn following(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let all = CertificateDer::pem_slice_iter(pem.as_bytes()).skip(1).collect::<Result<_, _>>();
+    all.map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
 fn named(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {

@@ -7,6 +7,7 @@ use ringfort_admin::access::certificate::uploaded::Uploads;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::session::sign_on::SignOn;
+use ringfort_admin::access::trust::TrustService;
 use ringfort_admin::access::{Access, departure};
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
@@ -71,7 +72,7 @@ use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
-use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::certificate::{Authority, CurrentAuthority};
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::{Cluster, Who};
 use ringfort_runtime::connections::ConnectionLimits;
@@ -116,7 +117,7 @@ pub(crate) fn assemble(
     let cluster = Arc::new(cluster);
     let runtime = &Runtime {
         addresses: Arc::default(),
-        authority: Arc::new(authority),
+        authority: Arc::new(CurrentAuthority::new(authority)),
         clock: Arc::new(clock),
         disk: Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve)),
         permits: Arc::new(Permits::new(ConnectionLimits::of_machine(Some(&options.config)))),
@@ -179,6 +180,7 @@ pub(crate) fn assemble(
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
     let updates = Arc::new(Updates::new(runtime));
+    let trust = Arc::new(TrustService::new(runtime, identity.clone()));
     let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?);
     let sign_on = Arc::new(SignOn::new(runtime, access.clone()));
     let availability = Arc::new(Availability::open(runtime, sinks.clone()));
@@ -215,6 +217,7 @@ pub(crate) fn assemble(
         outbox.clone(),
         snmp_failure.clone(),
         syslog.clone(),
+        trust.clone(),
         sign_on.clone(),
     ];
     let subsystems = Subsystems::from(subsystems);
@@ -342,6 +345,7 @@ pub(crate) fn assemble(
         availability,
         outbox,
         syslog,
+        trust,
         contacts,
         sign_on,
         black_box,

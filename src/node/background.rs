@@ -4,6 +4,7 @@ use crate::Node;
 use ringfort_admin::access::Access;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::session::sign_on::SignOn;
+use ringfort_admin::access::trust::TrustService;
 use ringfort_admin::update::Updates;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
@@ -51,6 +52,7 @@ pub fn keep_all(node: &Node) {
     kept("backups", &node.backups, Backups::run);
     kept("black box", &node.black_box, BlackBox::run);
     kept("operators", &node.identity_files, IdentityFiles::run);
+    kept("trust", &node.trust, TrustService::run);
     kept("updates", &node.updates, Updates::run);
     kept("tasks", &node.tasks, TaskService::run);
     kept("documents", &node.documents, DocumentService::run);

@@ -202,17 +202,18 @@ impl Node {
             DiagnosisRequest::Timeline { of, since_ms, until_ms } => {
                 self.timeline.answer_timeline(of, since_ms, until_ms).await
             }
-            DiagnosisRequest::Ask(question) => Box::pin(self.answer_question(question)).await,
+            DiagnosisRequest::Ask(question) => Box::pin(self.answer_question(from, question)).await,
         }
     }
 
-    async fn answer_question(&self, question: Question) -> DiagnosisResponse {
+    async fn answer_question(&self, from: NodeId, question: Question) -> DiagnosisResponse {
         match question {
             Question::Refusals => answer(&self.refusals.rows_here()),
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.of_this_machine().await),
             Question::Locks => answer(&self.configuration.locks()),
             Question::Contacts => answer(&self.contacts.here().await),
+            Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,
             Question::App(question) => self.app.answer(question).await,
             Question::Test(group) => answer(&self.trials.here(&group).await),
             Question::Restart => self.restarts.here().await.map_or_else(DiagnosisResponse::Refused, |()| answer(&())),

@@ -10,6 +10,7 @@ use ringfort_admin::access::certificate::uploaded::Uploads;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::session::sign_on::SignOn;
+use ringfort_admin::access::trust::TrustService;
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
 use ringfort_apps::host::Host;
@@ -70,7 +71,7 @@ use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::Permits;
-use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::certificate::CurrentAuthority;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -102,7 +103,7 @@ pub struct Parts {
     store: Arc<DiskStore>,
     clock: Arc<WallClock>,
     pub addresses: Arc<Addresses>,
-    pub authority: Arc<Authority>,
+    pub authority: Arc<CurrentAuthority>,
     pub cluster: Arc<Cluster>,
     pub configuration: Arc<Configuration>,
     pub control: Arc<Control>,
@@ -174,6 +175,7 @@ pub struct Parts {
     snmp: Arc<SnmpAgent>,
     pub doctor: Arc<Doctor>,
     pub trials: Arc<Trials>,
+    pub trust: Arc<TrustService>,
     pub contacts: Arc<Contacts>,
     pub sign_on: Arc<SignOn>,
     pub syslog: Arc<Syslog>,

@@ -285,7 +285,7 @@ async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Re
     let reached = reached(options, listener.as_ref());
     let advertised = advertised(&reached);
     let (identity, neighbours) = match (known, &options.join) {
-        (Some(identity), Some(token)) if token.authority != Authority::read(identity_dir)?.sha256 => {
+        (Some(identity), Some(token)) if !identity::replacement::is_or_was(identity_dir, token.authority)? => {
             unused::join_instead(dir, &identity, token, &applicant(options, &advertised)).await?
         }
         // The node was admitted, but exited before the cluster's state arrived. Its advertised address may have been

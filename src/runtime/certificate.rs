@@ -1,8 +1,10 @@
 //! The cluster's certificate authority, and the summary of a certificate that users see.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use schemars::JsonSchema;
@@ -10,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use ringfort_base::{codec, schema, time};
+use ringfort_store::identity::replacement;
 use ringfort_store::identity::{IdentityError, server};
 
 /// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be a manual process.
@@ -74,21 +77,48 @@ pub struct Authority {
     pub fingerprint: String,
     /// The same hash as bytes.
     pub sha256: [u8; 32],
+    /// During a replacement, the certificate that is trusted besides: first the new one, and then the old one.
+    pub other: Option<String>,
+}
+
+/// The authority in force, which a replacement changes.
+pub struct CurrentAuthority(RwLock<Arc<Authority>>);
+
+impl CurrentAuthority {
+    #[must_use]
+    pub fn new(authority: Authority) -> Self {
+        Self(RwLock::new(Arc::new(authority)))
+    }
+
+    pub fn now(&self) -> Arc<Authority> {
+        Arc::clone(&self.0.read())
+    }
+
+    pub fn set(&self, authority: Authority) {
+        *self.0.write() = Arc::new(authority);
+    }
 }
 
 impl Authority {
     pub fn read(identity_dir: &Path) -> Result<Self, IdentityError> {
+        let _settled = replacement::settled(identity_dir)?;
+        let other = replacement::other(identity_dir)?;
         let pem = server::authority(identity_dir)?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes())
             .map_err(|error| IdentityError::Damaged { path: identity_dir.join("ca.pem"), reason: error.to_string() })?;
-        Ok(Self { fingerprint: fingerprint(&der), sha256: Sha256::digest(&der).into(), pem })
+        Ok(Self { fingerprint: fingerprint(&der), sha256: Sha256::digest(&der).into(), pem, other })
     }
 }
 
 /// SHA-256 of a certificate in groups that can be read aloud: `sha256:9f86:d081:…`.
 #[must_use]
 pub fn fingerprint(der: &[u8]) -> String {
-    let hex = codec::hex(&Sha256::digest(der));
+    in_groups(&Sha256::digest(der))
+}
+
+#[must_use]
+pub fn in_groups(sha256: &[u8]) -> String {
+    let hex = codec::hex(sha256);
     let groups: Vec<String> =
         hex.as_bytes().chunks(4).map(|group| String::from_utf8_lossy(group).into_owned()).collect();
     format!("sha256:{}", groups.join(":"))

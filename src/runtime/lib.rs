@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::addresses::Addresses;
 use crate::admission::Permits;
-use crate::certificate::Authority;
+use crate::certificate::CurrentAuthority;
 use crate::clock::WallClock;
 use crate::cluster::Cluster;
 use crate::control::Control;
@@ -38,7 +38,7 @@ pub mod worker;
 /// The constructor of a subsystem takes what it needs from here.
 pub struct Runtime {
     pub addresses: Arc<Addresses>,
-    pub authority: Arc<Authority>,
+    pub authority: Arc<CurrentAuthority>,
     pub clock: Arc<WallClock>,
     pub cluster: Arc<Cluster>,
     pub configuration: Arc<Configuration>,

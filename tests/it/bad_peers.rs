@@ -112,7 +112,7 @@ struct Evil {
 }
 
 #[derive(Default)]
-struct RecordingInbox(Mutex<Vec<(NodeId, Vec<u8>)>>);
+pub struct RecordingInbox(Mutex<Vec<(NodeId, Vec<u8>)>>);
 
 impl Inbox for RecordingInbox {
     fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>) {
@@ -127,6 +127,10 @@ impl Inbox for RecordingInbox {
 
     fn guest(&self, _from: std::net::SocketAddr, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async { Vec::new() }.boxed()
+    }
+
+    fn has_its_key(&self, _proof: &ringfort::net::tls::pins::Proof) -> bool {
+        true
     }
 
     fn may_speak(&self, _node: NodeId) -> bool {

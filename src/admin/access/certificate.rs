@@ -25,7 +25,7 @@ use ringfort_net::interfaces;
 use ringfort_proto::access::certificate;
 use ringfort_proto::access::certificate::Facts;
 use ringfort_runtime::Runtime;
-use ringfort_runtime::certificate::{Authority, CertificateView, FILE, OWN, UPLOADED, fingerprint};
+use ringfort_runtime::certificate::{CertificateView, CurrentAuthority, FILE, OWN, UPLOADED, fingerprint};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::identity::{Identity, IdentityError, server};
@@ -72,7 +72,7 @@ pub enum CertificateError {
 
 /// Chooses and issues the certificate that this node shows to devices.
 pub struct Certificates {
-    authority: Arc<Authority>,
+    authority: Arc<CurrentAuthority>,
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     identity: Identity,
@@ -147,7 +147,7 @@ impl Certificates {
     fn issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
         let shown = parse(pem, pem, OWN).ok()?;
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.pem.as_bytes()).ok()?).ok()?;
+        roots.add(CertificateDer::from_pem_slice(self.authority.now().pem.as_bytes()).ok()?).ok()?;
         let parsed = ParsedCertificate::try_from(shown.certified.end_entity_cert().ok()?).ok()?;
         let algorithms = ring::default_provider().signature_verification_algorithms.all;
         let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));

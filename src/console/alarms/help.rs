@@ -41,6 +41,7 @@ pub fn link(code: Code) -> &'static str {
         | Code::FileBucketFailing => "/manual/operation/alarms#backups-and-data",
         Code::SyslogFailing => "/manual/operation/syslog#when-the-server-is-down",
         Code::SignOnFailing => "/manual/operation/single-sign-on#when-the-provider-is-down",
+        Code::AuthorityStuck => "/manual/operation/certificates#replace-the-authority",
         Code::JobsDead | Code::QueueUnattended => "/manual/operation/alarms#queues",
         Code::AppFailing | Code::AppAlarm | Code::AppBehind => "/manual/operation/alarms#the-app",
         Code::SinkBehind | Code::SinkParked | Code::LogFull | Code::SiteFailing | Code::SiteClockSkew => {

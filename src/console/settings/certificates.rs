@@ -5,19 +5,23 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 
+use crate::form::{self, Form};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
 use crate::{page, show};
+use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, PEM_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_runtime::certificate::{Authority, CertificateView};
+use ringfort_proto::control::trust::Step;
+use ringfort_runtime::certificate::CertificateView;
 
 pub const PATH: &str = "/settings/certificates";
 pub const REMOVE: &str = "/settings/certificates/remove";
+pub const REPLACE: &str = "/settings/certificates/authority";
 const DONE: [(&str, &str); 2] = [
     ("uploaded", "New connections to this machine get your certificate."),
     ("removed", "New connections to this machine get the certificate that the cluster issues."),
@@ -25,9 +29,9 @@ const DONE: [(&str, &str); 2] = [
 
 #[derive(Template)]
 #[template(path = "settings/certificates.html")]
-struct Certificates<'n> {
+struct Certificates {
     page: Page,
-    authority: &'n Authority,
+    authority: AuthorityStatus,
     certificate: Option<Shown>,
     done: &'static str,
     wrong: String,
@@ -52,7 +56,7 @@ fn draw(node: &Node, visit: &Visit, done: &'static str, problem: Option<&Problem
     let wrong = problem.map(|it| show::sentence(&it.detail));
     page::render_or_refuse(
         problem,
-        &Certificates { page, authority: &node.authority, certificate, done, wrong: wrong.unwrap_or_default() },
+        &Certificates { page, authority: node.trust.status(), certificate, done, wrong: wrong.unwrap_or_default() },
     )
 }
 
@@ -85,4 +89,19 @@ pub async fn upload(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 pub async fn remove(State(node): State<Node>, visit: Visit) -> Answer {
     node.uploads.remove(&visit.caller).await?;
     Ok(page::see_other(&format!("{PATH}?done=removed")))
+}
+
+pub async fn replace(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, form::SMALL_BYTES_MAX).await?;
+    let ordered = match Step::parse(form.text("step")) {
+        None => Err(Problem::unprocessable("out_of_range", "there is no such step; nothing was changed")),
+        Some(Step::Switch) if form.text("ready").is_empty() => Err(Problem::unprocessable(
+            "out_of_range",
+            "confirm that the devices have both certificates; nothing was changed",
+        )),
+        Some(step) => Box::pin(node.trust.order(&visit.caller, step)).await.map_err(Problem::from),
+    };
+    ordered
+        .map(|_| page::see_other(&format!("{PATH}#replace")))
+        .or_else(|problem| draw(&node, &visit, "", Some(&problem)))
 }

@@ -21,6 +21,7 @@ use crate::peer::stream::{Ended, Stream};
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{Shared, stream};
 use crate::tls;
+use crate::tls::pins::Proof;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
 use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
@@ -174,11 +175,12 @@ pub(super) struct Arrival {
     pub(super) from: SocketAddr,
     /// The node named in the caller's certificate, if it presented one.
     pub(super) certified: Option<NodeId>,
+    proof: Proof,
 }
 
 async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Option<Caller> {
     stream::tune(&tcp).ok()?;
-    let (stream, certified) = match shared.tls.accept(tcp).await {
+    let (stream, certified) = match shared.tls().accept(tcp).await {
         Ok(accepted) => accepted,
         Err(error) => {
             let bad = tls::is_bad_certificate(&error);
@@ -187,7 +189,7 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
             return None;
         }
     };
-    let mut arrival = Arrival { stream: Stream::new(stream), from, certified };
+    let mut arrival = Arrival { proof: Proof::of(stream.get_ref().1), stream: Stream::new(stream), from, certified };
     match arrival.hear().await {
         Ok(hello) => arrival.judge(shared, hello).await,
         // The caller uses another frame layout. It can still read the refusal, whose layout never changes.
@@ -232,6 +234,17 @@ impl Arrival {
     }
 
     fn find(&self, shared: &Arc<Shared>, hello: &Hello) -> Result<Found, (Count, Reason, String)> {
+        if let Some(node) = self.certified.filter(|_| !shared.inbox.has_its_key(&self.proof)) {
+            // A machine that was removed before it could be pinned must still learn that.
+            return Err(match shared.inbox.removed(node) {
+                Some(why) => (Count::NotAdmitted, Reason::Removed, why),
+                None => (
+                    Count::BadCertificate,
+                    Reason::NotAdmitted,
+                    format!("this key is not known here as that of node {node}"),
+                ),
+            });
+        }
         if self.certified == Some(shared.node) {
             shared.inbox.twin(DuplicateNode::Called { from: self.from.ip() });
             return Err((Count::SameNode, Reason::SameNode, format!("this is node {} already", shared.node)));

@@ -16,6 +16,7 @@ use crate::peer::trouble::Trouble;
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{CallError, LaneState, Peer, Shared, stream};
 use crate::resolve::ResolveError;
+use crate::tls::pins::Proof;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
 use crate::wire::{Frame, FrameError, Kind, Lane, Silence};
 use crate::{neighbours, resolve, routes, tls};
@@ -61,6 +62,8 @@ pub(super) enum DialError {
     },
     #[error("node {there} is at {address}")]
     OtherNode { address: SocketAddr, there: NodeId },
+    #[error("{0} has its name, but not its key")]
+    OtherKey(SocketAddr),
     /// TCP connected, but the handshake timed out.
     #[error("{0} takes connections and says nothing")]
     Mute(SocketAddr),
@@ -194,7 +197,7 @@ async fn introduce(
 ) -> Result<(Stream<TlsStream<TcpStream>>, Option<Incarnation>), DialError> {
     let failed = |source| DialError::Connect { address, source };
     stream::tune(&tcp).map_err(failed)?;
-    let shaken = shared.tls.dial(tcp, peer.node).await.map_err(|error| match tls::other_node(&error) {
+    let shaken = shared.tls().dial(tcp, peer.node).await.map_err(|error| match tls::other_node(&error) {
         Some(there) => {
             shared.counters.add(Count::WrongNode);
             shared.find(there, address.to_string());
@@ -202,7 +205,12 @@ async fn introduce(
         }
         None => failed(error),
     });
-    let mut stream = Stream::new(shaken?);
+    let shaken = shaken?;
+    if !shared.inbox.has_its_key(&Proof::of(shaken.get_ref().1)) {
+        shared.counters.add(Count::BadCertificate);
+        return Err(DialError::OtherKey(address));
+    }
+    let mut stream = Stream::new(shaken);
     let hello = Hello { versions: shared.versions, purpose: Purpose::Lane(lane), incarnation: shared.incarnation };
     stream.greet(&hello).await?;
     let frame = stream.reader.next().await?;

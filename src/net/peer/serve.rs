@@ -139,7 +139,7 @@ impl Admitted {
         incarnation: Option<Incarnation>,
         arrival: Arrival,
     ) -> Self {
-        let Arrival { mut stream, from, certified: _ } = arrival;
+        let Arrival { mut stream, from, .. } = arrival;
         stream.reader.trust();
         let connection = Arc::new(Connection::new(from.ip()));
         let older = peer.inbound.of(lane).connection().replace(Arc::clone(&connection));

@@ -117,6 +117,10 @@ impl Inbox for Tray {
         .boxed()
     }
 
+    fn has_its_key(&self, _proof: &crate::tls::pins::Proof) -> bool {
+        true
+    }
+
     fn may_speak(&self, node: NodeId) -> bool {
         node.0 >= 100
     }

@@ -47,7 +47,7 @@ impl From<&DialError> for Trouble {
             DialError::Timeout { nobody: true, .. } => Kind::NobodyThere,
             DialError::Timeout { nobody: false, .. } => Kind::NoAnswer,
             DialError::Mute(_) => Kind::Mute,
-            DialError::OtherNode { .. } => Kind::Stranger,
+            DialError::OtherNode { .. } | DialError::OtherKey(_) => Kind::Stranger,
             DialError::Resolve(_) => Kind::NoSuchName,
             DialError::NoAddress
             | DialError::Refused(_)

@@ -15,6 +15,7 @@ use ringfort_control::consensus::Consensus;
 use ringfort_control::group::Group;
 use ringfort_net::peer::Inbox;
 use ringfort_net::peer::twins::DuplicateNode;
+use ringfort_net::tls::pins::Proof;
 use ringfort_net::wire;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::message::Vouched;
@@ -94,6 +95,10 @@ impl Inbox for Post {
                 None => Vec::new(),
             }
         })
+    }
+
+    fn has_its_key(&self, proof: &Proof) -> bool {
+        self.group.get().is_some_and(|group| proof.holds_in(&group.state()))
     }
 
     fn may_speak(&self, node: NodeId) -> bool {

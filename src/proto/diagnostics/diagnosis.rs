@@ -90,6 +90,8 @@ pub enum Question {
     /// Needs format level 2.
     App(crate::app::AppQuestion),
     Contacts,
+    /// Asks for the key and the certificate of the authority with this SHA-256. Needs format level 2.
+    NewAuthority([u8; 32]),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

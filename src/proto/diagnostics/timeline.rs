@@ -432,6 +432,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::AuthorityStuck
         | Code::SignOnFailing
         | Code::SyslogFailing
         | Code::SiteFailing
@@ -524,6 +525,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::AuthorityStuck
         | Code::SignOnFailing
         | Code::SyslogFailing
         | Code::SiteFailing

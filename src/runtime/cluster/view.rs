@@ -12,6 +12,7 @@ use crate::error::NodeError;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::{rng, time};
 use ringfort_net::peer::round_trips::Pings;
+use ringfort_net::tls::PeerIdentity;
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::cluster::ring::layout::Assignment;
@@ -74,6 +75,9 @@ pub trait Wire: Send + Sync + 'static {
 
     /// Bytes queued for all members.
     fn waiting_bytes(&self) -> usize;
+
+    /// Uses these certificates for new connections.
+    fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()>;
 }
 
 /// A bucket's kind and quorum numbers, for lookups by id.

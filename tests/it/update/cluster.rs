@@ -50,7 +50,7 @@ pub async fn level_waits_for_finish(site: &Site) {
     ];
     let owner = site.nodes[0].owner();
     assert_eq!(call(&owner, "PUT", "/v1/buckets/watched", &[], "{}").await.status, 201);
-    for (method, path, body) in features.into_iter().chain([("PUT", "/v1/app", "")]) {
+    for (method, path, body) in features.into_iter().chain([("PUT", "/v1/app", ""), ("POST", "/v1/ca/prepare", "")]) {
         assert_eq!(
             call(&owner, method, path, &[], body.to_owned()).await.problem(),
             (409, "update_not_finished".to_owned()),
@@ -79,6 +79,8 @@ pub async fn level_waits_for_finish(site: &Site) {
     // A machine that has just restarted may not count as up yet.
     eventually("the level", async || (site.order("raise").await.json()["level"] == 2).then_some(())).await;
     assert_eq!(set().await.status, 200);
+    let unpinned = async || call(&owner, "GET", "/v1/ca/status", &[], "").await.json()["unpinned"].take();
+    eventually("the pins", async || (unpinned().await == json!([])).then_some(())).await;
     for (method, path, status) in of_devices {
         assert_eq!(call(&owner, method, path, &[], "").await.status, status, "{path}");
     }

@@ -73,6 +73,7 @@ pub enum Code {
     TaskFailing,
     MailFailing,
     SnmpFailing,
+    AuthorityStuck,
     SignOnFailing,
     SyslogFailing,
     /// A source cannot import its file.
@@ -109,7 +110,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 57] = [
+pub const CODES: [Code; 58] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -149,6 +150,7 @@ pub const CODES: [Code; 57] = [
     Code::TaskFailing,
     Code::MailFailing,
     Code::SnmpFailing,
+    Code::AuthorityStuck,
     Code::SignOnFailing,
     Code::SyslogFailing,
     Code::SourceFailed,
@@ -357,6 +359,9 @@ impl Code {
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
             // `snmpd` may be restarting.
             Self::SnmpFailing => warning(48, "snmp_failing", "cannot reach its snmpd").patience_ms(60_000, 0),
+            Self::AuthorityStuck => {
+                warning(57, "authority_stuck", "holds up the new certificate authority").patience_ms(60_000, 0)
+            }
             Self::SignOnFailing => warning(56, "sign_on_failing", "cannot offer single sign-on").patience_ms(60_000, 0),
             Self::SyslogFailing => {
                 warning(55, "syslog_failing", "cannot send to its syslog server").patience_ms(60_000, 0)
@@ -428,6 +433,7 @@ impl Code {
                 | Self::TaskFailing
                 | Self::MailFailing
                 | Self::SnmpFailing
+                | Self::AuthorityStuck
                 | Self::SignOnFailing
                 | Self::SyslogFailing
                 | Self::SourceFailed

@@ -1,0 +1,273 @@
+//! Pins this node's key, and carries out the replacement of the cluster's authority. `proto::control::trust` has the rules, and
+//! `store::identity::replacement` the files. No node leads: each reads the control state, does the step and reports it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use ringfort_base::id::NodeId;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_net::tls::PeerIdentity;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::control::trust::{Replacement, Step, TrustCommand};
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::certificate::{self, Authority, CurrentAuthority};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, answer};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, Reload};
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::identity::peer::{self, PeerFiles};
+use ringfort_store::identity::{Identity, IdentityError, replacement};
+
+/// How long a request waits for the members.
+const PATIENCE: Duration = Duration::from_secs(8);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AuthorityStatus {
+    /// Of the authority that this machine uses now.
+    pub fingerprint: String,
+    /// `prepare`, `switch`, `finish` or `cancel`; null if the authority was never replaced.
+    pub step: Option<String>,
+    /// Of the authority that this step is about.
+    pub new_fingerprint: Option<String>,
+    /// The machines that have yet to do the step.
+    pub waiting_for: Vec<String>,
+    /// The machines whose keys are not pinned yet. A lone machine needs no pin.
+    pub unpinned: Vec<String>,
+    /// What to do next, in sentences.
+    pub advice: Vec<String>,
+}
+
+pub struct TrustService {
+    authority: Arc<CurrentAuthority>,
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    control: Arc<Control>,
+    identity: Identity,
+    dir: PathBuf,
+    failure: Mutex<Option<String>>,
+}
+
+/// With an invite the first key is pinned before a second machine has the authority's.
+fn has_peers(state: &State) -> bool {
+    state.members.len() > 1 || !state.invites.is_empty()
+}
+
+fn advice(state: &State) -> Vec<String> {
+    let step = state.sections.trust.replacement.as_ref().map(|it| it.step);
+    let is_called = state.site_link().is_some_and(|link| link.dial().is_none());
+    let all = [
+        (
+            state.level() < Level::TWO && has_peers(state),
+            "Once the update is finished, `ringfort update raise` pins the machines' keys. So does a replacement.",
+        ),
+        (
+            step == Some(Step::Prepare),
+            "Give every device and program both certificates, which `ringfort ca` prints. Then run `ringfort ca switch`.",
+        ),
+        (step == Some(Step::Switch), "Run `ringfort ca finish`. Earlier invites no longer work."),
+        (
+            is_called && step.is_some_and(|step| !step.is_last()),
+            "After the switch, the second site needs a new line from `ringfort site invite`. Its changes wait until then.",
+        ),
+        (step == Some(Step::Finish), "A device is safe from the old key once it no longer has the old certificate."),
+    ];
+    all.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned()).collect()
+}
+
+impl TrustService {
+    pub fn new(runtime: &Runtime, identity: Identity) -> Self {
+        Self {
+            authority: runtime.authority.clone(),
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            identity,
+            dir: runtime.disk.dir().join("identity"),
+            failure: Mutex::default(),
+        }
+    }
+
+    pub fn status(&self) -> AuthorityStatus {
+        let state = self.control.state();
+        let last = state.sections.trust.replacement.as_ref();
+        AuthorityStatus {
+            fingerprint: self.authority.now().fingerprint.clone(),
+            step: last.map(|it| it.step.name().to_owned()),
+            new_fingerprint: last.map(|it| certificate::in_groups(&it.authority)),
+            waiting_for: state.behind_in_replacement(),
+            unpinned: if has_peers(&state) { state.unpinned() } else { Vec::new() },
+            advice: advice(&state),
+        }
+    }
+
+    /// Begins a step unless it has begun, and waits a while for the members.
+    pub async fn order(&self, caller: &Caller, step: Step) -> Result<AuthorityStatus, NodeError> {
+        self.control.group.catch_up().await?;
+        if step == Step::Prepare {
+            self.control.require_level(caller, Level::TWO).await?;
+            self.pin().await?;
+            self.wait_until(|state| state.sections.trust.is_enforced).await;
+        }
+        let state = self.control.state();
+        state.check_step(step)?;
+        let cluster = self.identity.cluster;
+        let authority = match &state.sections.trust.replacement {
+            Some(open) if step != Step::Prepare || open.step == step => open.authority,
+            Some(_) | None => self.with_files(move |dir| replacement::create(dir, cluster)).await?,
+        };
+        self.control.order(caller, Command::Trust(TrustCommand::Begin { authority, step })).await?;
+        self.wait_until(|state| state.behind_in_replacement().is_empty()).await;
+        Ok(self.status())
+    }
+
+    async fn wait_until(&self, holds: fn(&State) -> bool) {
+        let mut moved = self.control.moved();
+        let _the_state_shows_it = timeout(PATIENCE, moved.wait_for(|_| holds(&self.control.state()))).await;
+    }
+
+    async fn with_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Path) -> Result<T, IdentityError> + Send + 'static,
+    ) -> Result<T, NodeError> {
+        let doing = "using the files in identity/";
+        let dir = self.dir.clone();
+        worker::block(doing, move || {
+            work(&dir).map_err(|error| NodeError::Io { doing, source: std::io::Error::other(error) })
+        })
+        .await
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut moved = self.control.moved();
+        let mut done = None;
+        loop {
+            let failure = Box::pin(self.follow(&mut done)).await.err().map(|error| error.to_string());
+            let has_failed = failure.is_some();
+            *self.failure.lock() = failure;
+            if has_failed {
+                sleep(RETRY_AFTER).await;
+            } else if moved.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// `done` is the step that this process has checked against its files, which may be from a snapshot.
+    async fn follow(&self, done: &mut Option<([u8; 32], Step)>) -> Result<(), NodeError> {
+        let node = self.identity.node;
+        let state = self.control.state();
+        if state.level() < Level::TWO || state.member(node).is_none() || self.control.check_membership().is_err() {
+            return Ok(());
+        }
+        if has_peers(&state) {
+            self.pin().await?;
+        }
+        let is_due = |it: &&Replacement| !it.done.contains(&node) || *done != Some((it.authority, it.step));
+        if state.sections.trust.replacement.as_ref().filter(is_due).is_none() {
+            return Ok(());
+        }
+        // A node that replays its log must not repeat an earlier replacement.
+        self.control.group.catch_up().await?;
+        let Some(Replacement { authority, step, done: by }) = self.control.state().sections.trust.replacement.clone()
+        else {
+            return Ok(());
+        };
+        while !self.with_files(move |dir| replacement::take_step(dir, authority, step)).await? {
+            let both = self.fetch(authority).await?;
+            self.with_files(move |dir| replacement::receive(dir, both.reveal())).await?;
+        }
+        self.use_files().await?;
+        if !by.contains(&node) {
+            self.control.group.propose(Command::Trust(TrustCommand::Done { node, authority, step })).await?;
+            tracing::info!(step = step.name(), "this machine has done its part in replacing the certificate authority");
+        }
+        *done = Some((authority, step));
+        Ok(())
+    }
+
+    async fn pin(&self) -> Result<(), NodeError> {
+        let node = self.identity.node;
+        if self.control.state().needs_pin_of(node) {
+            let key = self.with_files(peer::public_key).await?;
+            self.control.group.propose(Command::Trust(TrustCommand::Pin { node, key })).await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
+        let (answers, _) =
+            self.cluster.ask_all::<Option<Secret>>(Question::NewAuthority(authority), ASK_WITHIN, async { None }).await;
+        let missing = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
+        let found = answers.into_iter().flatten().find(|both| replacement::sha256(both.reveal()) == Some(authority));
+        found.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))
+    }
+
+    /// Answers [`Question::NewAuthority`]. A state that has the replacement also has every removal before it.
+    pub async fn give(&self, to: NodeId, authority: [u8; 32]) -> DiagnosisResponse {
+        let state = self.control.state();
+        let is_open = state.sections.trust.replacement.as_ref().is_some_and(|it| it.authority == authority);
+        if !is_open || state.member(to).is_none() {
+            return DiagnosisResponse::Refused("it knows no such replacement".to_owned());
+        }
+        match self.with_files(move |dir| replacement::find(dir, authority)).await {
+            Ok(both) => answer(&both.as_ref().map(|both| both.reveal())),
+            Err(error) => DiagnosisResponse::Refused(error.to_string()),
+        }
+    }
+
+    /// Gives new connections of peers and devices the certificates that are on the disk now.
+    async fn use_files(&self) -> Result<(), NodeError> {
+        let who = self.identity.clone();
+        let read = self.with_files(move |dir| Ok((Authority::read(dir)?, peer::read(dir, &who)?)));
+        let (current, PeerFiles { authority, certificate, key }) = read.await?;
+        let identity =
+            PeerIdentity { cluster: self.identity.cluster, node: self.identity.node, authority, certificate, key };
+        let renewed = self.cluster.wire().map_or(Ok(()), |wire| wire.renew(&identity));
+        renewed.map_err(|source| NodeError::Io { doing: "renewing the certificate for other machines", source })?;
+        self.authority.set(current);
+        if self.configuration.now().certificate.as_ref().is_none_or(|shown| shown.is_own()) {
+            self.configuration.reload(Reload::Certificate).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Subsystem for TrustService {
+    fn gauges(&self) -> Vec<Gauge> {
+        let value = self.status().unpinned.len() as u64;
+        vec![Gauge { name: "ringfort_members_unpinned", help: "Machines whose keys are not pinned yet.", value }]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let Some(why) = self.failure.lock().clone() else { return Vec::new() };
+        let state = self.control.state();
+        let open = state.sections.trust.replacement.as_ref().filter(|it| !it.done.contains(&self.identity.node));
+        let cause = open.map(|it| format!("It cannot do its part of `ringfort ca {}`: {why}.", it.step.name()));
+        let to_do = "Correct that; it tries again by itself. The cluster serves meanwhile.";
+        Vec::from_iter(cause.map(|cause| Finding::new(Code::AuthorityStuck, me, cause, to_do)))
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        let AuthorityStatus { step, waiting_for, unpinned, .. } = self.status();
+        let document = json!({ "state": step?, "waiting": waiting_for.len(), "unpinned": unpinned.len() });
+        Some(BundlePart::new("authority", std::future::ready(document)))
+    }
+}
