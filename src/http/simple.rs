@@ -1,4 +1,4 @@
-//! Parses the simple requests of the fast path. A simple request is HTTP/1.1, concerns one value or the app, has arrived in full,
+//! Parses the simple requests of the fast path. A simple request is HTTP/1.1, concerns one value, a queue or the app, has arrived in full,
 //! and has no header that changes how the connection continues. Everything else is left to hyper, which also refuses
 //! malformed requests.
 
@@ -11,13 +11,14 @@ use httparse::EMPTY_HEADER;
 use crate::framing::LINE_BYTES;
 use ringfort_base::limits::HEAD_BYTES_MAX;
 
-const BEGINS: [&[u8]; 9] = [
+const BEGINS: [&[u8]; 10] = [
     b"GET /v1/kv/",
     b"GET /v1/register/",
     b"PUT /v1/kv/",
     b"PATCH /v1/kv/",
     b"DELETE /v1/kv/",
     b"PUT /v1/presence/",
+    b"POST /v1/queue/",
     b"GET /app/",
     b"POST /app/",
     b"PUT /app/",
