@@ -111,7 +111,7 @@ def app_runs_again(world, site):
 def trust_comes_first(world, node, backup):
     if backup.notes["app"].get("versions"):
         world.counts["(restores with an app)"] += 1
-        node.command("restore", backup.file, expect=65)
+        backup.restore(node, expect=65)
         left = parse(node.command("bucket", "list", "--json"))
         require(not left, f"a restore that refused its app has left {left}")
         trust_vendor(world, node)

@@ -1,15 +1,23 @@
 """Backups, and restores of an older moment: whole into a new machine, or one bucket into a running site."""
 import copy
 import shutil
+import subprocess
 
 from buckets import NAMES
-from world import AFTER_RESTORE, BEFORE_RESTORE, Site, step
+from nodes import require
+from world import AFTER_RESTORE, AFTER_STEP, BEFORE_RESTORE, TRAITS, Site, step
+
+TRAITS["backup-keys"] = "encrypted backups; they need age-keygen"
 
 
 class Backup:
     def __init__(self, site, file):
         self.site, self.file, self.notes = site, file, copy.deepcopy(site.notes)
         self.buckets = [bucket.restored(site, bucket.name) for bucket in site.buckets.values()]
+        self.key_file = self.notes["backup_key"].get("file")
+
+    def restore(self, node, *more, expect=0):
+        node.command("restore", self.file, *(["--key", self.key_file] if self.key_file else []), *more, expect=expect)
 
     def __str__(self):
         return f"the last backup of the {self.site}"
@@ -29,7 +37,27 @@ def backup(world, site):
     world.cross()
     file = f"{world.directory}/{site}.backup.gz"
     world.via(site).command("backup", file)
-    world.notes["backups"][site.name] = Backup(site, file)
+    saved = world.notes["backups"][site.name] = Backup(site, file)
+    with open(file, "rb") as stream:
+        head = stream.read(20)
+    require(head.startswith(b"age-encryption.org" if saved.key_file else b"\x1f\x8b"), f"{saved} begins with {head}")
+    world.counts["(encrypted backups)"] += bool(saved.key_file)
+
+
+@AFTER_STEP.append
+def change_backup_key(world):
+    """Each key is new, so a backup opens only with the one that was set at its time."""
+    if not world.has("backup-keys") or world.random.random() < 0.9:
+        return
+    site, file = world.random.choice(world.sites), f"{world.directory}/backup-{world.number}.key"
+    if site.notes["backup_key"].pop("file", None) and world.random.random() < 0.5:
+        words = "unset", "backup_key"
+    else:
+        subprocess.run(["age-keygen", "-o", file], check=True, capture_output=True)
+        words = "set", "backup_key", subprocess.check_output(["age-keygen", "-y", file], text=True).strip()
+        site.notes["backup_key"]["file"] = file
+    world.say(f"{words[0]} backup_key of the {site}")
+    world.via(site).command("config", *words)
 
 
 @step(1, backups)
@@ -38,7 +66,9 @@ def restore_all(world, saved):
     node.start()
     for prepare in BEFORE_RESTORE:
         prepare(world, node, saved)
-    node.command("restore", saved.file)
+    if saved.key_file:
+        node.command("restore", saved.file, expect=65)
+    saved.restore(node)
     node.token, restored = saved.site.nodes[0].token, Site("spare", [node])
     for bucket in saved.buckets:
         bring_back(world, restored, bucket, bucket.name)
@@ -57,6 +87,6 @@ def restore_bucket(world, saved):
     bucket, site = world.random.choice(saved.buckets), world.random.choice([saved.site, *world.sites])
     name = world.random.choice([bucket.name] * 3 * (bucket.name in free_names(site)) + free_names(site))
     world.say(f"{bucket} as {site}/{name}")
-    world.via(site).command("restore", saved.file, "--bucket", bucket.name, "--as", name)
+    saved.restore(world.via(site), "--bucket", bucket.name, "--as", name)
     site.agree()
     bring_back(world, site, bucket, name)

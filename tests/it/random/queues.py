@@ -179,7 +179,7 @@ def create(world, site) -> None:
     saved = world.notes["backups"].get(site.name)
     if saved and saved.notes["queues"] and world.random.random() < 0.7:
         world.say(f"queue: restore from {saved}")
-        world.via(site).command("restore", saved.file, "--bucket", NAME, "--as", NAME)
+        saved.restore(world.via(site), "--bucket", NAME, "--as", NAME)
         site.notes["queues"] = copy.deepcopy(saved.notes["queues"])
         world.counts["(queues restored alone)"] += 1
     else:

@@ -119,6 +119,7 @@ class World:
         self.nodes, self.sites, self.line, self.linked, self.etags = [], [], None, set(), {}
         self.number, self.random, self.drawn, self.counts = 0, None, set(), collections.Counter()  # of the steps
         self.notes = collections.defaultdict(dict)  # for the features
+        self.cleanups = contextlib.ExitStack()
 
     def start(self):
         self.office, self.plant = self.sites = [self.found("office", 3), self.found("plant", 1)]
@@ -152,6 +153,7 @@ class World:
             shutil.rmtree(node.data, ignore_errors=True)
         if self.line:
             hang_up(self.line.server)
+        self.cleanups.close()
         self.mark.close()
 
     def has(self, name):
