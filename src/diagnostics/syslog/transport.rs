@@ -56,9 +56,15 @@ async fn connect(SyslogServer { url, authorities }: &SyslogServer) -> Result<Box
     let given = authorities.clone();
     let loaded =
         worker::block("reading certificate authorities", move || Ok(roots::load(given.as_deref()).map(roots::store)));
-    let advised =
-        |why: String| if why.contains("UnknownIssuer") { why + "; give its authority in `syslog_ca`" } else { why };
     endpoint.connect(loaded.await.map_err(|error| error.to_string())??).await.map_err(advised)
+}
+
+fn advised(why: String) -> String {
+    if why.contains("UnknownIssuer") {
+        return why + "; give its authority in `syslog_ca`";
+    }
+    // A port without TLS takes the handshake for a message, and stays silent.
+    if why.ends_with("no answer") { why + "; if the server runs, check tls:// or tcp://, and the port" } else { why }
 }
 
 async fn hand_over(mut stream: Box<dyn Stream>, frames: &str) -> io::Result<()> {
