@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::support::{Node, Reply, call, client, eventually, ringfort_in};
 
+mod encrypted;
 mod merged;
 mod restore;
 mod schedule;
