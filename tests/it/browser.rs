@@ -19,6 +19,7 @@ mod register;
 mod rescue;
 mod setup;
 mod sight;
+mod sign_on;
 mod sinks;
 mod watch;
 

@@ -440,6 +440,7 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/settings/shared/{group}", "PUT", "/v1/settings/{name}"),
     ("/settings/certificates", "PUT", "/v1/certificate"),
     ("/settings/certificates/remove", "DELETE", "/v1/certificate"),
+    ("/settings/certificates/authority", "POST", "/v1/ca/prepare"),
     ("/members/invite", "POST", "/v1/invites"),
     ("/members/{id}/drain", "POST", "/v1/members/{id}/drain"),
     ("/members/{id}/undrain", "POST", "/v1/members/{id}/undrain"),

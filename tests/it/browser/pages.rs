@@ -8,7 +8,7 @@ use crate::browser::inspect::Inspector;
 use crate::tasks::ask;
 
 /// Rows that are not asked for by the list of pages, and why.
-const NO_PAGES: [(&str, &str); 13] = [
+const NO_PAGES: [(&str, &str); 17] = [
     ("/settings", "leads elsewhere"),
     ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),
@@ -17,6 +17,10 @@ const NO_PAGES: [(&str, &str); 13] = [
     ("/data/{bucket}/changes", "a stream of events"),
     ("/claim", "looked at below, while a node belongs to nobody"),
     ("/sign-in/link/{code}", "leads to the overview; looked at below where it does not"),
+    ("/sign-in/oidc", "leads to the provider"),
+    ("/sign-in/oidc/callback", "leads to the wanted page; looked at in `sign_on` where it does not"),
+    ("/settings/about/sbom", "the bill of materials as a file"),
+    ("/settings/about/notices", "the licence notices as a file"),
     ("/data/{bucket}/raw", "the bytes of a value"),
     ("/logs/{file}", "lines as a file"),
     ("/shared", "leads elsewhere"),
@@ -96,6 +100,7 @@ const PAGES: &[(&str, &str)] = &[
     ("crashes", "/crashes"),
     ("users", "/settings/users"),
     ("user", "/settings/users/keeper"),
+    ("sign-on", "/settings/sign-on"),
     ("tokens", "/settings/tokens"),
     ("token", "/settings/tokens/1"),
     ("invites", "/settings/invites"),
@@ -108,6 +113,8 @@ const PAGES: &[(&str, &str)] = &[
     ("mail", "/settings/mail"),
     ("vendor", "/settings/vendor"),
     ("connections", "/settings/connections"),
+    ("contacts", "/settings/contacts"),
+    ("about", "/settings/about"),
     ("refused", "/refused"),
     ("availability", "/availability"),
     ("import", "/data/new/import"),

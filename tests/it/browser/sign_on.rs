@@ -1,0 +1,280 @@
+//! Single sign-on in a browser, against `oidc-provider` from npm. `provider/provider.js` describes the plans that it takes.
+
+use std::io::{BufRead, BufReader, Lines, Read, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::browser::cluster::sign_in;
+use crate::browser::driver::Browser;
+use crate::browser::house::{House, KEEPER, PASSWORD};
+use crate::browser::inspect::Inspector;
+use crate::bundle::unpacked;
+use crate::cluster_status::{cluster, get};
+use crate::documents::run_manual;
+use crate::settings::{run, set};
+use crate::support::{Node, call, client, eventually};
+
+const MANUAL: &str = include_str!("../../../docs/operation/single-sign-on.md");
+/// Its end must be escaped on the way to the provider (RFC 6749, 2.3.1).
+const SECRET: &str = "s3cret-of-the-client+/:%~";
+const WANTED: &str = "/logs?level=info&text=two%20words";
+
+struct Provider {
+    process: Child,
+    said: Lines<BufReader<ChildStdout>>,
+    issuer: String,
+}
+
+impl Provider {
+    fn spawn(consoles: &[String]) -> Self {
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/browser/provider");
+        let install = ["package.json", "-c", "[ -d node_modules ] || npm ci --silent"];
+        assert!(Command::new("flock").args(install).current_dir(dir).status().unwrap().success());
+        let mut command = Command::new("node");
+        command.args(["provider.js", SECRET]).args(consoles.iter().map(|url| format!("{url}/sign-in/oidc/callback")));
+        let mut process = command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut said = BufReader::new(process.stdout.take().unwrap()).lines();
+        let issuer = said.next().unwrap().unwrap();
+        Self { process, said, issuer }
+    }
+
+    /// Signs in with a browser that has no cookies. Returns the user's name, or the text of the refusal.
+    async fn sign_on(&mut self, browser: &Browser, url: &str, plan: &Value) -> Result<String, String> {
+        const OUTCOME: &str = "return document.readyState === 'complete' && document.querySelector(
+            location.pathname.startsWith('/sign-in') ? '.notice.bad' : '#menu strong')?.textContent";
+        writeln!(self.process.stdin.as_ref().unwrap(), "{plan}").unwrap();
+        assert_eq!(self.said.next().unwrap().unwrap(), "ready");
+        begin(browser, url).await;
+        browser.click("#agree").await;
+        let outcome = browser.until("a user or a refusal", OUTCOME).await.as_str().unwrap().to_owned();
+        let is_inside = browser.here().await == WANTED;
+        assert_eq!(opens(url, &cookies(browser).await, "/members").await, is_inside, "{plan}: {outcome}");
+        if is_inside { Ok(outcome) } else { Err(outcome) }
+    }
+}
+
+impl Drop for Provider {
+    fn drop(&mut self) {
+        let _gone = self.process.kill();
+        let _reaped = self.process.wait();
+    }
+}
+
+async fn begin(browser: &Browser, url: &str) {
+    browser.cdp("Network.clearBrowserCookies", json!({})).await;
+    browser.go(&format!("{url}{WANTED}")).await;
+    browser.click("#sign-on").await;
+}
+
+/// The `Cookie` header for the page that the browser shows.
+async fn cookies(browser: &Browser) -> String {
+    let all = browser.cdp("Network.getCookies", json!({})).await;
+    let pair = |cookie: &Value| ["name", "value"].map(|field| cookie[field].as_str().unwrap()).join("=");
+    all["cookies"].as_array().unwrap().iter().map(pair).collect::<Vec<_>>().join("; ")
+}
+
+async fn opens(url: &str, cookies: &str, path: &str) -> bool {
+    call(&client(url, None), "GET", path, &[("cookie", cookies)], "").await.status == 200
+}
+
+/// The plan for an honest sign-in, with `more` added.
+fn plan(name: &str, groups: &[&str], mut more: Value) -> Value {
+    more["person"] = json!({ "sub": format!("id-of-{name}"), "preferred_username": name, "groups": groups });
+    more
+}
+
+/// Null if there is none.
+async fn user(node: &Node, name: &str) -> Value {
+    let users = get(node, "/v1/users").await;
+    users["users"].as_array().unwrap().iter().find(|user| user["name"] == name).cloned().unwrap_or_default()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_provider_that_is_set_up_in_the_console_signs_people_in_at_each_machine() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), 3).await;
+    let urls = [nodes[0].url().await, nodes[1].url().await, nodes[2].url().await];
+    let mut provider = Provider::spawn(&urls);
+    let browser = Browser::start().await;
+    sign_in(&browser, &nodes[0]).await;
+    browser.go(&format!("{}/settings/sign-on", urls[0])).await;
+    browser.fill("#oidc_issuer", &provider.issuer).await;
+    browser.fill("#oidc_client", "ringfort").await;
+    browser.fill("#oidc_scopes", "it=admin, Help Desk=support, plant=operate, plant=data").await;
+    for (secret, result) in [("wrong-s3cret", "invalid_client"), (SECRET, "Works")] {
+        browser.fill("#oidc_secret", secret).await;
+        browser.click("#test-oidc").await;
+        let thrice = format!("return document.getElementById('trials')?.innerText.split('{result}').length === 4");
+        browser.until(result, &thrice).await;
+    }
+
+    let people = [
+        ("chief", "it", json!(["admin"])),
+        ("supporter", "Help Desk", json!(["support"])),
+        ("operator", "plant", json!(["data", "operate"])),
+    ];
+    // In the second round the key is new, and each person comes to another machine.
+    for round in 0..2 {
+        for (index, (name, group, scopes)) in people.iter().enumerate() {
+            let at = (index + round) % nodes.len();
+            let plan = plan(name, &["staff", group], json!({ "newKey": (round, index) == (1, 0) }));
+            assert_eq!(provider.sign_on(&browser, &urls[at], &plan).await.unwrap(), *name);
+            assert_eq!(user(&nodes[at], name).await["scopes"], *scopes);
+            assert_eq!(opens(&urls[at], &cookies(&browser).await, "/settings/users").await, *group == "it");
+        }
+    }
+    assert_eq!(browser.complaints().await, Vec::<String>::new());
+}
+
+/// The parts share one node, browser and provider, because starting them takes longer than most parts do.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_provider_that_is_set_up_by_the_manual_lets_in_only_whom_it_should() {
+    let house = House::empty().await;
+    house.make_keeper().await;
+    let mut provider = Provider::spawn(std::slice::from_ref(&house.url));
+    let as_owner = format!("env -u RINGFORT_URL -u RINGFORT_TOKEN RINGFORT_DATA={} ", house.node.data.display());
+    let manual = MANUAL
+        .replace("https://login.site.example", &provider.issuer)
+        .replace("$CLIENT_SECRET", SECRET)
+        .replace("sudo ", &as_owner);
+    let (set_up, way_in) = manual.split_once("## When the provider is down").unwrap();
+    run_manual(set_up, &house.node).await;
+
+    wrong_answers_are_refused(&house, &mut provider).await;
+    scopes_follow_the_groups(&house, &mut provider).await;
+    let name = a_name_opens_no_local_account(&house, &mut provider).await;
+    let other_issuer = format!("{}/other", provider.issuer);
+    drop(provider);
+    local_ways_in_stay_open(&house, &way_in.replace("NAME", &name)).await;
+    the_secret_is_shown_nowhere(&house.node).await;
+    another_issuer_gets_no_secret(&house, &other_issuer).await;
+}
+
+async fn wrong_answers_are_refused(house: &House, provider: &mut Provider) {
+    let other = format!("{}/other", provider.issuer);
+    let cases = [
+        (json!({ "query": { "state": "other" } }), "state is wrong"),
+        (json!({ "query": { "iss": other } }), "from another issuer"),
+        (json!({ "token": { "nonce": "other" } }), "Invalid nonce"),
+        (json!({ "token": { "iss": other } }), "Invalid issuer"),
+        (json!({ "token": { "aud": "other" } }), "Invalid audiences"),
+        (json!({ "token": { "azp": "other" } }), "issued to another client"),
+        (json!({ "token": { "exp": 1_700_000_000 } }), "Expired"),
+        (json!({ "token": {}, "foreignKey": true }), "Signature verification failed"),
+    ];
+    for some in cases.chunks(4) {
+        for (fault, reason) in some {
+            let plan = plan("stranger", &["it-admins"], fault.clone());
+            let refusal = provider.sign_on(&house.browser, &house.url, &plan).await.unwrap_err();
+            assert!(refusal.contains(reason), "{fault}: {refusal}");
+        }
+        // This resets the throttle, and shows that signing a token again does not spoil it.
+        let plan = plan("colleague", &["it-admins"], json!({ "token": {} }));
+        provider.sign_on(&house.browser, &house.url, &plan).await.unwrap();
+    }
+    assert_eq!(user(&house.node, "stranger").await, Value::Null);
+}
+
+/// The browser is signed in as `colleague`, who is an admin.
+async fn scopes_follow_the_groups(house: &House, provider: &mut Provider) {
+    let House { browser, node, url, .. } = house;
+    let as_admin = cookies(browser).await;
+    assert!(opens(url, &as_admin, "/settings/users").await);
+    let moved = plan("colleague", &["helpdesk"], json!({ "userinfoOnly": true }));
+    assert_eq!(provider.sign_on(browser, url, &moved).await.unwrap(), "colleague");
+    assert_eq!(user(node, "colleague").await["scopes"], json!(["support"]));
+    assert!(opens(url, &as_admin, "/members").await && !opens(url, &as_admin, "/settings/users").await);
+
+    let as_supporter = cookies(browser).await;
+    browser.complaints().await;
+    let refusal = provider.sign_on(browser, url, &plan("colleague", &["staff"], json!({}))).await.unwrap_err();
+    assert!(refusal.contains("of your groups has a right"), "{refusal}");
+    assert_eq!(user(node, "colleague").await, Value::Null);
+    assert!(!opens(url, &as_supporter, "/members").await);
+    let mut inspector = Inspector::new();
+    inspector.shown_refusal(browser, "sign-on-refused").await;
+    inspector.done("sign-on");
+
+    let refusal = provider.sign_on(browser, url, &json!({ "person": { "sub": "guest" } })).await.unwrap_err();
+    assert!(refusal.contains("names no groups"), "{refusal}");
+}
+
+/// Returns the name that the person gets instead.
+async fn a_name_opens_no_local_account(house: &House, provider: &mut Provider) -> String {
+    let local = user(&house.node, KEEPER).await;
+    let name = provider.sign_on(&house.browser, &house.url, &plan(KEEPER, &["helpdesk"], json!({}))).await.unwrap();
+    assert!(name.starts_with(&format!("{KEEPER}-")), "{name}");
+    let made = user(&house.node, &name).await;
+    assert_eq!(json!([made["scopes"], made["single_sign_on"], made["password"]]), json!([["support"], true, false]));
+    assert_eq!(user(&house.node, KEEPER).await, local);
+    name
+}
+
+async fn local_ways_in_stay_open(house: &House, manual: &str) {
+    let House { browser, node, url, .. } = house;
+    let tested = run(node, &["config", "test", "oidc"]);
+    assert_eq!(tested.code, 3, "{tested:?}");
+    assert!(opens(url, &cookies(browser).await, "/members").await);
+    // Failed single sign-ons are throttled apart from passwords and links.
+    let stranger = client(url, None);
+    let answer = async || call(&stranger, "GET", "/sign-in/oidc/callback", &[], "").await.status;
+    for _ in 0..5 {
+        assert_eq!(answer().await, 403);
+    }
+    eventually("the throttle", async || (answer().await == 429).then_some(())).await;
+
+    browser.cdp("Network.clearBrowserCookies", json!({})).await;
+    // Each run of the manual makes a token of this name.
+    assert_eq!(run(node, &["token", "rm", "manual"]).code, 0);
+    let printed = run_manual(manual, node).await;
+    let code = printed.split_once("/sign-in/link/").unwrap().1.split_whitespace().next().unwrap();
+    house.go(&format!("/sign-in/link/{code}")).await;
+    assert!(opens(url, &cookies(browser).await, "/members").await);
+
+    begin(browser, url).await;
+    browser.shows("sign-on does not work now").await;
+    browser.fill("#name", KEEPER).await;
+    browser.fill("#password", PASSWORD).await;
+    browser.click("button:text(Sign in)").await;
+    browser.until("the wanted page", &format!("return location.pathname + location.search === '{WANTED}'")).await;
+}
+
+async fn the_secret_is_shown_nowhere(node: &Node) {
+    let owner = node.owner();
+    let mut backup = Vec::new();
+    let packed = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    flate2::read::MultiGzDecoder::new(&packed[..]).read_to_end(&mut backup).unwrap();
+    assert!(String::from_utf8_lossy(&backup).contains("helpdesk=support"), "settings can be read in a backup");
+    assert!(get(node, "/v1/audit").await.to_string().contains("`oidc_secret` is set"));
+    let mut seen = vec![backup, node.log().into_bytes()];
+    for path in [
+        "/v1/settings",
+        "/v1/settings/oidc_secret",
+        "/v1/config",
+        "/v1/audit",
+        "/v1/timeline",
+        "/v1/members/1/inside",
+        "/settings/sign-on",
+        "/settings/configuration",
+        "/settings/contacts",
+        "/settings/audit?chain=access",
+    ] {
+        let reply = call(&owner, "GET", path, &[], "").await;
+        assert_eq!(reply.status, 200, "{path}");
+        seen.push(reply.body);
+    }
+    seen.extend(unpacked(node, json!({})).await.1.into_iter().map(|(_, bytes)| bytes));
+    for bytes in seen {
+        assert_eq!(String::from_utf8_lossy(&bytes).lines().find(|line| line.contains("s3cret")), None);
+    }
+}
+
+async fn another_issuer_gets_no_secret(house: &House, issuer: &str) {
+    house.go("/settings/sign-on").await;
+    house.browser.fill("#oidc_issuer", issuer).await;
+    house.browser.click("#save-oidc").await;
+    house.browser.shows("is for the old issuer").await;
+    assert_eq!(set(&house.node, "oidc_issuer", issuer).await["dropped_password"], true);
+    assert_eq!(get(&house.node, "/v1/settings/oidc_secret").await["is_set"], false);
+}
