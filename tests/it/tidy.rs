@@ -20,14 +20,14 @@ const LAYERS: [(&str, &str); 20] = [
     ("engine", ""),
     ("apps", "base control engine features kv net proto runtime store"),
     ("cluster", "base control kv net proto runtime store"),
-    ("admin", "base cluster features net proto runtime store"),
+    ("admin", "base cluster control features net proto runtime store"),
     ("diagnostics", "admin base cluster config control features kv net proto runtime store"),
     ("node", "admin apps base cluster config control diagnostics features kv net proto runtime store"),
     ("http", "admin apps base diagnostics features node proto runtime"),
     ("api", "admin apps base cluster diagnostics features http kv node proto runtime"),
     ("manual", ""),
     ("console", "admin apps base cluster config diagnostics features http kv manual node proto runtime"),
-    ("cli", "admin api apps base cluster config diagnostics features http kv net proto runtime store"),
+    ("cli", "admin api apps base cluster config diagnostics features http kv manual net proto runtime store"),
 ];
 
 fn sources() -> Vec<(String, String)> {
