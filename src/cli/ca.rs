@@ -20,6 +20,7 @@ use ringfort_config::Config;
 use ringfort_net::client::full;
 use ringfort_proto::control::trust::Step;
 use ringfort_runtime::certificate;
+use ringfort_store::identity::replacement;
 
 /// `ringfort ca`.
 #[derive(Args, Debug)]
@@ -60,9 +61,9 @@ pub struct ShowArguments {
 /// How to fetch it. `--url` says from where.
 #[derive(Args, Debug)]
 pub struct FetchArguments {
-    /// The fingerprint that `ringfort ca --fingerprint` prints on that machine
-    #[arg(long, value_name = "SHA256")]
-    fingerprint: String,
+    /// The fingerprint that `ringfort ca --fingerprint` prints on that machine; during a replacement, repeat it for the other one
+    #[arg(long, value_name = "SHA256", required = true)]
+    fingerprint: Vec<String>,
     /// Where to put it [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -114,7 +115,10 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
     let pem = match ask_node(global, config).await {
         // On the node's machine it is known also while the node is down.
         Err(failure) if failure.exit == Exit::Unavailable && !connect::is_named(global) => {
-            std::fs::read_to_string(connect::authority_of(&config.data())).map_err(|_not_here_either| failure)?
+            let current =
+                std::fs::read_to_string(connect::authority_of(&config.data())).map_err(|_not_here_either| failure)?;
+            let other = replacement::other(&config.data().join("identity"));
+            current + &other.map_err(|error| Failure::new(Exit::Io, error.to_string()))?.unwrap_or_default()
         }
         asked => asked?,
     };
@@ -152,7 +156,7 @@ fn print(pem: &str, only_fingerprint: bool, as_json: bool) -> Done {
 }
 
 async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
-    let trust = Trust::fingerprint(&arguments.fingerprint)?;
+    let trust = Trust::fingerprint(arguments.fingerprint.first().map_or("", String::as_str))?;
     let url = connect::named(global)?
         .ok_or_else(|| Failure::new(Exit::Usage, "say from where: `--url https://HOST:7480`; nothing was sent"))?;
     let target = Target::parse(&url)?;
@@ -161,14 +165,32 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     }
     // The first contact carries no token.
     let pem = pem(&Client::new(target, None).trusting(trust)).await?;
-    // Sent by the node that was just checked; still, only what was asked for is written.
-    if trust::parse(&fingerprint_of(&pem)?) != trust::parse(&arguments.fingerprint) {
-        return Err(Failure::new(Exit::Denied, "the node sent another authority than it is from; nothing was written"));
-    }
+    let pem = only_asked(&pem, &arguments.fingerprint)?;
     match arguments.output.as_deref().filter(|path| !user_file::is_stdout(path)) {
         None => print(&pem, false, global.json),
         Some(path) => write(path, &pem),
     }
+}
+
+/// An authority is replaced because its key may be stolen, so its connection cannot vouch for the next one.
+fn only_asked(sent: &str, fingerprints: &[String]) -> Result<String, Failure> {
+    let all: Vec<&str> = sent
+        .split_inclusive("-----END CERTIFICATE-----\n")
+        .filter(|it| it.matches("-----BEGIN").count() == 1)
+        .collect();
+    let find = |asked: &String| {
+        let found =
+            trust::parse(asked).and_then(|asked| all.iter().copied().find(|it| replacement::sha256(it) == Some(asked)));
+        found.ok_or_else(|| {
+            Failure::new(Exit::Denied, format!("the node sent another authority than {asked}; nothing was written"))
+        })
+    };
+    if all.len() > fingerprints.len() {
+        output::note(
+            "the authority is being replaced; to get both, add a second --fingerprint from `ringfort ca status`",
+        );
+    }
+    fingerprints.iter().map(find).collect()
 }
 
 fn write(path: &Path, pem: &str) -> Done {

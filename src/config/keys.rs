@@ -1,4 +1,4 @@
-//! Every key of the configuration. None holds a secret: at most the path of a file that does.
+//! Every key of the configuration.
 
 use crate::check;
 use crate::check::{
@@ -20,7 +20,7 @@ pub(super) struct KeyDefinition {
     pub(super) check: fn(&str) -> Result<(), String>,
 }
 
-/// Everything that can be configured. No key holds a secret: at most the path of a file that does.
+/// Everything that can be configured. Only an address can hold a secret, as its login or signature.
 pub(super) const KEYS: [KeyDefinition; 51] = [
     KeyDefinition {
         name: "data",
