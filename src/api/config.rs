@@ -90,6 +90,15 @@ pub(crate) const ROUTES: Routes = Routes {
             describe_step,
         )
         .without_body(),
+        Endpoint::new(
+            Route::new("GET", "/v1/ca/new", Need::Observe, "Only the newest authority", || routing::get(newest)),
+            || {
+                describe::plain(&[
+                    (200, "The prepared certificate in PEM, or else the one in use", Content::Pem),
+                    (422, "This machine has yet to get it", Content::Problem),
+                ])
+            },
+        ),
     ],
     in_path: &[],
 };
@@ -125,6 +134,11 @@ pub async fn authority(State(node): State<Node>) -> Response {
     let authority = node.authority.now();
     let pem = authority.pem.clone() + authority.other.as_deref().unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
+}
+
+/// Some trust stores import only the first certificate of a file.
+async fn newest(State(node): State<Node>) -> Result<Response, Problem> {
+    Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], node.trust.newest().await?).into_response())
 }
 
 async fn status(State(node): State<Node>) -> Json<AuthorityStatus> {

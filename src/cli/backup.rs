@@ -49,11 +49,14 @@ pub struct RestoreArguments {
 }
 
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
+    let config = client.get::<Configuration>("/v1/config").await?.config;
+    let is_encrypted = config.iter().any(|entry| entry.key == "backup_key" && !entry.value.is_empty());
+    if is_encrypted {
+        output::note("the backup is encrypted to `backup_key`; `ringfort restore --key FILE` opens it");
+    }
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
             let name = backup::name_of(&client.get::<Status>("/v1/status").await?.name, time::wall_ms());
-            let config = client.get::<Configuration>("/v1/config").await?.config;
-            let is_encrypted = config.iter().any(|entry| entry.key == "backup_key" && !entry.value.is_empty());
             to.join(if is_encrypted { name + backup::ENCRYPTED } else { name })
         }
         to => to.to_owned(),

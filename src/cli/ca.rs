@@ -56,6 +56,9 @@ pub struct ShowArguments {
     /// Print its SHA-256 instead, to be read to somebody
     #[arg(long)]
     fingerprint: bool,
+    /// During a replacement, print only the new one
+    #[arg(long)]
+    new: bool,
 }
 
 /// How to fetch it. `--url` says from where.
@@ -112,9 +115,10 @@ fn print_status(status: AuthorityStatus) {
 }
 
 async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Done {
-    let pem = match ask_node(global, config).await {
+    let path = if arguments.new { "/v1/ca/new" } else { "/v1/ca" };
+    let pem = match async { pem(&connect::connect(global, config)?, path).await }.await {
         // On the node's machine it is known also while the node is down.
-        Err(failure) if failure.exit == Exit::Unavailable && !connect::is_named(global) => {
+        Err(failure) if failure.exit == Exit::Unavailable && !connect::is_named(global) && !arguments.new => {
             let current =
                 std::fs::read_to_string(connect::authority_of(&config.data())).map_err(|_not_here_either| failure)?;
             let other = replacement::other(&config.data().join("identity"));
@@ -125,12 +129,8 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
     print(&pem, arguments.fingerprint, global.json)
 }
 
-async fn ask_node(global: &Global, config: &Config) -> Result<String, Failure> {
-    pem(&connect::connect(global, config)?).await
-}
-
-async fn pem(client: &Client) -> Result<String, Failure> {
-    let bytes = client.send(Method::GET, "/v1/ca", &[], full("")).await?.bytes().await?;
+async fn pem(client: &Client, path: &str) -> Result<String, Failure> {
+    let bytes = client.send(Method::GET, path, &[], full("")).await?.bytes().await?;
     String::from_utf8(bytes).map_err(|_binary| not_one())
 }
 
@@ -164,7 +164,7 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
         return Err(Failure::new(Exit::Usage, "a fingerprint is checked over https:// only; nothing was sent"));
     }
     // The first contact carries no token.
-    let pem = pem(&Client::new(target, None).trusting(trust)).await?;
+    let pem = pem(&Client::new(target, None).trusting(trust), "/v1/ca").await?;
     let pem = only_asked(&pem, &arguments.fingerprint)?;
     match arguments.output.as_deref().filter(|path| !user_file::is_stdout(path)) {
         None => print(&pem, false, global.json),

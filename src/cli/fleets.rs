@@ -120,7 +120,7 @@ impl Devices {
                 .collect();
         };
         let bytes = user_file::read(file).map_err(|error| Failure::io(file.display(), &error))?;
-        let text = text_of(&bytes).ok_or_else(|| bad(file.display(), "it is not text in UTF-8 or UTF-16"))?;
+        let text = secret::text_of(&bytes).ok_or_else(|| bad(file.display(), "it is not text in UTF-8 or UTF-16"))?;
         let text = text.replace("\r\n", "\n");
         let lines = (1..)
             .zip(text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim))
@@ -137,12 +137,6 @@ impl Devices {
         };
         lines.map(checked).collect()
     }
-}
-
-/// PowerShell and Excel write UTF-16 with a byte order mark.
-fn text_of(bytes: &[u8]) -> Option<String> {
-    let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else { return String::from_utf8(bytes.to_vec()).ok() };
-    String::from_utf16(&wide.as_chunks().0.iter().map(|pair| u16::from_le_bytes(*pair)).collect::<Vec<_>>()).ok()
 }
 
 fn path(name: &str) -> String {

@@ -15,12 +15,26 @@ use ringfort_base::{file, user_file};
 /// The first line of a file; `-` is standard input, `credential:NAME` one of the service manager's.
 pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
     let bad = |reason| Failure::new(Exit::BadData, format!("{} {reason}; nothing was sent", path.display()));
-    let bytes = read_whole(path, SECRET_FILE_BYTES_MAX)?;
-    let text = String::from_utf8(bytes).map_err(|_binary| bad("is not text"))?;
+    let text = read_text(path, SECRET_FILE_BYTES_MAX)?;
     match text.lines().next().unwrap_or_default() {
         "" => Err(bad("has nothing in its first line")),
         line => Ok(Redacted::new(line.to_owned())),
     }
+}
+
+/// A whole file as text, without its byte order mark.
+pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
+    let bytes = read_whole(path, max)?;
+    let advice =
+        if bytes.starts_with(b"\x30\x82") { "; convert DER to PEM with `openssl x509 -inform der`" } else { "" };
+    let binary = || Failure::new(Exit::BadData, format!("{} is not text{advice}; nothing was sent", path.display()));
+    Ok(text_of(&bytes).ok_or_else(binary)?.trim_start_matches('\u{feff}').to_owned())
+}
+
+/// PowerShell and Excel write UTF-16 with a byte order mark.
+pub(crate) fn text_of(bytes: &[u8]) -> Option<String> {
+    let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else { return String::from_utf8(bytes.to_vec()).ok() };
+    String::from_utf16(&wide.as_chunks().0.iter().map(|pair| u16::from_le_bytes(*pair)).collect::<Vec<_>>()).ok()
 }
 
 /// A whole file of at most `max` bytes. It may be a pipe, as of `<(…)` in a shell: it is the caller's own choice.

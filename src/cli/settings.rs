@@ -82,7 +82,11 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
                 &client.tell(Method::PUT, &path(key), &SettingDocument { value }).await?,
                 as_json,
                 print_change,
-            )
+            )?;
+            if key == "may_call" {
+                note_cut_off(client).await;
+            }
+            Ok(())
         }
         SettingCommand::Unset { key } => {
             output::answer(&client.ask(Method::DELETE, &path(key)).await?, as_json, print_change)
@@ -119,6 +123,14 @@ pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
     output::answer(&client.tell(Method::PUT, &path("may_call"), &document).await?, false, print_change)
 }
 
+/// The new value replaces the whole list. An older node cannot tell what it has left out.
+async fn note_cut_off(client: &Client) {
+    let Ok(ContactList { contacts, .. }) = client.get("/v1/contacts").await else { return };
+    for Contact { address, purpose, .. } in contacts.iter().filter(|it| !it.allowed) {
+        output::note(cell(&format!("warning: {purpose} needs {address}, which is not in the list")));
+    }
+}
+
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
     let bad = |why: String| Failure::new(Exit::BadData, format!("{why}; nothing was changed"));
     let value = match (key, value, file) {
@@ -136,8 +148,7 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
             }
             value.to_owned()
         }
-        (_, None, Some(file)) => String::from_utf8(secret::read_whole(file, VALUE_BYTES_MAX)?)
-            .map_err(|_binary| bad(format!("{} is not UTF-8 text", file.display())))?,
+        (_, None, Some(file)) => secret::read_text(file, VALUE_BYTES_MAX)?,
         (_, None, None) => {
             return Err(Failure::new(
                 Exit::Usage,

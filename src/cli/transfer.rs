@@ -315,7 +315,11 @@ pub(crate) fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progre
                     progress.sent(len);
                     Ok(Bytes::copy_from_slice(piece.get(..len).unwrap_or_default()))
                 }
-                Err(error) => Err(error),
+                Err(error) => {
+                    // The connection reports only that its body has failed.
+                    output::note(format_args!("the file cannot be read to its end: {error}"));
+                    Err(error)
+                }
             };
             if to.blocking_send(sent).is_err() || last {
                 return;

@@ -35,11 +35,11 @@ pub struct Trust {
 impl Trust {
     /// The authorities in a PEM file.
     pub fn file(path: &Path) -> Result<Self, Failure> {
-        let text = secret::read_whole(path, AUTHORITIES_BYTES_MAX)?;
+        let text = secret::read_text(path, AUTHORITIES_BYTES_MAX)?;
         let bad =
             |reason: String| Failure::new(Exit::BadData, format!("{}: {reason}; nothing was sent", path.display()));
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(&text) {
+        for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
             let certificate = certificate.map_err(|error| bad(format!("is not PEM text: {error}")))?;
             roots.add(certificate).map_err(|error| bad(format!("holds a certificate that cannot be used: {error}")))?;
         }
@@ -109,7 +109,7 @@ fn explain_certificate(reason: &CertificateError, host: &str, whom: &str) -> Str
     let unknown = [CertificateError::UnknownIssuer, CertificateError::BadSignature];
     if unknown.contains(reason) {
         return format!(
-            "its certificate does not come from {whom}: it belongs to another machine, or somebody intercepts the \
+            "its certificate does not come from {whom}: it belongs to another machine, the cluster uses another authority (see `ringfort ca status` there), or somebody intercepts the \
                         connection"
         );
     }

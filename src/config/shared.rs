@@ -5,6 +5,7 @@ use std::path::Path;
 use crate::keys::KEYS;
 use crate::{Config, Source};
 use ringfort_base::redact;
+use ringfort_base::{checksum, codec};
 use ringfort_proto::control::difference;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::settings::OIDC_SECRET;
@@ -103,7 +104,16 @@ pub fn public(key: &str, value: &str) -> Option<String> {
 /// The same on one line.
 #[must_use]
 pub fn short(value: &str) -> String {
-    if is_pem(value) { format!("PEM text of {} bytes", value.len()) } else { redact::addresses(value) }
+    if !is_pem(value) {
+        return redact::addresses(value);
+    }
+    let bodies = value
+        .split("-----")
+        .skip(2)
+        .step_by(4)
+        .filter_map(|it| codec::from_base64(&it.replace(char::is_whitespace, "")));
+    let prints: Vec<_> = bodies.map(|der| format!("{:.16}", codec::hex(&checksum::sha256(&[&der])))).collect();
+    format!("PEM text of {} bytes, SHA-256 {}", value.len(), prints.join(", "))
 }
 
 /// A change of a key for the audit, without secrets.
@@ -131,6 +141,9 @@ impl Config {
         let is_text = key.ends_with("_ca") && is_pem(value);
         if is_text && value.contains("PRIVATE KEY") {
             return Err("has a private key; give certificates only".to_owned());
+        }
+        if value.contains("AGE-SECRET-KEY-") {
+            return Err("is a private key; give its public one, which `age-keygen -y FILE` prints".to_owned());
         }
         if !is_text && value.contains(char::is_control) {
             return Err("must be one line of text".to_owned());

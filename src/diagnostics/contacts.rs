@@ -170,6 +170,9 @@ impl Contacts {
 
     /// Connects to each server once. A program on loopback may run on one machine only, so it is left out.
     pub(crate) async fn test(&self, settings: &Settings) -> Result<String, String> {
+        if settings.config.iter().any(|entry| entry.key == "call_ca" && !entry.value.is_empty()) {
+            settings.calls.authorities().await?;
+        }
         let allowed =
             self.guarded(settings).into_iter().filter_map(|(it, endpoint)| Some((it.address.clone(), (it, endpoint?))));
         let servers = BTreeMap::from_iter(allowed.filter(|(_, (_, endpoint))| !endpoint.is_loopback()));
@@ -197,7 +200,9 @@ impl Contacts {
         }
         // So far only the proxy is reached.
         match endpoint.head(stream).await.map_err(|why| format!("{way}: {why}"))? {
-            status @ (403 | 502..=504) => Err(format!("{way}: the proxy or the server answers {status} to `HEAD /`")),
+            status @ (403 | 502..=504) => {
+                Err(format!("{way}: the proxy or the server answers {status} to `HEAD /` in plain HTTP"))
+            }
             _ => Ok(way),
         }
     }

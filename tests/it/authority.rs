@@ -341,6 +341,17 @@ async fn a_prepared_authority_is_fetched_only_by_its_fingerprint_and_printed_by_
     let fetch = format!("ca fetch --url {} {first}", site.url(0));
     assert_eq!(site.good(0, &fetch).await.out, old);
     assert_eq!(site.good(0, &format!("{fetch} {second}")).await.out, both);
+    assert_eq!(old + &site.good(0, "ca --new").await.out, both);
+    let as_powershell_saves = format!("\u{feff}{both}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    fs::write(site.dir.path().join("saved.pem"), as_powershell_saves).unwrap();
+    assert_eq!(site.run(0, &format!("ca --ca saved.pem --url {}", site.url(0))).await.out, both);
+    site.good(0, "config set call_ca --file saved.pem").await;
+    assert!(
+        site.good(0, "config list")
+            .await
+            .out
+            .contains(&status["new_fingerprint"].as_str().unwrap().replace(':', "")[6..22])
+    );
     site.nodes[0].stop();
     assert_eq!(site.good(0, "ca").await.out, both);
 }

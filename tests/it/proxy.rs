@@ -312,7 +312,9 @@ async fn the_authorization_stays_with_its_server(network: &Network) {
 
 async fn an_exempt_server_is_called_directly(network: &Network) {
     let outside = network.machines.address(OUTSIDE);
-    network.run(&format!("ringfort config set may_call erp.example:443,{outside}:80; ringfort config test calls"));
+    let said =
+        network.run(&format!("ringfort config set may_call erp.example:443,{outside}:80; ringfort config test calls"));
+    assert!(said.contains("source `stations` needs data.example:80"), "{said}");
     network.run(&format!("ringfort config set call_direct {outside}"));
     network.test_fails(&["No route to host"]);
     network.block_route("delete");

@@ -79,7 +79,7 @@ fn advice(state: &State) -> Vec<String> {
         ),
         (
             step == Some(Step::Prepare),
-            "Give every device and program both certificates, which `ringfort ca` prints. Then run `ringfort ca switch`.",
+            "Give every device and program both certificates, which `ringfort ca` prints. For a trust store that imports one at a time, `ringfort ca --new` prints the new one. Then run `ringfort ca switch`.",
         ),
         (step == Some(Step::Switch), "Run `ringfort ca finish`. Earlier invites no longer work."),
         (
@@ -115,6 +115,18 @@ impl TrustService {
             unpinned: if has_peers(&state) { state.unpinned() } else { Vec::new() },
             advice: advice(&state),
         }
+    }
+
+    /// The certificate that will be in use after the open replacement, if there is one.
+    pub async fn newest(&self) -> Result<String, NodeError> {
+        self.control.catch_up_if_possible().await;
+        let Authority { pem, sha256, other, .. } = Authority::clone(&self.authority.now());
+        let open = self.control.state().sections.trust.replacement.clone().filter(|it| !it.step.is_last());
+        let wanted = open.map_or(sha256, |it| it.authority);
+        let found = other.into_iter().chain([pem]).find(|pem| replacement::sha256(pem) == Some(wanted));
+        found.ok_or_else(|| {
+            NodeError::Unsuitable("this machine has yet to get the new authority; ask another".to_owned())
+        })
     }
 
     /// Begins a step unless it has begun, and waits a while for the members.

@@ -83,7 +83,7 @@ pub static GROUPS: [GroupLabel; 10] = [
         path: CONNECTIONS,
         page: "Connections",
         title: "Set by the owner of the machines",
-        about: "These settings guard the machines from whoever signs in here. To change one for the cluster, run its command on any machine.",
+        about: "These settings guard the machines from whoever signs in here. To change one for the cluster, run its command on any machine. A new list replaces the old one.",
     },
 ];
 
@@ -145,7 +145,7 @@ const FIELDS: [(&str, &str, &str); 33] = [
     (
         "oidc_issuer",
         "Issuer",
-        "Such as https://login.example.com/realms/site. The owner must allow its host under Settings, Connections. Empty: no single sign-on.",
+        "Such as https://login.example.com/realms/site. The owner of a machine must add its host to may_call first. Empty: no single sign-on.",
     ),
     ("oidc_client", "Client id", "As the provider shows it."),
     (

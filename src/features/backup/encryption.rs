@@ -51,6 +51,9 @@ pub fn opened<'r>(
 ) -> Result<Box<dyn Read + Send + 'r>, String> {
     let mut head = Vec::new();
     file.by_ref().take(age_key::MAGIC.len() as u64).read_to_end(&mut head).map_err(|error| error.to_string())?;
+    if head.starts_with(b"-----BEGIN AGE") {
+        return Err("this file has age's text form; open it with `age --decrypt` first".to_owned());
+    }
     let is_encrypted = head == age_key::MAGIC;
     let whole = Cursor::new(head).chain(file);
     match key_file {

@@ -92,6 +92,19 @@ pub struct Restore {
     claim: Claim,
 }
 
+/// A backup does not say which secrets it has left out, but its settings tell which there may have been.
+fn missing_secrets(settings: &BTreeMap<String, String>) -> Option<String> {
+    let signs = [
+        ("mail_user", "`mail_password`"),
+        ("oidc_client", "`oidc_secret`"),
+        ("may_call", "a `call_proxy` with a login, and the secrets of sinks and sources"),
+    ];
+    let likely: Vec<_> = signs.into_iter().filter(|(key, _)| settings.contains_key(*key)).map(|(_, it)| it).collect();
+    (!likely.is_empty()).then(|| {
+        format!("a backup has no secrets for other servers; set those that you use again: {}", likely.join(", "))
+    })
+}
+
 /// A backup as it was uploaded. An encrypted one stays so on the disk.
 struct Upload {
     file: File,
@@ -324,6 +337,7 @@ impl Restore {
         if is_whole {
             backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
             report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
+            report.notes.extend(missing_secrets(&settings));
         }
         let of_app = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
         report.notes.extend((!contents.app.is_empty()).then(|| of_app.to_owned()));

@@ -14,13 +14,22 @@ const MARK: &str = "!oidc:";
 /// Digits of the mark that tell two people of one name apart.
 const SUFFIX_DIGITS: usize = 8;
 
+/// A group's name may have spaces and `=`, so a wrong separator would make one group of two grants.
+fn hides_a_grant(group: &str) -> bool {
+    let first_words = group.split('=').skip(1).filter_map(|rest| rest.trim_start().split([' ', ';', '|']).next());
+    first_words.filter_map(Scope::parse).next().is_some()
+}
+
 /// Parses `GROUP=SCOPE,GROUP=SCOPE`.
 pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
     let grant = |item: &str| {
-        let (group, scope) = item.rsplit_once('=').filter(|(group, _)| !group.trim().is_empty())?;
+        let (group, scope) =
+            item.rsplit_once('=').filter(|(group, _)| !group.trim().is_empty() && !hides_a_grant(group))?;
         Some((group.trim().to_owned(), Scope::parse(scope.trim())?))
     };
-    let wrong = |item| format!("`{item}` is not GROUP=SCOPE; the scopes are {}", scope::in_words(&Scope::ALL));
+    let wrong = |item| {
+        format!("`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}", scope::in_words(&Scope::ALL))
+    };
     text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| grant(it).ok_or_else(|| wrong(it))).collect()
 }
 
@@ -85,7 +94,11 @@ mod tests {
         assert_eq!(of(json!({ "a.b": "Help Desk" }), "a.b"), Some(vec![Scope::Support]));
         assert_eq!(of(json!({ "g": ["help desk"] }), "g"), Some(vec![]));
         assert_eq!(of(json!({ "g": { "/ops": 1 } }), "g"), None);
-        assert!(["ops", "=admin", "ops=root"].iter().all(|wrong| parse_grants(wrong).is_err()));
+        assert!(
+            ["ops", "=admin", "ops=root", "a=admin; b=data", "a=admin b=data"]
+                .iter()
+                .all(|wrong| parse_grants(wrong).is_err())
+        );
     }
 
     #[test]

@@ -189,15 +189,16 @@ async fn scopes_follow_the_groups(house: &House, provider: &mut Provider) {
     let as_supporter = cookies(browser).await;
     browser.complaints().await;
     let refusal = provider.sign_on(browser, url, &plan("colleague", &["staff"], json!({}))).await.unwrap_err();
-    assert!(refusal.contains("of your groups has a right"), "{refusal}");
+    assert!(refusal.contains("of your groups has a right") && refusal.contains("staff"), "{refusal}");
     assert_eq!(user(node, "colleague").await, Value::Null);
     assert!(!opens(url, &as_supporter, "/members").await);
     let mut inspector = Inspector::new();
     inspector.shown_refusal(browser, "sign-on-refused").await;
     inspector.done("sign-on");
 
-    let refusal = provider.sign_on(browser, url, &json!({ "person": { "sub": "guest" } })).await.unwrap_err();
-    assert!(refusal.contains("names no groups"), "{refusal}");
+    provider.sign_on(browser, url, &moved).await.unwrap();
+    let refusal = provider.sign_on(browser, url, &json!({ "person": { "sub": "id-of-colleague" } })).await.unwrap_err();
+    assert!(refusal.contains("names no groups") && user(node, "colleague").await.is_object(), "{refusal}");
 }
 
 /// Returns the name that the person gets instead.

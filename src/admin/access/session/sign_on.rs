@@ -166,7 +166,7 @@ impl SignOn {
         match failure {
             Failure::Refused(why) => {
                 // The rest may quote a claim.
-                tracing::warn!(why = why.split('`').next(), "a single sign-on is refused");
+                tracing::warn!(why = why.split(['`', ';']).next(), "a single sign-on is refused");
                 SignInError::Refused(why)
             }
             Failure::Provider(why) => {
@@ -192,7 +192,10 @@ impl SignOn {
             refused("the state is wrong: this is not the browser's last sign-in, or it took too long")
         })?;
         let Some(code) = returned.code else {
-            return Err(refused(&format!("the provider answers `{:.60}`", returned.error.unwrap_or_default())));
+            return Err(refused(&format!(
+                "the provider has refused it; it answers `{:.60}`",
+                returned.error.unwrap_or_default()
+            )));
         };
         // Each sign-in reads the keys, so a new one works at once and a withdrawn one does not.
         let provider = self.discover().await.map_err(Failure::Provider)?;
@@ -215,19 +218,29 @@ impl SignOn {
         let name = sign_on::user_name(&state, &mark, &person.name);
         let name = name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
         let caller = signing_in(&name, from);
-        let scopes = person.groups.as_ref().map(|groups| sign_on::scopes(&options.grants, groups)).unwrap_or_default();
+        // A missing claim may be a mistake in the settings, so it removes nobody.
+        let missing = || {
+            self.note(Failure::Refused(format!(
+                "the provider names no groups of yours; Ringfort reads the claim `{}`",
+                options.claim
+            )))
+        };
+        let groups = person.groups.as_ref().ok_or_else(missing)?;
+        let scopes = sign_on::scopes(&options.grants, groups);
         if scopes.is_empty() {
-            // Their sessions in other browsers end too.
+            let what =
+                format!("is in no group of `oidc_scopes` any more, which removes user `{name}` and its sessions");
             if state.users.contains_key(&name) {
-                match self.access.remove_user(&caller, &name).await {
-                    Ok(()) | Err(NodeError::Control(Refused::LastAdmin(_))) => {}
+                match self.control.order_in_words(&caller, what, Command::RemoveUser { name }).await {
+                    Ok(_) | Err(NodeError::Control(Refused::LastAdmin(_))) => self.access.end_revoked(&caller).await,
                     Err(error) => return Err(error.into()),
                 }
             }
-            return Err(self.note(Failure::Refused(match person.groups {
-                Some(_) => "none of your groups has a right here; an admin can name one in `oidc_scopes`".to_owned(),
-                None => format!("the provider names no groups of yours in the claim `{}`", options.claim),
-            })));
+            let groups = format!("{:?}", Vec::from_iter(groups));
+            let why = format!(
+                "none of your groups has a right here; an admin can name one of {groups:.1000} in `oidc_scopes`"
+            );
+            return Err(self.note(Failure::Refused(why)));
         }
         if state.users.get(&name).is_none_or(|known| known.scopes != scopes) {
             // An older release would show the mark as a password.

@@ -122,7 +122,10 @@ impl Provider {
         let metadata = CoreProviderMetadata::discover_async(issuer, &network).await.map_err(|error| match error {
             DiscoveryError::Request(error) => error.to_string(),
             DiscoveryError::Validation(why) => {
-                format!("`oidc_issuer` must be exactly the provider's own name: {why:.400}")
+                format!(
+                    "`oidc_issuer` must be exactly the provider's own name: {:.400}",
+                    why.split('`').nth(1).unwrap_or(&why)
+                )
             }
             DiscoveryError::Response(status, ..) => {
                 format!("it answers {status} and no description; check `oidc_issuer`")
@@ -238,7 +241,7 @@ impl Provider {
                 let why =
                     if let UserInfoError::Request(inner) = &error { inner.to_string() } else { error.to_string() };
                 Failure::Refused(format!(
-                    "the ID token has no claim `{}`, and the provider's user info fails: {why:.400}",
+                    "the provider's user info fails: {why:.400}; it is asked because the ID token has no claim `{}`",
                     self.options.claim
                 ))
             })?;
