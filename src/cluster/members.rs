@@ -420,6 +420,8 @@ impl Gossiper {
             // While it votes, it may be the node that delivers the new set of voters.
             if !self.membership.control.group.votes(gone) {
                 self.peers.forget(gone);
+                // It may have vouched for one.
+                self.peers.forget_unnamed();
             }
         }
     }

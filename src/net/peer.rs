@@ -319,6 +319,12 @@ impl Peers {
         }
     }
 
+    /// Makes the nodes that are not known as members prove themselves again.
+    pub fn forget_unnamed(&self) {
+        let is_unnamed = |node: &NodeId| self.0.peer(*node).is_some_and(|peer| !peer.named.load(Ordering::Relaxed));
+        self.known().into_iter().filter(is_unnamed).for_each(|node| self.forget(node));
+    }
+
     /// Sorted by id.
     #[must_use]
     pub fn known(&self) -> Vec<NodeId> {

@@ -122,6 +122,10 @@ impl Inner {
                 let would_vote = self.vote_guard().may_vote() && last >= self.last();
                 Response::HearNone(would_vote && !self.hears_leader())
             }
+            // It keeps its connection until it has lost its vote.
+            Request::Propose(_) if self.view.borrow().state.is_gone(from) => {
+                Response::Proposed(Proposed::Unavailable("this node is no member any more".to_owned()))
+            }
             Request::Propose(command) => match Command::from_bytes(&command.0) {
                 Ok(command) if speaks_for_another(&command, from) => {
                     Response::Proposed(Proposed::Unavailable("a node speaks for itself only".to_owned()))

@@ -82,10 +82,15 @@ impl Choice<'_> {
     fn wanted(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let staying = self.members.values().filter(|member| !member.leaving).count();
         let count = if staying < VOTERS { 1 } else { VOTERS };
-        if voters.len() == count && count > 1 {
-            return self.replace_one(voters);
-        }
-        // Prefer the current voters, and the leader above all.
+        let wanted =
+            if voters.len() == count && count > 1 { self.replace_one(voters) } else { self.choose(voters, count) };
+        // A voter gets every secret, so a removed one must not wait for a successor. Without it the other two survive no failure either.
+        let keeps_removed = wanted == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
+        if keeps_removed { self.choose(voters, 1) } else { wanted }
+    }
+
+    /// Prefers the current voters, and the leader above all. Keeps them all if there are too few candidates.
+    fn choose(&self, voters: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
         let mut order: Vec<_> = voters.iter().filter(|node| self.is_good(**node)).copied().collect();
         order.sort_by_key(|node| (*node != self.leader, self.down_ms.contains_key(node)));
         let mut wanted: BTreeSet<_> = order.into_iter().take(count).collect();

@@ -106,3 +106,12 @@ fn a_majority_is_more_than_half_of_every_set() {
     assert!(!of(&[1, 2]) && !of(&[1, 2, 4]) && of(&[1, 3, 4]) && of(&[2, 3, 5]));
     assert!(!is_majority(&[ids(&[1, 2])], |node| node.0 == 1));
 }
+
+#[test]
+fn a_removed_voter_loses_its_vote_also_without_a_successor() {
+    let left = members(&[(1, "a"), (2, "a"), (4, "a")]);
+    let next = |present, down| next_change(&left, &down, &present, NodeId(2));
+    assert_eq!(next(present(&[1, 2, 3], &[4]), down(&[(4, 1)])), set(&[2]));
+    assert_eq!(next(present(&[2], &[1, 3, 4]), down(&[(4, 1)])), Some(Change::Remove(NodeId(3))));
+    assert_eq!(next(present(&[2], &[1, 4]), down(&[])), set(&[1, 2, 4]));
+}
