@@ -161,9 +161,14 @@ pub fn join(
     given: &IssuedIdentity,
 ) -> Result<Identity, IdentityError> {
     let identity = Identity { cluster, node, name: name.to_owned(), born: false, joined: true };
+    let second = given.authority.match_indices("-----BEGIN").nth(1).map_or(given.authority.len(), |(at, _)| at);
+    let (authority, old) = given.authority.split_at(second);
+    if !old.is_empty() {
+        write_text(dir.join(replacement::OLD_FILE), old)?;
+    }
     for (file, content) in [
-        (AUTHORITY_KEY_FILE, given.authority_key.reveal()),
-        (AUTHORITY_FILE, &given.authority),
+        (AUTHORITY_KEY_FILE, given.authority_key.reveal().as_str()),
+        (AUTHORITY_FILE, authority),
         (peer::KEY_FILE, given.key.reveal()),
         (peer::CERTIFICATE_FILE, &given.certificate),
     ] {
@@ -180,6 +185,8 @@ pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdenti
     let _settled = replacement::settled(dir)?;
     let peer::PeerFiles { authority, certificate, key } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
+    // A member that was down at the switch still shows the old one.
+    let authority = authority + &replacement::read(dir, replacement::OLD_FILE)?.unwrap_or_default();
     Ok(IssuedIdentity { authority, authority_key, certificate, key })
 }
 
@@ -259,10 +266,13 @@ fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
 }
 
 fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
-    let key = read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?;
-    let der = CertificateDer::from_pem_slice(server::authority(dir)?.as_bytes());
+    issuer(&read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?, &server::authority(dir)?)
+}
+
+fn issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes());
     let facts = der.ok().and_then(|der| certificate::read(&der)).ok_or(rcgen::Error::CouldNotParseCertificate)?;
-    Ok(Issuer::new(authority_params(facts.issuer)?, KeyPair::from_pem(&key)?))
+    Ok(Issuer::new(authority_params(facts.issuer)?, KeyPair::from_pem(key)?))
 }
 
 fn write_text(path: PathBuf, text: &str) -> Result<(), IdentityError> {

@@ -11,6 +11,7 @@ use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::control;
 use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
+use ringfort_store::identity::replacement;
 
 /// The nodes that answer at the addresses in the join token, if it is for this node's own cluster. A member may keep
 /// starting with the command that it joined by. Fails if one of them has this node's id, which means that this machine
@@ -21,11 +22,12 @@ pub(super) async fn others_there(
     token: Option<&JoinToken>,
 ) -> Result<BTreeSet<NodeId>, NodeOpenError> {
     let Some(token) = token else { return Ok(BTreeSet::new()) };
-    if token.authority != Authority::read(identity_dir)?.sha256 {
+    if !replacement::is_or_was(identity_dir, token.authority)? {
         // `unused` handles a token of another cluster.
         return Ok(BTreeSet::new());
     }
-    let there = join::identify_nodes(token).await;
+    let there =
+        join::identify_nodes(&JoinToken { authority: Authority::read(identity_dir)?.sha256, ..token.clone() }).await;
     match there.iter().find(|(node, _)| **node == known.node) {
         Some((node, at)) => Err(NodeOpenError::Double { node: *node, at: at.clone() }),
         None => Ok(there.into_keys().collect()),

@@ -39,7 +39,8 @@ pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
         certificate::read(&der).and_then(|facts| certificate::peer(&facts))
     };
     if names(&certificate) != Some((who.cluster, who.node)) {
-        certificate = reissue(dir, who)?;
+        certificate = reissue(dir, who, &identity::authority(dir)?)?;
+        identity::write_text(path, &certificate)?;
     }
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
         + &identity::replacement::other(dir)?.unwrap_or_default();
@@ -59,11 +60,9 @@ pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, 
     Ok(PeerFiles { authority, certificate, key: Redacted::new(key.serialize_pem()) })
 }
 
-/// Has the current authority sign this node's key.
-pub(super) fn reissue(dir: &Path, who: &Identity) -> Result<String, IdentityError> {
-    let own = params(who.cluster, who.node)?.signed_by(&own_key(dir)?, &identity::authority(dir)?)?;
-    let text = own.pem() + &vouchers(dir, VOUCHERS_MAX)?;
-    identity::write_text(dir.join(CERTIFICATE_FILE), &text).map(|()| text)
+/// This node's certificate from that authority, with its vouchers.
+pub(super) fn reissue(dir: &Path, who: &Identity, issuer: &Issuer<'_, KeyPair>) -> Result<String, IdentityError> {
+    Ok(params(who.cluster, who.node)?.signed_by(&own_key(dir)?, issuer)?.pem() + &vouchers(dir, VOUCHERS_MAX)?)
 }
 
 fn own_key(dir: &Path) -> Result<KeyPair, IdentityError> {

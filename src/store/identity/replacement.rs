@@ -6,7 +6,8 @@
 //! | switch | new | | the old certificate |
 //! | finish | new | | |
 //!
-//! A switch changes several files. It is decided when both extra files exist, and [`settled`] completes it.
+//! A switch changes several files. It writes them beside the old ones, and is decided when both extra files exist.
+//! [`settled`] completes it by renaming, so a full disk cannot keep a node from starting.
 
 use std::path::Path;
 use std::{fs, io};
@@ -24,9 +25,12 @@ use ringfort_base::{checksum, codec};
 use ringfort_proto::control::trust::Step;
 
 pub(super) const NEW_FILE: &str = "ca-new.key";
-const OLD_FILE: &str = "ca-old.pem";
+pub(super) const OLD_FILE: &str = "ca-old.pem";
 /// The SHA-256 of each earlier authority, one in a line.
 const FORMER_FILE: &str = "ca-former";
+pub(super) const STAGED_KEY_FILE: &str = "ca.key.next";
+const STAGED: [(&str, &str); 3] =
+    [(STAGED_KEY_FILE, AUTHORITY_KEY_FILE), ("ca.pem.next", AUTHORITY_FILE), ("node.pem.next", peer::CERTIFICATE_FILE)];
 
 /// Nothing is issued in the middle of a switch.
 static SWITCHING: Mutex<()> = Mutex::new(());
@@ -41,7 +45,7 @@ fn key_and_certificate(both: &str) -> (&str, &str) {
     both.split_at(both.find("-----BEGIN CERTIFICATE").unwrap_or(both.len()))
 }
 
-fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityError> {
+pub(super) fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityError> {
     let path = dir.join(file);
     match path.try_exists() {
         Ok(exists) => exists.then(|| identity::read_text(&path, Privacy::Public)).transpose(),
@@ -115,9 +119,7 @@ pub fn take_step(dir: &Path, authority: [u8; 32], step: Step) -> Result<bool, Id
         Step::Cancel if is_prepared => forget(dir, NEW_FILE)?,
         Step::Cancel => {}
         _ if !is_current && !is_prepared => return Ok(false),
-        Step::Switch | Step::Finish if !is_current => {
-            write_text(dir.join(OLD_FILE), &current).and_then(|()| complete(dir))?
-        }
+        Step::Switch | Step::Finish if !is_current => decide_switch(dir, &current).and_then(|()| complete(dir))?,
         Step::Prepare | Step::Switch | Step::Finish => {}
     }
     if step == Step::Finish {
@@ -132,16 +134,32 @@ pub fn settled(dir: &Path) -> Result<MutexGuard<'static, ()>, IdentityError> {
     complete(dir).map(|()| alone)
 }
 
-fn complete(dir: &Path) -> Result<(), IdentityError> {
-    let (Some(old), Some(new)) = (read(dir, OLD_FILE)?, read(dir, NEW_FILE)?) else { return Ok(()) };
+fn decide_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
     let former = read(dir, FORMER_FILE)?.unwrap_or_default();
-    if let Some(line) = sha256(&old).map(|old| codec::hex(&old) + "\n").filter(|line| !former.contains(line)) {
+    if let Some(line) = sha256(old).map(|old| codec::hex(&old) + "\n").filter(|line| !former.contains(line)) {
         write_text(dir.join(FORMER_FILE), &(former + &line))?;
     }
+    let new = identity::read_text(&dir.join(NEW_FILE), Privacy::Secret)?;
     let (key, certificate) = key_and_certificate(&new);
-    write_text(dir.join(AUTHORITY_KEY_FILE), key)?;
-    write_text(dir.join(AUTHORITY_FILE), certificate)?;
-    identity::read(dir)?.map(|who| peer::reissue(dir, &who)).transpose()?;
+    let missing = || IdentityError::Io { path: dir.join("node.json"), source: io::ErrorKind::NotFound.into() };
+    let own = peer::reissue(dir, &identity::read(dir)?.ok_or_else(missing)?, &identity::issuer(key, certificate)?)?;
+    STAGED
+        .into_iter()
+        .zip([key, certificate, &own])
+        .try_for_each(|((staged, _), text)| write_text(dir.join(staged), text))?;
+    write_text(dir.join(OLD_FILE), old)
+}
+
+fn complete(dir: &Path) -> Result<(), IdentityError> {
+    if read(dir, OLD_FILE)?.is_none() || read(dir, NEW_FILE)?.is_none() {
+        return Ok(());
+    }
+    let rename = |(staged, file)| match fs::rename(dir.join(staged), dir.join(file)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        renamed => renamed,
+    };
+    let renamed = STAGED.into_iter().try_for_each(rename).and_then(|()| fs::File::open(dir)?.sync_all());
+    renamed.map_err(|source| IdentityError::Io { path: dir.to_owned(), source })?;
     forget(dir, NEW_FILE)
 }
 
@@ -151,8 +169,8 @@ mod tests {
     use ringfort_proto::access::certificate;
 
     #[test]
-    fn a_switch_that_stops_at_any_file_is_completed() {
-        for stops_at in [FORMER_FILE, AUTHORITY_KEY_FILE, AUTHORITY_FILE, peer::CERTIFICATE_FILE] {
+    fn a_switch_that_stops_at_any_file_changes_nothing_or_is_completed() {
+        for (renamed, stops_at) in STAGED.map(|it| it.0).into_iter().chain([OLD_FILE]).enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let dir = dir.path();
             let who = identity::create(dir, "n1").unwrap();
@@ -164,8 +182,11 @@ mod tests {
 
             let obstacle = dir.join(format!("{stops_at}.new"));
             fs::create_dir(&obstacle).unwrap();
-            assert!(take_step(dir, new, Step::Switch).is_err() && server::issue(dir, &who, &[], 0).is_err());
+            assert!(take_step(dir, new, Step::Switch).is_err());
+            assert!(server::issue(dir, &who, &[], 0).unwrap().ends_with(old.as_bytes()));
             fs::remove_dir(obstacle).unwrap();
+            decide_switch(dir, &old).unwrap();
+            STAGED.iter().take(renamed).for_each(|(from, to)| fs::rename(dir.join(from), dir.join(to)).unwrap());
             drop(settled(dir).unwrap());
 
             assert!(!dir.join(NEW_FILE).exists() && find(dir, new).unwrap() == Some(both));
