@@ -84,6 +84,8 @@ async fn start(dir: &tempfile::TempDir) -> Node {
 fn pages() -> Vec<&'static str> {
     let rows = console::route_set().rows.iter();
     let plain = rows.filter(|row| row.method == "GET" && !row.path.contains('{') && row.path != "/live");
+    // These are files.
+    let plain = plain.filter(|row| !row.path.starts_with("/settings/about/"));
     let mut pages: Vec<&str> = plain.map(|row| row.path).collect();
     pages.extend([
         "/?range=24h",
@@ -149,6 +151,8 @@ async fn every_page_is_locked_down_and_light() {
         if reply.status == 303 {
             let leads = [
                 ("/claim", "/sign-in"),
+                ("/sign-in/oidc", "/sign-in"),
+                ("/sign-in/oidc/callback", "/sign-in"),
                 ("/shared", "/convergence"),
                 ("/lab", "/ring#what-if"),
                 ("/manual", "/manual/"),

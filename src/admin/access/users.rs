@@ -122,6 +122,13 @@ impl Access {
 
     /// Checks that the password is strong enough, and hashes it.
     pub(crate) async fn hash_new(&self, name: &str, password: Redacted<String>) -> Result<String, NodeError> {
+        // With a password, the provider could no longer take this user's rights away.
+        if self.control.state().users.get(name).is_some_and(User::is_of_provider) {
+            let instead = "`ringfort user link` lets them in while the provider is down";
+            return Err(NodeError::Unsuitable(format!(
+                "user `{name}` has single sign-on and gets no password; {instead}"
+            )));
+        }
         password::check(name, password.reveal())
             .map_err(|reason| NodeError::OutOfRange { field: "password", reason })?;
         self.hasher.hash(password).await

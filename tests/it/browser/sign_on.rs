@@ -13,7 +13,7 @@ use crate::bundle::unpacked;
 use crate::cluster_status::{cluster, get};
 use crate::documents::run_manual;
 use crate::settings::{run, set};
-use crate::support::{Node, call, client, eventually};
+use crate::support::{Node, call, client};
 
 const MANUAL: &str = include_str!("../../../docs/operation/single-sign-on.md");
 /// Its end must be escaped on the way to the provider (RFC 6749, 2.3.1).
@@ -125,6 +125,16 @@ async fn a_provider_that_is_set_up_in_the_console_signs_people_in_at_each_machin
         }
     }
     assert_eq!(browser.complaints().await, Vec::<String>::new());
+
+    provider.sign_on(&browser, &urls[0], &plan("chief", &["it"], json!({}))).await.unwrap();
+    let as_last_admin = cookies(&browser).await;
+    for local in
+        get(&nodes[0], "/v1/users").await["users"].as_array().unwrap().iter().filter(|it| it["single_sign_on"] == false)
+    {
+        assert_eq!(run(&nodes[0], &["user", "rm", local["name"].as_str().unwrap()]).code, 0);
+    }
+    provider.sign_on(&browser, &urls[0], &plan("chief", &["plant"], json!({}))).await.unwrap_err();
+    assert!(!opens(&urls[0], &as_last_admin, "/members").await);
 }
 
 /// The parts share one node, browser and provider, because starting them takes longer than most parts do.
@@ -209,6 +219,8 @@ async fn a_name_opens_no_local_account(house: &House, provider: &mut Provider) -
     let made = user(&house.node, &name).await;
     assert_eq!(json!([made["scopes"], made["single_sign_on"], made["password"]]), json!([["support"], true, false]));
     assert_eq!(user(&house.node, KEEPER).await, local);
+    let password = json!({ "password": PASSWORD }).to_string();
+    assert_eq!(call(&house.node.owner(), "PUT", &format!("/v1/users/{name}"), &[], password).await.status, 422);
     name
 }
 
@@ -217,13 +229,12 @@ async fn local_ways_in_stay_open(house: &House, manual: &str) {
     let tested = run(node, &["config", "test", "oidc"]);
     assert_eq!(tested.code, 3, "{tested:?}");
     assert!(opens(url, &cookies(browser).await, "/members").await);
-    // Failed single sign-ons are throttled apart from passwords and links.
+    // Any web page can make a browser ask for this, so it is not throttled.
     let stranger = client(url, None);
     let answer = async || call(&stranger, "GET", "/sign-in/oidc/callback", &[], "").await.status;
-    for _ in 0..5 {
+    for _ in 0..10 {
         assert_eq!(answer().await, 403);
     }
-    eventually("the throttle", async || (answer().await == 429).then_some(())).await;
 
     browser.cdp("Network.clearBrowserCookies", json!({})).await;
     // Each run of the manual makes a token of this name.

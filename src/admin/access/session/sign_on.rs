@@ -23,7 +23,7 @@ use ringfort_proto::control::{Command, Refused, User};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 use ringfort_runtime::Runtime;
-use ringfort_runtime::caller::random_secret;
+use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
@@ -143,6 +143,10 @@ impl SignOn {
     ) -> Result<Session, SignInError> {
         self.control.check_membership()?;
         let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
+        // Any web page can cause this, so it must not count against the address.
+        let wrong = "the state is wrong: this is not the browser's last sign-in, or it took too long";
+        let flow = flow.filter(|flow| flow.proofs().first() == returned.state.as_ref());
+        let flow = flow.ok_or_else(|| SignInError::Refused(wrong.to_owned()))?;
         let attempt = self.access.attempt(THROTTLED_AS, from)?;
         let session = match Box::pin(self.identify(flow, returned)).await {
             Ok((options, person)) => {
@@ -156,6 +160,9 @@ impl SignOn {
             self.access.guard.lock().succeeded(&attempt);
         } else {
             self.failed.fetch_add(1, Ordering::Relaxed);
+            if matches!(session, Err(SignInError::ProviderFails)) {
+                self.access.guard.lock().not_carried_out(&attempt);
+            }
             self.access.note_failure(THROTTLED_AS, from).await;
         }
         session
@@ -185,12 +192,8 @@ impl SignOn {
         }
     }
 
-    async fn identify(&self, flow: Option<&Flow>, returned: Returned) -> Result<(SignOnOptions, Person), Failure> {
+    async fn identify(&self, flow: &Flow, returned: Returned) -> Result<(SignOnOptions, Person), Failure> {
         let refused = |why: &str| Failure::Refused(why.to_owned());
-        let flow = flow.filter(|flow| flow.proofs().first() == returned.state.as_ref());
-        let flow = flow.ok_or_else(|| {
-            refused("the state is wrong: this is not the browser's last sign-in, or it took too long")
-        })?;
         let Some(code) = returned.code else {
             return Err(refused(&format!(
                 "the provider has refused it; it answers `{:.60}`",
@@ -231,10 +234,7 @@ impl SignOn {
             let what =
                 format!("is in no group of `oidc_scopes` any more, which removes user `{name}` and its sessions");
             if state.users.contains_key(&name) {
-                match self.control.order_in_words(&caller, what, Command::RemoveUser { name }).await {
-                    Ok(_) | Err(NodeError::Control(Refused::LastAdmin(_))) => self.access.end_revoked(&caller).await,
-                    Err(error) => return Err(error.into()),
-                }
+                self.change_user(&caller, what, Command::RemoveUser { name }).await?;
             }
             let groups = format!("{:?}", Vec::from_iter(groups));
             let why = format!(
@@ -246,11 +246,26 @@ impl SignOn {
             // An older release would show the mark as a password.
             self.control.require_level(&caller, Level::TWO).await?;
             let user = User { password_hash: mark.clone(), scopes, made_ms: time::wall_ms() };
-            self.control.order(&caller, Command::PutUser { name: name.clone(), user }).await?;
-            self.access.end_revoked(&caller).await;
+            let command = Command::PutUser { name: name.clone(), user };
+            self.change_user(&caller, command.in_words(), command).await?;
             self.access.close_claim();
         }
         self.access.begin_session(&name, from, "signs in with single sign-on", Some(mark)).await
+    }
+
+    /// The last admin keeps the user and its scopes, but loses its sessions.
+    async fn change_user(&self, caller: &Caller, what: String, command: Command) -> Result<(), SignInError> {
+        let changed = self.control.order_in_words(caller, what, command).await;
+        let Err(NodeError::Control(Refused::LastAdmin(name))) = changed else {
+            self.access.end_revoked(caller).await;
+            return Ok(changed.map(drop)?);
+        };
+        for (key, _) in self.control.state().sessions.iter().filter(|(_, session)| session.user == name) {
+            self.control.order(caller, Command::RemoveSession { key: *key }).await?;
+        }
+        Err(SignInError::Refused(
+            "your groups no longer make you an admin, and the cluster needs another one first".to_owned(),
+        ))
     }
 
     /// Redeems a code that cannot exist. A provider checks the client first (RFC 6749, 4.1.3).
