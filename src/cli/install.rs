@@ -331,7 +331,14 @@ mod tests {
 
     fn options(listen: &[&str], name: Option<&str>) -> InstallArguments {
         let listen = listen.iter().map(|url| (*url).to_owned()).collect();
-        InstallArguments { listen, join: None, name: name.map(ToOwned::to_owned), zone: None, dry_run: false }
+        InstallArguments {
+            may_call: Vec::new(),
+            listen,
+            join: None,
+            name: name.map(ToOwned::to_owned),
+            zone: None,
+            dry_run: false,
+        }
     }
 
     #[test]

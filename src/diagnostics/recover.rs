@@ -20,6 +20,7 @@ use ringfort_cluster::peers::Lanes;
 use ringfort_control::recover;
 use ringfort_control::recover::Known;
 use ringfort_control::types::Id;
+use ringfort_net::peer::trouble;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::peer::{Inbox, LaneState, Peers, Settings};
 use ringfort_net::tls::PeerIdentity;
@@ -84,6 +85,8 @@ enum PeerAnswer {
     Later,
     /// It reports that this node was removed.
     Removed(String),
+    /// It names this cluster, but its key or its authority is not trusted.
+    Untrusted(String),
     /// No answer, with the reason.
     Nothing(String),
 }
@@ -132,6 +135,11 @@ fn judge(me: NodeId, known: &Known, said: &BTreeMap<NodeId, PeerAnswer>) -> Resu
             PeerAnswer::Removed(why) => {
                 return Err(format!("the cluster went on without this node: node {node} says: {why}"));
             }
+            PeerAnswer::Untrusted(why) => {
+                return Err(format!(
+                    "the cluster may have gone on without this node: {why}; if that machine is the outdated one, stop it"
+                ));
+            }
             PeerAnswer::Here(last) if *last > known.last => {
                 return Err(format!("node {node} can be reached and knows more than this one; recover there instead"));
             }
@@ -160,7 +168,7 @@ fn survey(
         _ if *node == identity.node => "this node".to_owned(),
         Some(PeerAnswer::Here(_)) => "is there, and knows no more".to_owned(),
         // A node that was up a moment ago may only be restarting.
-        Some(PeerAnswer::Nothing(why)) => match heard.get(node) {
+        Some(PeerAnswer::Nothing(why) | PeerAnswer::Untrusted(why)) => match heard.get(node) {
             Some(at) => format!("not reached: {why}; it last said something at {at}"),
             None => format!("not reached: {why}"),
         },
@@ -280,6 +288,10 @@ async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId,
         }
         if let Some(why) = ear.0.lock().get(&node) {
             return PeerAnswer::Removed(why.clone());
+        }
+        let lanes = peers.links().into_iter().filter(|link| link.node == node).flat_map(|link| link.lanes);
+        if let Some(trouble) = lanes.filter_map(|lane| lane.why).find(|why| why.kind == trouble::Kind::Untrusted) {
+            return PeerAnswer::Untrusted(trouble.text);
         }
         if left <= RECOVERY_ASK_AGAIN {
             return PeerAnswer::Nothing(why_not(peers, node));

@@ -246,7 +246,10 @@ mod tests {
                 stream.read_u8().await.unwrap();
                 stream.write_all(format!("HTTP/1.0 200 OK\r\n{length}\r\nfine").as_bytes()).await.unwrap();
             };
-            let (answer, ()) = tokio::join!(endpoint.post(endpoint.connect(Vec::new()).await.unwrap(), &[]), program);
+            let (answer, ()) = tokio::join!(
+                endpoint.post(endpoint.connect(crate::roots::store(Vec::new())).await.unwrap(), &[]),
+                program
+            );
             assert_eq!(answer.is_ok(), is_whole, "{answer:?}");
         }
     }

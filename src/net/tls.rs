@@ -141,6 +141,15 @@ pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
 #[error("node {0} is there")]
 struct OtherNode(NodeId);
 
+#[derive(Debug, thiserror::Error)]
+#[error("another authority")]
+struct OtherAuthority;
+
+/// Whether a failed dial reached a machine that names this cluster, but has another authority.
+pub(super) fn has_other_authority(error: &io::Error) -> bool {
+    matches!(inner(error), Some(Error::InvalidCertificate(CertificateError::Other(OtherError(it)))) if it.is::<OtherAuthority>())
+}
+
 pub(super) fn is_bad_certificate(error: &io::Error) -> bool {
     matches!(inner(error), Some(Error::InvalidCertificate(_)))
 }
@@ -213,7 +222,11 @@ impl Peers {
     }
 
     fn check_server(&self, shown: &Shown<'_>) -> Result<ServerCertVerified, Error> {
-        let (cluster, node) = self.check(shown.certificate, shown.intermediates, shown.now)?;
+        let (cluster, node) = self.check(shown.certificate, shown.intermediates, shown.now).map_err(|error| {
+            let names_ours = named(shown.certificate).is_some_and(|(cluster, _)| Some(cluster) == self.cluster);
+            let is_replaced = names_ours && error == CertificateError::UnknownIssuer.into();
+            if is_replaced { CertificateError::Other(OtherError(Arc::new(OtherAuthority))).into() } else { error }
+        })?;
         if self.cluster.is_some() && shown.name.to_str() != certificate::peer_name(cluster, node) {
             let other = OtherError(Arc::new(OtherNode(node)));
             return Err(Error::InvalidCertificate(CertificateError::Other(other)));

@@ -231,7 +231,7 @@ async fn step_under_load(site: &mut Site, (step, victim): (&str, usize), devices
     };
     let writers = futures_util::future::join_all((0..4).map(|writer| write(&devices, writer, written, &stops)));
     let ((), retried) = tokio::join!(Box::pin(operate), writers);
-    println!("{step}: {} writes so far; {} failed once in this step", written.get(), retried.iter().sum::<usize>());
+    eprintln!("{step}: {} writes so far; {} failed once in this step", written.get(), retried.iter().sum::<usize>());
 }
 
 #[tokio::test]
@@ -354,4 +354,33 @@ async fn a_prepared_authority_is_fetched_only_by_its_fingerprint_and_printed_by_
     );
     site.nodes[0].stop();
     assert_eq!(site.good(0, "ca").await.out, both);
+}
+
+#[tokio::test]
+async fn a_removed_voter_is_out_without_a_successor_and_cannot_recover_after_a_switch() {
+    let mut site = Site::start(3).await;
+    site.grow(0).await;
+    site.until_at_rest(4).await;
+    site.nodes[3].stop();
+    site.nodes[2].stop();
+    let gone = json!({ "gone_for_good": true, "accept_loss": true }).to_string();
+    let remove = async || call(&site.nodes[0].owner(), "POST", "/v1/members/3/remove", &[], gone.clone()).await.status;
+    eventually("the removal", async || (remove().await < 300).then_some(())).await;
+    site.until(0, "/v1/shared", |it| ["voters 1;", "voters 2;"].iter().any(|one| it.to_string().contains(one))).await;
+    site.nodes[3] = site.spawn(3);
+    site.good(0, "ca prepare").await;
+    site.good(0, "ca switch").await;
+    let recovery = site.run(2, "recover control").await;
+    assert!(recovery.code != 0 && format!("{recovery:?}").contains("has missed a replacement"), "{recovery:?}");
+}
+
+#[tokio::test]
+async fn a_machine_that_joins_during_a_replacement_trusts_both_authorities() {
+    let mut site = Site::start(1).await;
+    for (new, step) in [(1, "ca prepare"), (2, "ca switch")] {
+        site.good(0, step).await;
+        site.grow(0).await;
+        site.good(new, step).await;
+        assert_eq!(site.good(new, "ca").await.out, site.good(0, "ca").await.out);
+    }
 }

@@ -27,7 +27,8 @@ pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: 
     let mut found = Vec::new();
     let fails_at_its_start = seen.status == Status::Leaving && told.is_some();
     // Another node answers at its address, however it went down.
-    let stranger = trouble.clone().filter(|trouble| trouble.kind == Kind::Stranger && !is_there(seen));
+    let stranger =
+        trouble.clone().filter(|trouble| matches!(trouble.kind, Kind::Stranger | Kind::Untrusted) && !is_there(seen));
     if !matches!(seen.status, Status::Down | Status::Gone) && !fails_at_its_start && stranger.is_none() {
         return found;
     }
@@ -90,6 +91,7 @@ fn in_words(trouble: &Trouble) -> String {
         Kind::NobodyThere => "No machine on the network has its address",
         Kind::NoAnswer => "Nothing answers at its address",
         Kind::Mute => "Its machine accepts connections, but Ringfort on it does not answer",
+        Kind::Untrusted => "A machine answers in its name, but cannot prove it",
         Kind::Stranger => {
             "Another node answers at its address: another machine has the address now, or Ringfort was started there with an empty or a wrong data directory"
         }
@@ -115,6 +117,10 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
         Some(Kind::Mute) => {
             format!("Restart it: on {name}, `systemctl restart ringfort`. If it hangs again, look at its disk.")
         }
+        Some(Kind::Untrusted) => format!(
+            "If {name} is still joining, start it again with its invite. Otherwise find out which machine runs from an old or \
+             copied data directory, and let it join with an empty one."
+        ),
         Some(Kind::Stranger) => format!(
             "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is not mounted. Do \
              not remove {name}."

@@ -64,6 +64,8 @@ pub(super) enum DialError {
     OtherNode { address: SocketAddr, there: NodeId },
     #[error("{0} has its name, but not its key")]
     OtherKey(SocketAddr),
+    #[error("{0} has another certificate authority, so one of the two machines has missed a replacement")]
+    OtherAuthority(SocketAddr),
     /// TCP connected, but the handshake timed out.
     #[error("{0} takes connections and says nothing")]
     Mute(SocketAddr),
@@ -203,6 +205,7 @@ async fn introduce(
             shared.find(there, address.to_string());
             DialError::OtherNode { address, there }
         }
+        None if tls::has_other_authority(&error) => DialError::OtherAuthority(address),
         None => failed(error),
     });
     let shaken = shaken?;

@@ -15,6 +15,8 @@ pub enum Kind {
     /// TCP connected, but the handshake timed out.
     Mute,
     Stranger,
+    /// It names this cluster, but its key or its authority is not trusted.
+    Untrusted,
     /// This machine cannot open more connections.
     Here,
     NoSuchName,
@@ -47,7 +49,8 @@ impl From<&DialError> for Trouble {
             DialError::Timeout { nobody: true, .. } => Kind::NobodyThere,
             DialError::Timeout { nobody: false, .. } => Kind::NoAnswer,
             DialError::Mute(_) => Kind::Mute,
-            DialError::OtherNode { .. } | DialError::OtherKey(_) => Kind::Stranger,
+            DialError::OtherNode { .. } => Kind::Stranger,
+            DialError::OtherKey(_) | DialError::OtherAuthority(_) => Kind::Untrusted,
             DialError::Resolve(_) => Kind::NoSuchName,
             DialError::NoAddress
             | DialError::Refused(_)
