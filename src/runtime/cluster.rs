@@ -184,7 +184,7 @@ impl Cluster {
     ) -> Vec<u8> {
         let epoch = view.assignment(partition).epoch;
         let stamp = self.stamp();
-        RequestFrame { epoch, view: view.index, steady_ms: time::steady_ms().0, left_ms, floor, stamp, request }
+        RequestFrame { epoch, view: view.needed, steady_ms: time::steady_ms().0, left_ms, floor, stamp, request }
             .encode()
     }
 
@@ -223,7 +223,7 @@ impl Cluster {
 
     /// The frame of a request that concerns no single partition.
     pub fn frame(&self, request: Request, within: Duration) -> RequestFrame {
-        let view = self.control.view().index;
+        let view = self.control.view().needed;
         let steady_ms = time::steady_ms().0;
         let left_ms = time::millis(within);
         RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }

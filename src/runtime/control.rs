@@ -73,7 +73,7 @@ impl Control {
         if known.index >= index && Arc::ptr_eq(&known.state, &state) {
             return known;
         }
-        let next = Arc::new(View::new(index, state));
+        let next = Arc::new(known.following(index, state));
         let mut view = self.view.write();
         // Two threads may arrive here in the opposite order of their reads.
         if index >= view.index {

@@ -435,3 +435,21 @@ async fn the_only_voter_that_left_hands_over_the_control_plane_however_late() {
     eventually("the other one leads", async || (cluster.control(1).await["leader"] == 2).then_some(())).await;
     cluster.takes_changes(&[1], "after").await;
 }
+
+/// A follower is in this place until the next election, if the leader dies after telling only the other one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_that_lacks_only_a_step_of_the_authority_still_stores_writes() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("all", json!({ "w": 3 })).await;
+    let owner = cluster.owner(0);
+    let put = async || call(&owner, "PUT", "/v1/kv/all/k", &[], "").await.status;
+    let status = async || call(&owner, "GET", "/v1/ca/status", &[], "").await.json();
+    eventually("the pins", async || (status().await["unpinned"] == json!([])).then_some(())).await;
+    eventually("three copies", async || (put().await == 200).then_some(())).await;
+    cluster.cut("control@3");
+    eventually("the cut", async || cluster.control(2).await["contact_ms"].as_u64().filter(|ms| *ms > 2000)).await;
+    let prepare = async || call(&owner, "POST", "/v1/ca/prepare", &[], "").await.status;
+    eventually("the step", async || (prepare().await == 200).then_some(())).await;
+    assert_ne!(status().await["waiting_for"], json!([]));
+    eventually("a write", async || (put().await == 200).then_some(())).await;
+}

@@ -118,7 +118,7 @@ impl Batch {
         let steady_ms = now_ms();
         let left_ms = time::millis(ANSWER_BUDGET);
         let stamp = self.kv.0.cluster.stamp();
-        let view = self.kv.view().index;
+        let view = self.kv.view().needed;
         let body = RequestFrame { epoch, view, steady_ms, left_ms, floor, stamp, request }.encode();
         for from in to {
             let answer = self.kv.0.cluster.ask(from, Lane::Requests, &body, ANSWER_BUDGET);

@@ -291,7 +291,7 @@ impl Walk {
         let request = Request::Rows(Box::new(request));
         let steady_ms = time::steady_ms().0;
         let stamp = self.kv.0.cluster.stamp();
-        let question = RequestFrame { epoch, view: view.index, steady_ms, left_ms, floor: 0, stamp, request };
+        let question = RequestFrame { epoch, view: view.needed, steady_ms, left_ms, floor: 0, stamp, request };
         let lane = match self.depth {
             Depth::Brief => Lane::Requests,
             Depth::Whole => Lane::Bulk,

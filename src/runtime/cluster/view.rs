@@ -90,6 +90,8 @@ pub struct Known {
 /// The control state at one point of its log.
 pub struct View {
     pub index: u64,
+    /// The index that another node must have before it answers a request of this view.
+    pub needed: u64,
     pub state: Arc<State>,
     buckets: BTreeMap<BucketId, Known>,
     /// See [`View::operation_scope`].
@@ -105,6 +107,19 @@ pub struct View {
 }
 
 impl View {
+    /// A leader can die after it has told only one node of a change. The others then lack it until the next election, so
+    /// requests must not wait for a change that concerns no data.
+    #[must_use]
+    pub fn following(&self, index: u64, state: Arc<State>) -> Self {
+        let mut old =
+            State { audit: state.audit.clone(), access_audit: state.access_audit.clone(), ..State::clone(&self.state) };
+        old.sections.trust = state.sections.trust.clone();
+        old.invites = state.invites.clone();
+        old.sessions = state.sessions.clone();
+        let needed = if old == *state { self.needed.min(index) } else { index };
+        Self { needed, ..Self::new(index, state) }
+    }
+
     /// `index` is the position of `state` in the control log.
     pub fn new(index: u64, state: Arc<State>) -> Self {
         let known = |bucket: &Bucket| Known { kind: bucket.definition.kind, numbers: bucket.numbers };
@@ -117,7 +132,7 @@ impl View {
         let name_hashes = newer.map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes()))).collect();
         let linked = state.site_link().into_iter().flat_map(|link| &link.terms.buckets);
         let linked = linked.filter_map(|name| Some(state.buckets.get(name)?.id)).collect();
-        Self { index, logs: state.logs(), state, buckets, name_hashes, linked, closed, mirrors }
+        Self { index, needed: index, logs: state.logs(), state, buckets, name_hashes, linked, closed, mirrors }
     }
 
     /// How much longer the second site needs this tombstone kept, even if it has received it.
@@ -227,4 +242,19 @@ pub fn draw() -> u64 {
 #[must_use]
 pub fn now_ms() -> u64 {
     time::steady_ms().0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_wait_only_for_changes_that_may_concern_data() {
+        let mut state = State::default();
+        let first = View::new(5, Arc::new(state.clone()));
+        state.sections.trust.is_enforced = true;
+        let second = first.following(6, Arc::new(state.clone()));
+        state.layout.version += 1;
+        assert_eq!([second.needed, second.following(7, Arc::new(state)).needed], [5, 7]);
+    }
 }
