@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn every_shared_key_changes_without_a_restart() {
         let config = Config::default();
-        for (key, _) in keys().filter(|(key, _)| *key != MAIL_PASSWORD) {
+        for (key, _) in keys().filter(|(key, _)| !super::is_password(key)) {
             assert!(config.rows().any(|row| row.key == key && row.live), "{key}");
         }
     }
