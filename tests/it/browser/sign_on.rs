@@ -155,6 +155,7 @@ async fn a_provider_that_is_set_up_by_the_manual_lets_in_only_whom_it_should() {
     scopes_follow_the_groups(&house, &mut provider).await;
     let name = a_name_opens_no_local_account(&house, &mut provider).await;
     let other_issuer = format!("{}/other", provider.issuer);
+    failures_are_throttled(&house.url).await;
     drop(provider);
     local_ways_in_stay_open(&house, &way_in.replace("NAME", &name)).await;
     the_secret_is_shown_nowhere(&house.node).await;
@@ -222,6 +223,20 @@ async fn a_name_opens_no_local_account(house: &House, provider: &mut Provider) -
     let password = json!({ "password": PASSWORD }).to_string();
     assert_eq!(call(&house.node.owner(), "PUT", &format!("/v1/users/{name}"), &[], password).await.status, 422);
     name
+}
+
+/// Passwords and links must still work afterwards.
+async fn failures_are_throttled(url: &str) {
+    let stranger = client(url, None);
+    let begun = call(&stranger, "GET", "/sign-in/oidc", &[], "").await;
+    let cookie = begun.header("set-cookie").unwrap().split(';').next().unwrap();
+    let state = begun.header("location").unwrap().split(['?', '&']).find(|it| it.starts_with("state=")).unwrap();
+    let path = format!("/sign-in/oidc/callback?{state}&code=wrong");
+    let answer = async || call(&stranger, "GET", &path, &[("cookie", cookie)], "").await.status;
+    for _ in 0..5 {
+        assert_eq!(answer().await, 403);
+    }
+    crate::support::eventually("the throttle", async || (answer().await == 429).then_some(())).await;
 }
 
 async fn local_ways_in_stay_open(house: &House, manual: &str) {
