@@ -1,0 +1,158 @@
+//! What clients got, as series over time. Each machine keeps a [`history`]. [`shift`] compares one series of the whole
+//! cluster with its own past, and [`trends`] chooses which shifts are worth a sentence.
+
+pub mod history;
+mod shift;
+#[cfg(test)]
+mod tests;
+pub mod trends;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::mentions;
+
+pub const OK: &str = "ok";
+/// A list or a query without rows.
+pub const EMPTY: &str = "empty";
+/// A client asked for work or waited for a change, and there was none.
+pub const NOTHING_NEW: &str = "nothing_new";
+/// The client closed its connection before the end of the answer.
+pub const BROKE_OFF: &str = "broke_off";
+/// The result of a level that should not fall.
+pub const PRESENT: &str = "present";
+/// The result of a level that should not rise.
+pub const WAITING: &str = "waiting";
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Measure {
+    /// How often something happened.
+    #[default]
+    Count,
+    /// How many there are at one machine.
+    Level,
+    /// How many there are in the cluster. Each machine knows the whole number.
+    ClusterLevel,
+}
+
+/// Names one series. Its texts come from the program or from definitions, never from a request. Any may be empty.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Series {
+    /// Such as `reads` or `devices`.
+    pub activity: String,
+    /// What `object` is, such as `bucket` or `sink`.
+    pub kind: String,
+    pub object: String,
+    /// A token's name, `fleet:NAME` or `app:NAME`.
+    pub token: String,
+    /// `ok`, the code of a problem, or another word such as `empty`.
+    pub result: String,
+    /// Such as the target of a redirect.
+    pub detail: String,
+    pub measure: Measure,
+}
+
+/// What a result means for the client. The first explains most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Meaning {
+    Failed,
+    /// What it asked for is not there, which may be ordinary.
+    Missed,
+    Present,
+    Served,
+    /// Only a rise matters.
+    Load,
+    Idle,
+}
+
+impl Series {
+    #[must_use]
+    pub fn new(activity: &str, (kind, object): (&str, &str), result: &str, measure: Measure) -> Self {
+        let [activity, kind, object, result] = [activity, kind, object, result].map(str::to_owned);
+        Self { activity, kind, object, result, measure, ..Self::default() }
+    }
+
+    /// Counts what finds no room in a table.
+    #[must_use]
+    pub fn overflow() -> Self {
+        Self::new("other outcomes", ("", ""), "uncounted", Measure::Count)
+    }
+
+    /// The meaning of its result, and the words that follow the activity.
+    fn reading(&self) -> (Meaning, Option<&'static str>) {
+        let (meaning, words) = match self.result.as_str() {
+            OK if self.measure == Measure::Count => (Meaning::Served, "that succeed"),
+            "not_modified" => (Meaning::Served, "that find no newer version"),
+            "redirected" => (Meaning::Served, "that are redirected"),
+            "stored" => (Meaning::Served, "that are new or changed"),
+            PRESENT => (Meaning::Present, "that are present"),
+            WAITING => (Meaning::Load, "that wait"),
+            "delayed" => (Meaning::Load, "that are delayed"),
+            "removed" => (Meaning::Load, "that are removed"),
+            "opened" => (Meaning::Load, "that are opened"),
+            "open" => (Meaning::Load, "that are open"),
+            NOTHING_NEW => (Meaning::Load, "that find nothing new"),
+            "uncounted" => (Meaning::Idle, "that the table has no room for"),
+            "first" => (Meaning::Idle, "that are their first"),
+            "free" => (Meaning::Load, "that nobody held"),
+            "unchanged" => (Meaning::Idle, "that are unchanged"),
+            "no_such_key" => (Meaning::Missed, "that find no such key"),
+            EMPTY => (Meaning::Missed, "that come back empty"),
+            "cache_miss" => (Meaning::Missed, "that find no cached result"),
+            "no_version" => (Meaning::Missed, "that find no version in force"),
+            "not_present" | "no_state" | "held" | "still_computing" => return (Meaning::Missed, None),
+            "condition_failed" => (Meaning::Failed, "that fail their condition (412)"),
+            "siblings" => (Meaning::Failed, "that find conflicting values (300)"),
+            BROKE_OFF => (Meaning::Failed, "that the client or a proxy breaks off"),
+            "no_room" => (Meaning::Failed, "that are closed for lack of room"),
+            "failed" => (Meaning::Failed, "that fail"),
+            "status" if self.detail == "404" => (Meaning::Missed, "that are answered with status"),
+            "status" => (Meaning::Failed, "that are answered with status"),
+            "unfinished" => (Meaning::Failed, "that end before their last byte"),
+            "rejected" => (Meaning::Failed, "that are rejected"),
+            "repeated" => (Meaning::Failed, "that repeat a try which failed or outlasted its lease"),
+            "duplicate" => (Meaning::Missed, "that are dropped as duplicates of an idempotency key"),
+            "taken_over" => (Meaning::Failed, "that are taken from a silent holder"),
+            _ => return (Meaning::Failed, None),
+        };
+        (meaning, Some(words))
+    }
+
+    fn meaning(&self) -> Meaning {
+        self.reading().0
+    }
+
+    /// The activity with its object and caller, such as "Reads of bucket `a` by token `b`".
+    #[must_use]
+    pub fn subject(&self) -> String {
+        let (first, rest) = self.activity.split_at_checked(1).unwrap_or_default();
+        let object = match (self.kind.as_str(), self.object.as_str()) {
+            ("", _) => String::new(),
+            (kind, "") => format!(" of a {kind} that does not exist"),
+            (kind @ ("bucket" | "queue" | "register"), name) => format!(" in {kind} `{name}`"),
+            (kind, name) => format!(" of {kind} `{name}`"),
+        };
+        let caller =
+            if self.token.is_empty() { String::new() } else { format!(" by {}", mentions::caller(&self.token)) };
+        format!("{}{rest}{object}{caller}", first.to_uppercase())
+    }
+
+    /// The [`Self::subject`] with the result.
+    #[must_use]
+    pub fn in_words(&self) -> String {
+        let result =
+            self.reading().1.map_or_else(|| format!("that are answered with `{}`", self.result), str::to_owned);
+        format!("{} {result} {}", self.subject(), self.detail).trim_end().to_owned()
+    }
+
+    /// Whether both are results of the same requests.
+    fn is_sibling_of(&self, other: &Self) -> bool {
+        self.has_object_of(other) && self.token == other.token
+    }
+
+    fn has_object_of(&self, other: &Self) -> bool {
+        (&self.activity, &self.object, self.measure) == (&other.activity, &other.object, other.measure)
+    }
+}

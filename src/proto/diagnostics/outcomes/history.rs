@@ -1,0 +1,276 @@
+//! The past of each series on one machine, in three resolutions, and the sum of all machines. Slots are matched by their
+//! age, so the machines' clocks need not agree.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Measure, Series};
+use ringfort_base::checksum;
+use ringfort_base::codec::{self, DecodeError};
+
+pub const STEP_S: u64 = 10;
+
+/// Series of one machine. With a full history each has 3.4 KiB.
+pub const SERIES_MAX: usize = 512;
+
+/// A history travels in this many parts, so that each fits into a frame.
+pub const PARTS: u8 = 4;
+
+/// Steps in a slot, and slots: 30 minutes, 26 hours and 15 days.
+pub(super) const TIERS: [(u64, usize); 3] = [(1, 180), (30, 312), (360, 360)];
+
+const VERSION: u8 = 1;
+const CONTEXT: &[u8] = b"outcomes";
+
+/// The sum of each slot of each tier, newest first.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+struct Slots([VecDeque<u32>; 3]);
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct History {
+    /// The number of the latest step.
+    step: u64,
+    /// How many steps the machine ran for. A slot without any is unknown, not zero.
+    ran: Slots,
+    /// Sorted. Each with its total.
+    series: Vec<(Series, u64, Slots)>,
+}
+
+/// The mean per step of each slot of each tier, newest first.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct Means(pub(super) [Vec<f64>; 3]);
+
+/// The series of all machines.
+#[derive(Debug, Clone, Default)]
+pub struct Merged {
+    step: u64,
+    ran: Means,
+    pub(super) series: BTreeMap<Series, Means>,
+}
+
+/// The mean per step over `span_s` seconds that ended `age_s` ago.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Point {
+    pub age_s: u64,
+    pub span_s: u64,
+    pub value: f64,
+}
+
+impl Slots {
+    fn advance(&mut self, from: u64, to: u64) {
+        for (slots, (steps, kept)) in self.0.iter_mut().zip(TIERS) {
+            for _ in (from / steps..to / steps).take(kept) {
+                slots.truncate(kept - 1);
+                slots.push_front(0);
+            }
+            while slots.back() == Some(&0) {
+                slots.pop_back();
+            }
+        }
+    }
+
+    fn add(&mut self, count: u64) {
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        for slots in &mut self.0 {
+            let sum = slots.pop_front().unwrap_or(0).saturating_add(count);
+            slots.push_front(sum);
+        }
+    }
+
+    /// Slots of five minutes in which it was in use, of the last day.
+    fn use_count(&self) -> usize {
+        self.0[1].iter().filter(|sum| **sum > 0).count()
+    }
+
+    fn means(&self, ran: &Self) -> Means {
+        let mut means = Means::default();
+        for (means, (sums, steps)) in means.0.iter_mut().zip(self.0.iter().zip(&ran.0)) {
+            means.extend(sums.iter().zip(steps).map(|(sum, steps)| f64::from(*sum) / f64::from(*steps).max(1.0)));
+        }
+        means
+    }
+}
+
+impl History {
+    /// Records one step. After a clock was set back, the history goes on without a gap.
+    pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
+        let from = std::mem::replace(&mut self.step, step).min(step.saturating_sub(1));
+        self.ran.advance(from, step);
+        self.ran.add(1);
+        self.series.retain_mut(|(_, _, slots)| {
+            slots.advance(from, step);
+            !slots.0[2].is_empty()
+        });
+        for (series, count) in samples.into_iter().filter(|(_, count)| *count > 0) {
+            let series = match self.find(&series).is_ok() || self.make_room() {
+                true => series,
+                false if series.measure == Measure::Count => Series::overflow(),
+                false => continue,
+            };
+            let at = self.find(&series).unwrap_or_else(|at| {
+                self.series.insert(at, (series, 0, Slots::default()));
+                at
+            });
+            if let Some((_, total, slots)) = self.series.get_mut(at) {
+                *total += count;
+                slots.add(count);
+            }
+        }
+    }
+
+    fn find(&self, series: &Series) -> Result<usize, usize> {
+        self.series.binary_search_by(|(known, ..)| known.cmp(series))
+    }
+
+    /// Drops a series that was hardly used. A steady one stays even if it has stopped, because that may be the finding.
+    fn make_room(&mut self) -> bool {
+        if self.series.len() < SERIES_MAX {
+            return true;
+        }
+        let unused = self.series.iter().position(|(_, _, slots)| slots.0[0].is_empty() && slots.use_count() <= 2);
+        unused.map(|at| self.series.remove(at)).is_some()
+    }
+
+    /// The total of each count, and the latest value of each level.
+    pub fn latest(&self) -> impl Iterator<Item = (&Series, u64)> {
+        self.series.iter().map(|(series, total, slots)| match series.measure {
+            Measure::Count => (series, *total),
+            Measure::Level | Measure::ClusterLevel => (series, slots.0[0].front().copied().unwrap_or(0).into()),
+        })
+    }
+
+    /// One of the [`PARTS`].
+    #[must_use]
+    pub fn part(&self, number: u8) -> Self {
+        let series = self.series.iter().filter(|(series, ..)| series.part() == number).cloned().collect();
+        Self { step: self.step, ran: self.ran.clone(), series }
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        codec::seal(VERSION, CONTEXT, self)
+    }
+
+    /// The totals start at zero, as Prometheus expects of a new process.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let mut history: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
+        history.series.iter_mut().for_each(|(_, total, _)| *total = 0);
+        Ok(history)
+    }
+}
+
+impl Series {
+    /// Which of the [`PARTS`] it is in.
+    #[must_use]
+    pub fn part(&self) -> u8 {
+        let texts = [&self.activity, &self.object, &self.token, &self.result, &self.detail];
+        checksum::sha256(&texts.map(String::as_bytes))[0] % PARTS
+    }
+}
+
+impl Means {
+    pub(super) fn join(&mut self, other: &Self, how: fn(f64, f64) -> f64) {
+        for (own, other) in self.0.iter_mut().zip(&other.0) {
+            own.resize(own.len().max(other.len()), 0.0);
+            own.iter_mut().zip(other).for_each(|(own, other)| *own = how(*own, *other));
+        }
+    }
+
+    pub(super) fn sum<'m>(all: impl IntoIterator<Item = &'m Self>) -> Self {
+        let mut sum = Self::default();
+        all.into_iter().for_each(|means| sum.join(means, |one, other| one + other));
+        sum
+    }
+}
+
+impl Merged {
+    /// Takes whole histories or their parts, this machine's first.
+    #[must_use]
+    pub fn of(histories: &[History]) -> Self {
+        let mut merged = Self { step: histories.first().map_or(0, |own| own.step), ..Self::default() };
+        for History { ran, series, .. } in histories {
+            merged.ran.join(&ran.means(ran), f64::max);
+            for (series, _, slots) in series {
+                let how = if series.measure == Measure::ClusterLevel { f64::max } else { |one, other| one + other };
+                merged.series.entry(series.clone()).or_default().join(&slots.means(ran), how);
+            }
+        }
+        merged
+    }
+
+    /// The whole slots of a tier in which a machine ran, newest first, `together` in each point.
+    pub(super) fn points(&self, means: &Means, tier: usize, together: usize) -> Vec<Point> {
+        let (Some((steps, _)), Some(ran), Some(means)) = (TIERS.get(tier), self.ran.0.get(tier), means.0.get(tier))
+        else {
+            return Vec::new();
+        };
+        let in_newest = self.step % steps + 1;
+        let values = means.iter().copied().chain(std::iter::repeat(0.0));
+        let slots = (0..).zip(ran).zip(values).filter(|((_, ran), _)| **ran > 0.0);
+        let slots: Vec<(u64, f64)> =
+            slots.filter_map(|((at, _), value)| Some(((at * steps + in_newest).checked_sub(*steps)?, value))).collect();
+        let point = |slots: &[(u64, f64)]| Point {
+            age_s: slots.first().map_or(0, |(age, _)| age * STEP_S),
+            span_s: together as u64 * steps * STEP_S,
+            value: slots.iter().map(|(_, value)| value).sum::<f64>() / together as f64,
+        };
+        slots.chunks_exact(together).map(point).collect()
+    }
+
+    /// All that is known of a series, newest first, each time in the finest resolution that has it.
+    pub(super) fn curve(&self, means: &Means) -> Vec<Point> {
+        let mut curve = self.points(means, 0, 1);
+        for tier in 1..TIERS.len() {
+            let reached_s = curve.last().map_or(0, Point::began_s);
+            let mut older = self.points(means, tier, 1);
+            older.retain(|point| point.began_s() > reached_s);
+            // A slot that the finer tier covers in part takes its place, or an event in the other part would be lost.
+            if let [first, _, ..] = older.as_slice() {
+                curve.retain(|point| point.age_s < first.age_s);
+                curve.extend(older);
+            }
+        }
+        curve
+    }
+
+    /// The curve of a series for people. Counts are per minute.
+    #[must_use]
+    pub fn curve_of(&self, series: &Series) -> Vec<Point> {
+        let curve = self.curve(self.series.get(series).unwrap_or(&Means::default()));
+        curve.into_iter().map(|point| Point { value: series.measure.shown(point.value), ..point }).collect()
+    }
+
+    pub fn curves(&self) -> impl Iterator<Item = (&Series, Vec<Point>)> {
+        self.series.keys().map(|series| (series, self.curve_of(series)))
+    }
+
+    /// How long ago the history begins.
+    #[must_use]
+    pub fn known_s(&self) -> u64 {
+        self.curve(&self.ran).last().map_or(0, Point::began_s)
+    }
+}
+
+impl Measure {
+    /// Converts a mean per step for people.
+    pub(super) fn shown(self, per_step: f64) -> f64 {
+        if self == Self::Count { per_step * 60.0 / STEP_S as f64 } else { per_step }
+    }
+}
+
+impl Point {
+    /// How long ago it began.
+    #[must_use]
+    pub fn began_s(&self) -> u64 {
+        self.age_s + self.span_s
+    }
+}
+
+/// The mean over time; 0 without points.
+pub fn mean<'p>(points: impl IntoIterator<Item = &'p Point>) -> f64 {
+    let add =
+        |(sum, span_s): (f64, u64), point: &Point| (sum + point.value * point.span_s as f64, span_s + point.span_s);
+    let (sum, span_s) = points.into_iter().fold((0.0, 0), add);
+    sum / span_s.max(1) as f64
+}
