@@ -111,6 +111,7 @@ fn too_large(max: usize) -> Problem {
         "too_large",
         format!("the body may have {max} bytes at most; nothing was changed"),
     )
+    .quoting_nothing()
 }
 
 /// An incoming body, with its minimum rate enforced.

@@ -1,5 +1,7 @@
 //! Refusals as RFC 9457 problem documents: a stable code for programs, a sentence for people, a request id for both.
 
+use std::borrow::Cow;
+
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -33,6 +35,8 @@ pub struct Problem {
     pub code: &'static str,
     /// A sentence for people.
     pub detail: String,
+    /// The sentence for support, if there is one that quotes nothing of the request.
+    pub reason: Option<Cow<'static, str>>,
     /// `failed` or `unknown`, for writes.
     pub outcome: Option<&'static str>,
     /// Seconds after which a retry makes sense.
@@ -73,17 +77,34 @@ fn shortened(detail: String) -> String {
 
 impl Problem {
     #[must_use]
-    pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
-        Self { status, code, detail: shortened(detail.into()), outcome: None, retry_after_s: None, members: Map::new() }
+    pub fn new(status: StatusCode, code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
+        let detail = detail.into();
+        // A constant cannot quote the request.
+        let reason = matches!(detail, Cow::Borrowed(_)).then(|| detail.clone());
+        Self {
+            status,
+            code,
+            detail: shortened(detail.into_owned()),
+            reason,
+            outcome: None,
+            retry_after_s: None,
+            members: Map::new(),
+        }
+    }
+
+    /// Lets the detail into support bundles. It must hold only numbers, constants and names that the cluster defines.
+    #[must_use]
+    pub fn quoting_nothing(self) -> Self {
+        Self { reason: Some(self.detail.clone().into()), ..self }
     }
 
     #[must_use]
-    pub fn bad_request(code: &'static str, detail: impl Into<String>) -> Self {
+    pub fn bad_request(code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, detail)
     }
 
     #[must_use]
-    pub fn unprocessable(code: &'static str, detail: impl Into<String>) -> Self {
+    pub fn unprocessable(code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail)
     }
 
@@ -122,6 +143,7 @@ impl Problem {
 pub(super) struct ProblemNote {
     pub code: &'static str,
     pub detail: String,
+    pub reason: Option<Cow<'static, str>>,
 }
 
 fn title(status: StatusCode) -> &'static str {
@@ -146,7 +168,7 @@ impl IntoResponse for Problem {
             tracing::warn!(request_id, problem = self.code, detail = self.detail, "a request was not served");
         }
         let mut response = (self.status, body).into_response();
-        response.extensions_mut().insert(ProblemNote { code: self.code, detail: self.detail });
+        response.extensions_mut().insert(ProblemNote { code: self.code, detail: self.detail, reason: self.reason });
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         if self.status == StatusCode::UNAUTHORIZED {
@@ -177,6 +199,12 @@ fn of_object(error: &ObjectError, detail: String) -> Problem {
 
 impl From<NodeError> for Problem {
     fn from(error: NodeError) -> Self {
+        Self { reason: error.reason_for_support().map(Cow::Owned), ..Self::of_error(error) }
+    }
+}
+
+impl Problem {
+    fn of_error(error: NodeError) -> Self {
         let detail = error.to_string();
         let new = |status, code| Self::new(status, code, detail.clone());
         let not_done = |code| new(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");

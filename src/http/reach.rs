@@ -69,7 +69,12 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
     };
     let why =
         if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) { "this bucket is outside" } else { why };
-    if reaches { Ok(()) } else { Err(caller.out_of_reach(why).into()) }
+    if reaches {
+        Ok(())
+    } else {
+        let reason = format!("the token is limited to a part of the data; {why}");
+        Err(Problem { reason: Some(reason.into()), ..caller.out_of_reach(why).into() })
+    }
 }
 
 #[cfg(test)]

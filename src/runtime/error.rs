@@ -184,6 +184,36 @@ pub enum NodeError {
     Io { doing: &'static str, source: std::io::Error },
 }
 
+impl NodeError {
+    /// As much of its text as cannot quote a request.
+    #[must_use]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "a new error must not reach bundles unnoticed")]
+    pub fn reason_for_support(&self) -> Option<String> {
+        Some(match self {
+            Self::ShareUsedUp { .. }
+            | Self::VolumeUsedUp { .. }
+            | Self::BadKey(_)
+            | Self::BadContext(_)
+            | Self::TooLarge { .. }
+            | Self::TooFewOwners { .. }
+            | Self::NoQuorum { .. }
+            | Self::Refused(_)
+            | Self::GroupFull
+            | Self::StaleReceipt
+            | Self::FileTooLarge
+            | Self::Control(Refused::Rejected {
+                reason: ringfort_proto::control::rejection::Reason::Conflict, ..
+            }) => self.to_string(),
+            Self::OutOfRange { field, .. } => format!("`{field}` is out of range"),
+            Self::NotFound { what, .. } | Self::Control(Refused::NotFound { what, .. }) => {
+                format!("there is no such {what}")
+            }
+            Self::Field { fault, .. } => format!("a field: {fault}"),
+            _ => return None,
+        })
+    }
+}
+
 /// Appends "nothing was changed", unless the refusal already has it before its advice.
 fn whole(refused: &Refused) -> String {
     let text = refused.to_string();

@@ -15,6 +15,7 @@ use ringfort_base::time;
 use ringfort_features::fleets::Fleets;
 use ringfort_proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
 use ringfort_proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
+use ringfort_proto::diagnostics::refusals::Last;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -81,7 +82,10 @@ impl Refusals {
     pub fn note_rejection(&self, rejection: Rejection<'_>) {
         if !rejection.counted {
             let group = Group { code: rejection.code, token_state: TokenState::None, token: None, bucket: None };
-            self.count_group(&group, rejection.from);
+            self.count_group(
+                &group,
+                Last { from: rejection.from, route: None, reason: Some(rejection.text.to_owned().into()) },
+            );
         }
         self.rejections.lock().note(rejection, self.telemetry.of_values(), time::steady_ms().0);
     }

@@ -1,7 +1,9 @@
 //! Puts groups of refused requests into words, for the alarms `access_refused` and `requests_refused`.
 
 use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_features::fleets::NAME_PREFIX;
 use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::mentions;
 use ringfort_proto::diagnostics::refusals::TokenState;
 
 /// Groups that an alarm names. The table of refusals lists all.
@@ -18,19 +20,28 @@ pub(super) fn in_words(groups: &[RefusalView], state: &State) -> String {
         }
     }
     let more = sentences.len().checked_sub(NAMED_MAX + 1).map(|more| format!("{} more groups fail.", more + 1));
-    let named = sentences.into_iter().take(NAMED_MAX).map(|(cause, count, RefusalView { first, from, .. })| {
-        let from = from.map(|from| format!(", the last from {from}")).unwrap_or_default();
-        format!("{cause}: {count} refused since {first}{from}.")
-    });
+    let named =
+        sentences.into_iter().take(NAMED_MAX).map(|(cause, count, RefusalView { first, from, route, reason, .. })| {
+            let from = from.map(|from| format!(", the last from {from}")).unwrap_or_default();
+            let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+            let last = route.as_ref().map(|route| format!(" That was `{route}`{reason}.")).unwrap_or_default();
+            format!("{cause}: {count} refused since {first}{from}.{last}")
+        });
     named.chain(more).collect::<Vec<_>>().join(" ")
 }
 
 fn cause(group: &RefusalView, state: &State) -> String {
     let RefusalView { code, token, token_state, bucket, .. } = group;
-    let token = token.as_ref().map(|name| format!("token `{name}`"));
+    let is_of_fleet = token.as_ref().is_some_and(|name| name.starts_with(NAME_PREFIX));
+    let token =
+        token.as_deref().map(mentions::caller).map(|it| if is_of_fleet { format!("a token of {it}") } else { it });
     let with = token.as_ref().map(|token| format!(" with {token}")).unwrap_or_default();
     let within = bucket.as_ref().map(|name| format!(" in bucket `{name}`")).unwrap_or_default();
     match (code.as_str(), token_state, token, bucket) {
+        (_, TokenState::Removed, ..) if is_of_fleet => format!("Devices come{with} that is no longer valid"),
+        (_, TokenState::Expired, ..) if is_of_fleet => format!("Devices come{with} that has expired"),
+        (_, TokenState::Unknown, ..) if is_of_fleet => format!("Devices come{with} that is not accepted"),
+        ("forbidden", ..) if is_of_fleet => format!("Devices{with} ask for more than it allows{within}"),
         (_, TokenState::Removed, Some(token), _) => format!("The {token} was removed, and is still in use"),
         (_, TokenState::Expired, Some(token), _) => format!("The {token} has expired, and is still in use"),
         (_, TokenState::Unknown, ..) => format!("Requests{within} come with a token that this cluster does not know"),

@@ -198,6 +198,12 @@ impl Factory {
     }
 }
 
+/// The fleet that a token claims to be of, unchecked.
+#[must_use]
+pub fn issuer(token: &str) -> Option<String> {
+    jsonwebtoken::dangerous::insecure_decode_claims(token).ok().map(|claims: Claims| claims.iss)
+}
+
 /// Checks the signature and the form. The caller checks the times and the block list, on every request.
 pub(super) fn verify(token: &str, state: &State) -> Result<Device, String> {
     install_provider();

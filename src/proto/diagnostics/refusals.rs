@@ -2,6 +2,7 @@
 //! the traffic does not matter: ten broken meters among a million are still broken.
 
 use core::net::IpAddr;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -60,8 +61,18 @@ pub struct Row {
     /// In wall milliseconds.
     pub first_ms: u64,
     pub last_ms: u64,
-    pub last_from: Option<IpAddr>,
+    pub last: Last,
     streak: Streak,
+}
+
+/// What is known of a group's last refusal.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Last {
+    pub from: Option<IpAddr>,
+    /// The method, and the path with its placeholders.
+    pub route: Option<(&'static str, &'static str)>,
+    /// Quotes nothing of the request.
+    pub reason: Option<Cow<'static, str>>,
 }
 
 /// The latest refusals without a long pause, on the steady clock.
@@ -108,16 +119,23 @@ pub struct Table {
 }
 
 impl Table {
-    pub fn count(&mut self, group: &Group, from: Option<IpAddr>, now: Moment) {
+    pub fn count(&mut self, group: &Group, last: Last, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
         if !self.rows.contains_key(group) {
             self.make_room(steady_ms);
-            let row =
-                Row { count: 0, first_ms: wall_ms, last_ms: wall_ms, last_from: None, streak: Streak::new(steady_ms) };
+            let row = Row {
+                count: 0,
+                first_ms: wall_ms,
+                last_ms: wall_ms,
+                last: Last::default(),
+                streak: Streak::new(steady_ms),
+            };
             self.rows.insert(group.clone(), row);
         }
         let Some(row) = self.rows.get_mut(group) else { return };
-        (row.count, row.last_ms, row.last_from) = (row.count + 1, wall_ms, from.map(|from| from.to_canonical()));
+        row.count += 1;
+        row.last_ms = wall_ms;
+        row.last = Last { from: last.from.map(|from| from.to_canonical()), ..last };
         let streak = &mut row.streak;
         if streak.is_over(group, steady_ms) {
             *streak = Streak::new(steady_ms);
@@ -155,7 +173,7 @@ mod tests {
 
     fn fails(group: &Group, seconds: impl IntoIterator<Item = u64>, now: u64) -> bool {
         let mut table = Table::default();
-        seconds.into_iter().for_each(|second| table.count(group, None, at(second)));
+        seconds.into_iter().for_each(|second| table.count(group, super::Last::default(), at(second)));
         table.rows[group].keeps_failing(group, now * 1000)
     }
 
@@ -178,9 +196,9 @@ mod tests {
         let mut table = Table::default();
         let real = group(Some("meters"), "reedings");
         for second in 0..100 {
-            table.count(&real, None, at(second));
+            table.count(&real, super::Last::default(), at(second));
             (0..100).for_each(|number| {
-                table.count(&group(Some("fuzzer"), &format!("b{second}-{number}")), None, at(second))
+                table.count(&group(Some("fuzzer"), &format!("b{second}-{number}")), super::Last::default(), at(second))
             });
         }
         let row = &table.rows[&real];

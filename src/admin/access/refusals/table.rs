@@ -12,9 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Refusals;
 use ringfort_base::{checksum, schema, time};
+use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::alarm::Moment;
 use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::refusals::Last;
 use ringfort_proto::diagnostics::refusals::{GROUPS_MAX, Group, Row, TokenState};
 use ringfort_proto::kv::key;
 use ringfort_runtime::caller::Caller;
@@ -27,8 +29,8 @@ pub enum Shown {
     Nothing { is_let_in: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of an invalid token.
-    Invalid([u8; 32]),
+    /// The hash of an invalid token, and the fleet that it claims to be of.
+    Invalid([u8; 32], Option<Box<str>>),
 }
 
 impl Shown {
@@ -37,8 +39,9 @@ impl Shown {
         match caller {
             Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
             Some(caller) => Self::Nothing { is_let_in: caller.via != Via::Anonymous },
-            None => bearer()
-                .map_or(Self::Nothing { is_let_in: false }, |it| Self::Invalid(checksum::sha256(&[it.as_bytes()]))),
+            None => bearer().map_or(Self::Nothing { is_let_in: false }, |it| {
+                Self::Invalid(checksum::sha256(&[it.as_bytes()]), jwt::issuer(&it).map(Box::from))
+            }),
         }
     }
 }
@@ -58,6 +61,12 @@ pub struct RefusalView {
     pub last: String,
     /// The address of the last request.
     pub from: Option<IpAddr>,
+    /// The route of the last request.
+    #[serde(default)]
+    pub route: Option<String>,
+    /// Why the last request was refused, as far as that quotes nothing of it.
+    #[serde(default)]
+    pub reason: Option<String>,
     pub keeps_failing: bool,
     /// The machines that refused them.
     pub machines: Vec<String>,
@@ -90,7 +99,7 @@ impl RefusalView {
 
     fn add(&mut self, other: Self) {
         if other.last > self.last {
-            (self.last, self.from) = (other.last, other.from);
+            (self.last, self.from, self.route, self.reason) = (other.last, other.from, other.route, other.reason);
         }
         self.first = other.first.min(self.first.clone());
         self.count += other.count;
@@ -120,32 +129,49 @@ fn is_failure_of_cluster(code: &str) -> bool {
 }
 
 impl Refusals {
-    /// Counts a refused request. `bucket` is what it named, unchecked.
-    pub fn count(&self, code: &'static str, shown: &Shown, bucket: Option<&str>, from: Option<IpAddr>) {
-        let state = self.control.state();
-        let (token_state, token) = match shown {
+    /// The state of a request's token, and its name if the cluster knows one.
+    pub fn identify(&self, shown: &Shown) -> (TokenState, Option<Arc<str>>) {
+        match shown {
             Shown::Nothing { .. } => (TokenState::None, None),
             Shown::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
-            Shown::Invalid(hash) => match (state.token_with_hash(hash), state.removed_token(hash)) {
-                (Some((_, token)), _) => (TokenState::Expired, Some(token.name.as_str().into())),
-                (None, Some(name)) => (TokenState::Removed, Some(name.into())),
-                (None, None) => match self.fleets.recognise(hash) {
-                    Some((name, None | Some(Lapse::Blocked))) => (TokenState::Valid, Some(name)),
-                    Some((name, Some(Lapse::Expired))) => (TokenState::Expired, Some(name)),
-                    Some((name, Some(Lapse::Changed))) => (TokenState::Removed, Some(name)),
-                    Some((_, Some(Lapse::TooEarly))) | None => (TokenState::Unknown, None),
-                },
+            Shown::Invalid(hash, fleet) => self.identify_invalid(hash, fleet.as_deref()),
+        }
+    }
+
+    fn identify_invalid(&self, hash: &[u8; 32], fleet: Option<&str>) -> (TokenState, Option<Arc<str>>) {
+        let state = self.control.state();
+        match (state.token_with_hash(hash), state.removed_token(hash)) {
+            (Some((_, token)), _) => (TokenState::Expired, Some(token.name.as_str().into())),
+            (None, Some(name)) => (TokenState::Removed, Some(name.into())),
+            (None, None) => match self.fleets.recognise(hash) {
+                Some((name, None | Some(Lapse::Blocked))) => (TokenState::Valid, Some(name)),
+                Some((name, Some(Lapse::Expired))) => (TokenState::Expired, Some(name)),
+                Some((name, Some(Lapse::Changed))) => (TokenState::Removed, Some(name)),
+                Some((_, Some(Lapse::TooEarly))) | None => {
+                    let known = fleet.filter(|name| state.sections.fleets.contains_key(*name));
+                    (TokenState::Unknown, known.map(|name| format!("{NAME_PREFIX}{name}").into()))
+                }
             },
-        };
+        }
+    }
+
+    /// Counts a refused request. `bucket` is what it named, unchecked.
+    pub fn count(&self, code: &'static str, shown: &Shown, bucket: Option<&str>, mut last: Last) {
+        let state = self.control.state();
+        let (token_state, token) = self.identify(shown);
+        // The device is not told this, because it would reveal which fleets exist.
+        if matches!(shown, Shown::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet)) {
+            last.reason = Some("the token's `iss` names a fleet that this cluster does not have".into());
+        }
         // An unauthenticated caller must not get arbitrary text into a report.
         let is_let_in = matches!(shown, Shown::Token(_) | Shown::Nothing { is_let_in: true });
         let bucket = bucket
             .filter(|name| key::check_bucket_name(name).is_ok() && (is_let_in || state.buckets.contains_key(*name)));
-        self.count_group(&Group { code, token_state, token, bucket: bucket.map(str::to_owned) }, from);
+        self.count_group(&Group { code, token_state, token, bucket: bucket.map(str::to_owned) }, last);
     }
 
-    pub(super) fn count_group(&self, group: &Group, from: Option<IpAddr>) {
-        self.table.lock().count(group, from, Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() });
+    pub(super) fn count_group(&self, group: &Group, last: Last) {
+        self.table.lock().count(group, last, Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() });
     }
 
     fn rows(&self, wanted: impl Fn(bool) -> bool) -> Vec<RefusalView> {
@@ -163,7 +189,9 @@ impl Refusals {
                 count: row.count,
                 first: time::rfc3339(row.first_ms),
                 last: time::rfc3339(row.last_ms),
-                from: row.last_from,
+                from: row.last.from,
+                route: row.last.route.map(|(method, path)| format!("{method} {path}")),
+                reason: row.last.reason.as_ref().map(|reason| reason.replace("; nothing was changed", "")),
                 keeps_failing,
                 machines: vec![self.cluster.who.name.clone()],
             })
