@@ -23,18 +23,22 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, schema};
 use ringfort_features::fleets;
+use ringfort_http::outcomes;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
+use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::outcomes::OK;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 use ringfort_runtime::admission::share::{Part, Pool};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::telemetry::Operation;
 
 /// Bytes of a batch request: sixteen largest values with their base64 and JSON around them would not fit, 5 do.
@@ -262,6 +266,18 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, ro
         }
         Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await,
     };
+    let activity = match op.op {
+        Kind::Get => outcomes::READS,
+        Kind::Put | Kind::Patch => outcomes::WRITES,
+        Kind::Delete => outcomes::DELETES,
+    };
+    let result = match &done {
+        Ok(Answer::Several { .. }) => "siblings",
+        Ok(_) => OK,
+        Err(problem) => problem.code,
+    };
+    let token = if caller.via == Via::Token { &*caller.name } else { "" };
+    outcomes::count(node, &Outcome { token, ..Outcome::new(activity, ("bucket", &op.bucket), result) });
     done.unwrap_or_else(|problem| {
         refusals::count_operation(node, caller, &op.bucket, &problem);
         let Problem { status, code, detail, outcome, .. } = problem;

@@ -18,6 +18,7 @@ use crate::parameter::{self, Form, Parameter};
 use crate::{kv, lists};
 use ringfort_base::{codec, schema, time};
 use ringfort_features::files::{FileBucket, FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
+use ringfort_http::outcomes::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
@@ -221,13 +222,14 @@ async fn remove(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Resul
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<FileList>, Problem> {
+async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let (range, limit) = kv::range(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
     let bucket = bucket_of(&node, &path::segment(uri.path(), 2)?).await?;
     let page = node.files.list(&bucket, range, limit).await?;
     let (next, next_b64) = page.next.map(lists::spelled).unwrap_or_default();
+    let remark = Remark::empty_if(page.files.is_empty());
     let files = page.files.into_iter().map(|(file, version)| FileView::of(&file, version)).collect();
-    Ok(Json(FileList { files, next, next_b64 }))
+    Ok((remark, Json(FileList { files, next, next_b64 })))
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[kv::PREFIX, kv::AFTER, kv::AFTER_B64, kv::LIMIT];

@@ -1,7 +1,9 @@
 //! `GET /v1/kv/{bucket}`: pages of keys, in their own order or in that of an index.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
+use axum::response::IntoResponse;
 use axum::{Json, routing};
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX};
 use ringfort_base::{codec, schema, time};
@@ -27,6 +29,8 @@ use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
+use ringfort_http::outcomes::Remark;
+use ringfort_proto::diagnostics::outcomes::{EMPTY, NOTHING_NEW};
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
@@ -93,7 +97,7 @@ fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64
     ListRow { key, key_b64, size, at: time::rfc3339(at_ms), etag, expires_in_ms, value, siblings }
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<ListPage>, Problem> {
+async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = path::bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
     // Before the read, so that no value ends between the read and its row.
@@ -107,8 +111,16 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<ListPage>, Prob
         let next = found.next.take().map(spelled).unwrap_or_default();
         (found, next)
     };
+    // Nothing after a position is the end of a list, or a poll for new keys.
+    let goes_on = ["after", "after_b64"].iter().any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
+    let index = query.text("index")?;
+    let remark = Remark {
+        activity: index.map(|_| "queries"),
+        result: found.rows.is_empty().then_some(if goes_on { NOTHING_NEW } else { EMPTY }),
+        detail: index.map(|name| format!("(index `{name}`)")).unwrap_or_default(),
+    };
     let keys = found.rows.into_iter().map(|(listed, object)| row(listed, object.as_deref(), now_ms)).collect();
-    Ok(Json(ListPage { keys, next, next_b64 }))
+    Ok((Extension(remark), Json(ListPage { keys, next, next_b64 })))
 }
 
 async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {

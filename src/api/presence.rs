@@ -3,6 +3,7 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::IntoResponse;
 use axum::{Extension, Json, routing};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::units;
 use ringfort_features::presence::view::{Listing, Present};
+use ringfort_http::outcomes::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -126,7 +128,7 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Probl
     node.presence.get(&bucket, &id).await?.map(Json).ok_or_else(absent)
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Problem> {
+async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = path::segment(uri.path(), 2)?;
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let limit = crate::kv::limit(&query, LIST_PAGE_MAX)?;
@@ -137,7 +139,8 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Probl
     };
     let prefix = query.text("prefix")?.unwrap_or_default();
     let after = query.text("after")?.unwrap_or_default();
-    Ok(Json(node.presence.list(&bucket, prefix, after, limit).await?))
+    let listing = node.presence.list(&bucket, prefix, after, limit).await?;
+    Ok((Remark::empty_if(listing.count == 0), Json(listing)))
 }
 
 fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {

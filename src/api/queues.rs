@@ -26,6 +26,7 @@ use ringfort_base::{schema, time};
 use ringfort_features::queues::take::{LIMIT_MAX, Wish};
 use ringfort_features::queues::view::{JobPut, Jobs};
 use ringfort_features::queues::{Queue, check_access};
+use ringfort_http::outcomes::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::duration_ms;
 use ringfort_http::reach::Touches;
@@ -264,7 +265,8 @@ async fn take(
         return Err(Problem::bad_request("bad_parameter", "a take has no body; give its options in the query"));
     }
     let jobs = node.queues.take(&queue, &wish).await?;
-    let answer = |jobs| Json(Jobs { jobs, next: None }).into_response();
+    let answer =
+        |jobs: Vec<_>| (Remark::nothing_new_if(jobs.is_empty()), Json(Jobs { jobs, next: None })).into_response();
     let Some(wait) = wait.filter(|_| jobs.is_empty()) else { return Ok(answer(jobs)) };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), answer(jobs), async move {
         let end = async { tokio::time::timeout(wait, node.watches.dismissed(&caller)).await.unwrap_or(Ok(())) };

@@ -16,6 +16,7 @@ use crate::kv::Siblings;
 use crate::parameter::{self, Form, Parameter};
 use crate::ranges;
 use crate::{describe, documents, kv};
+use ringfort_http::outcomes::Remark;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
@@ -191,7 +192,8 @@ async fn follow(
             }
         }
     };
-    let mut response = answer.await.into_response();
+    let detail = table.find(&path).map(|(_, rule)| format!("(target {})", rule.public_target())).unwrap_or_default();
+    let mut response = (Extension(Remark { detail, ..Remark::default() }), answer.await).into_response();
     response.headers_mut().insert(VERSION, version.into());
     Ok(response)
 }

@@ -17,6 +17,7 @@ use crate::parameter::{self, Form};
 use ringfort_base::time;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
+use ringfort_http::outcomes::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -301,10 +302,11 @@ async fn next(
         Duration::from_millis(lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?);
     let now = node.sinks.next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
     let wait = wait.filter(|_| now.batch.is_none());
-    let now = Json(now).into_response();
+    let now = (Remark::nothing_new_if(now.batch.is_none()), Json(now)).into_response();
     let Some(wait) = wait else { return Ok(now) };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
-        Ok(Json(node.sinks.next(&caller, &name, Pull { limit, wait, lease }).await?).into_response())
+        let later = node.sinks.next(&caller, &name, Pull { limit, wait, lease }).await?;
+        Ok((Remark::nothing_new_if(later.batch.is_none()), Json(later)).into_response())
     }))
 }
 

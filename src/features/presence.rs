@@ -23,7 +23,9 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 
+use ringfort_proto::control::Bucket;
 use ringfort_proto::control::Command;
+use ringfort_proto::diagnostics::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::message::Request;
@@ -236,6 +238,15 @@ impl Presence {
 }
 
 impl Subsystem for Presence {
+    fn levels(&self) -> Vec<(Series, u64)> {
+        let level = |(name, bucket): (&String, &Bucket)| {
+            let tracked = self.buckets.lock().get(&bucket.id)?.clone();
+            let count = tracked.roster.lock().as_ref()?.size();
+            Some((Series::new("devices", ("bucket", name), PRESENT, Measure::ClusterLevel), count as u64))
+        };
+        self.control.state().visible_buckets().filter_map(level).collect()
+    }
+
     fn gauges(&self) -> Vec<Gauge> {
         let buckets: Vec<_> = self.buckets.lock().values().cloned().collect();
         let sum = |count: fn(&Tracked) -> usize| buckets.iter().map(|tracked| count(tracked) as u64).sum();

@@ -25,6 +25,7 @@ use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::diagnostics::outcomes::OK;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
@@ -40,6 +41,8 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes::Outcome;
+use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
@@ -50,6 +53,7 @@ const FREE_BYTES: usize = 16 << 10;
 
 pub struct Queues {
     control: Arc<Control>,
+    outcomes: Arc<Outcomes>,
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
@@ -116,6 +120,7 @@ impl Queues {
     pub fn new(runtime: &Runtime, keys: Keys, watches: Arc<Watches>, indexes: Arc<Indexes>) -> Self {
         Self {
             control: runtime.control.clone(),
+            outcomes: runtime.outcomes.clone(),
             cluster: runtime.cluster.clone(),
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
@@ -225,6 +230,7 @@ impl Queues {
         let reply = self.step(&queue.key(&key)?, Step::Put(job)).await?;
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
         self.puts.fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
+        self.note_outcome(&queue, "new jobs", if reply.is_a_change() { OK } else { "duplicate" }, 1);
         Ok(JobPut { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
     }
 
@@ -243,9 +249,20 @@ impl Queues {
             Report::Done | Report::Release => {}
         }
         let fails = matches!(report, Report::Fail { .. });
+        let ends = fails || matches!(report, Report::Done);
         let reply = self.step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
         self.failures.fetch_add((fails && reply.is_a_change()).into(), Ordering::Relaxed);
+        self.note_outcome(
+            queue,
+            "tries of jobs",
+            if fails { "failed" } else { OK },
+            (ends && reply.is_a_change()).into(),
+        );
         Ok(())
+    }
+
+    fn note_outcome(&self, queue: &Queue, activity: &'static str, result: &'static str, count: u64) {
+        self.outcomes.add(&Outcome::new(activity, ("queue", &queue.name), result), count);
     }
 
     /// Stores what time has done to a row.

@@ -34,6 +34,8 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes::Outcome;
+use ringfort_runtime::outcomes::Outcomes;
 
 pub use refused::RefusedView;
 pub use ringfort_proto::register::Stored;
@@ -41,6 +43,7 @@ pub use view::{Filter, IdView, ProgramRef};
 
 pub struct Registers {
     control: Arc<Control>,
+    outcomes: Arc<Outcomes>,
     cluster: Arc<Cluster>,
     keys: Keys,
     programs: Programs,
@@ -134,6 +137,7 @@ impl Registers {
         let programs = Programs::new(Arc::clone(&runtime.control), tasks, runtime.cluster.who.name.clone());
         Self {
             control: runtime.control.clone(),
+            outcomes: runtime.outcomes.clone(),
             cluster: runtime.cluster.clone(),
             keys,
             programs,
@@ -199,6 +203,10 @@ impl Registers {
                 let mut counts = self.counts.lock();
                 counts.takes += 1;
                 counts.takeovers += u64::from(is_takeover);
+                self.outcomes.add(
+                    &Outcome::new("granted ids", ("register", name), if is_takeover { "taken_over" } else { "free" }),
+                    1,
+                );
                 return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
             }
             check_time(began_ms)?;

@@ -56,6 +56,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_store::partition::open::DiskStore;
 
 use crate::app_jobs::AppJobs;
+use ringfort_runtime::outcomes::Outcomes;
 
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
 /// The timeout for a response from another node.
@@ -65,6 +66,7 @@ const AT_ONCE: usize = 256;
 
 pub struct SinkService {
     control: Arc<Control>,
+    outcomes: Arc<Outcomes>,
     cluster: Arc<Cluster>,
     keys: Keys,
     app: Arc<dyn AppJobs>,
@@ -136,6 +138,7 @@ impl SinkService {
     pub fn new(runtime: &Runtime, keys: Keys, app: Arc<dyn AppJobs>) -> Self {
         Self {
             control: runtime.control.clone(),
+            outcomes: runtime.outcomes.clone(),
             cluster: runtime.cluster.clone(),
             outboxes: Arc::new(outboxes::Outboxes::new(runtime, keys.clone())),
             keys,

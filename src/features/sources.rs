@@ -20,6 +20,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::settings::Settings;
 
 mod fetch;
@@ -30,6 +31,7 @@ pub mod view;
 
 pub struct Sources {
     control: Arc<Control>,
+    outcomes: Arc<Outcomes>,
     cluster: Arc<Cluster>,
     imports: Imports,
     settings: watch::Receiver<Arc<Settings>>,
@@ -48,6 +50,7 @@ impl Sources {
     pub fn new(runtime: &Runtime, imports: Imports) -> Self {
         Self {
             control: runtime.control.clone(),
+            outcomes: runtime.outcomes.clone(),
             cluster: runtime.cluster.clone(),
             imports,
             settings: runtime.configuration.watch(),

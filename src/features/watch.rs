@@ -10,7 +10,9 @@ use tokio::sync::watch;
 
 use ringfort_base::id::BucketId;
 use ringfort_kv::Keys;
+use ringfort_proto::control::Bucket;
 use ringfort_proto::control::format::Level;
+use ringfort_proto::diagnostics::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::watch::audience::Audience;
 use ringfort_runtime::admission::share::{Part, Pool, Share};
@@ -143,6 +145,17 @@ impl Watches {
 }
 
 impl Subsystem for Watches {
+    fn levels(&self) -> Vec<(Series, u64)> {
+        let level = |(name, bucket): (&String, &Bucket)| {
+            let watched = self.buckets.lock().get(&bucket.id)?.clone();
+            let clients = watched.clients.lock();
+            let count =
+                clients.audience.clients() + clients.waiters.values().map(watch::Sender::receiver_count).sum::<usize>();
+            Some((Series::new("watchers", ("bucket", name), PRESENT, Measure::Level), count as u64))
+        };
+        self.control.state().visible_buckets().filter_map(level).collect()
+    }
+
     fn gauges(&self) -> Vec<Gauge> {
         let buckets = self.buckets.lock();
         let sum =

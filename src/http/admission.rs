@@ -5,6 +5,7 @@ use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 use crate::problem::Problem;
 use crate::route::Route;
 use ringfort_base::limits::SMALL_BYTES;
+use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_proto::access::credential::Credential;
 use ringfort_runtime::admission::Slot;
@@ -32,10 +34,21 @@ pub struct Held {
     /// Receives the slot at the end of the body, which may be after this struct is dropped.
     shelf: Option<Shelf>,
     _open: Option<Part>,
+    in_line: Duration,
 }
 
-/// Holds the slot once the body has arrived, with the body's part of a share.
-type Shelf = Arc<Mutex<Option<(Slot, Option<Metered>)>>>;
+/// Holds the slot once the body has arrived, with the body's part of a share and the [`Waits`].
+type Shelf = Arc<Mutex<Option<(Slot, Option<Metered>, Waits)>>>;
+
+/// How long a request has waited for its slot, and for its body. The clock is read only if it did wait.
+type Waits = (Duration, Duration);
+
+impl Held {
+    pub(super) fn release(mut self) -> Waits {
+        let arrived = self.shelf.take().and_then(|shelf| shelf.lock().take());
+        arrived.map_or((self.in_line, Duration::ZERO), |(.., waits)| waits)
+    }
+}
 
 impl Drop for Held {
     fn drop(&mut self) {
@@ -60,16 +73,19 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
     let writer = share.as_ref().filter(|_| route.stores);
     let key_bytes = request.uri().path().len();
     if route.takes_file {
-        return Ok(Held { _slot: None, shelf: None, _open: open });
+        return Ok(Held { _slot: None, shelf: None, _open: open, in_line: Duration::ZERO });
     }
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
         writer.map_or(Ok(()), |share| share.admit_write(key_bytes))?;
-        let slot = match node.permits.enter(share.as_deref()) {
-            Some(slot) => slot,
-            None => Box::pin(node.permits.clone().wait_to_enter(share)).await?,
+        let (slot, in_line) = match node.permits.enter(share.as_deref()) {
+            Some(slot) => (slot, Duration::ZERO),
+            None => {
+                let began = time::mono();
+                (Box::pin(node.permits.clone().wait_to_enter(share)).await?, began.elapsed())
+            }
         };
-        return Ok(Held { _slot: Some(slot), shelf: None, _open: open });
+        return Ok(Held { _slot: Some(slot), shelf: None, _open: open, in_line });
     }
     // Both are checked again at the end of the body. This early check saves the client from sending it in vain.
     writer.map_or(Ok(()), Share::check_volume)?;
@@ -84,11 +100,12 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
         in_line: None,
         arrived: false,
         credential: request.extensions().get().and_then(Caller::credential),
-        waited: false,
+        waits_since: None,
+        in_line_since: None,
         metered: share.map(|share| Metered::new(share, route.stores.then_some(key_bytes))),
     };
     *request.body_mut() = Body::new(arriving);
-    Ok(Held { _slot: None, shelf: Some(shelf), _open: open })
+    Ok(Held { _slot: None, shelf: Some(shelf), _open: open, in_line: Duration::ZERO })
 }
 
 /// A large response's part of a share. It is held until the client has read the last byte.
@@ -149,7 +166,8 @@ struct Arriving {
     arrived: bool,
     credential: Option<Credential>,
     /// The body did not arrive with the head, so the gate's check may be out of date.
-    waited: bool,
+    waits_since: Option<Instant>,
+    in_line_since: Option<Instant>,
     metered: Option<Metered>,
 }
 
@@ -162,19 +180,22 @@ impl Arriving {
         {
             return Poll::Ready(Ok(slot));
         }
+        self.in_line_since.get_or_insert_with(time::mono);
         let wait = || self.node.permits.clone().wait_to_enter(share.cloned());
         self.in_line.get_or_insert_with(|| Box::pin(wait())).as_mut().poll(context)
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
-        if self.waited
+        if self.waits_since.is_some()
             && let Some(credential) = &self.credential
         {
             self.node.control.check_credential(credential)?;
         }
         let polled =
             if self.in_line.is_some() { Poll::Ready(None) } else { Pin::new(&mut self.body).poll_frame(context) };
-        self.waited |= polled.is_pending();
+        if polled.is_pending() {
+            self.waits_since.get_or_insert_with(time::mono);
+        }
         let frame = ready!(polled).transpose().map_err(axum::Error::into_inner)?;
         if let Some((metered, bytes)) = self.metered.as_mut().zip(frame.as_ref().and_then(Frame::data_ref)) {
             metered.add(bytes.len())?;
@@ -182,7 +203,9 @@ impl Arriving {
         if frame.is_none() && !self.arrived {
             let slot = ready!(self.poll_slot(context));
             self.arrived = true;
-            *self.shelf.lock() = Some((slot?, self.metered.take()));
+            let in_line = self.in_line_since.map(|since| since.elapsed()).unwrap_or_default();
+            let body = self.waits_since.map(|since| since.elapsed().saturating_sub(in_line)).unwrap_or_default();
+            *self.shelf.lock() = Some((slot?, self.metered.take(), (in_line, body)));
         }
         Poll::Ready(Ok(frame))
     }

@@ -14,6 +14,8 @@ use tokio::time::timeout;
 use crate::connection::OpenConnection;
 use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_PATIENCE};
 use ringfort_base::time;
+use ringfort_node::Node;
+use ringfort_runtime::outcomes::{Outcome, Outcomes};
 
 /// Responses that may wait for the memory budget at once. Each is already in memory.
 const ANSWERS_WAITING_MAX: usize = 32;
@@ -54,6 +56,7 @@ struct Shared {
     max: usize,
     per_address: usize,
     places: Arc<Semaphore>,
+    outcomes: Option<Arc<Outcomes>>,
     open: Mutex<OpenConnections>,
     answers: Arc<Semaphore>,
     answers_waiting: Semaphore,
@@ -88,15 +91,33 @@ impl Drop for ConnectionSlot {
 
 impl ConnectionTable {
     #[must_use]
-    pub fn new(ConnectionLimits { all: max, per_address }: ConnectionLimits) -> Self {
+    pub fn new(limits: ConnectionLimits) -> Self {
+        Self::with(limits, Arc::new(Semaphore::new(limits.all)), None)
+    }
+
+    /// The table for a node's clients, which its diagnostics see.
+    #[must_use]
+    pub fn of_node(node: &Node) -> Self {
+        Self::with(node.permits.connections, node.permits.connection_places.clone(), Some(node.outcomes.clone()))
+    }
+
+    fn with(limits: ConnectionLimits, places: Arc<Semaphore>, outcomes: Option<Arc<Outcomes>>) -> Self {
+        let ConnectionLimits { all: max, per_address } = limits;
         Self(Arc::new(Shared {
             max,
             per_address,
-            places: Arc::new(Semaphore::new(max)),
+            places,
+            outcomes,
             open: Mutex::default(),
             answers: Arc::new(Semaphore::new(ANSWER_BYTES_IN_FLIGHT_MAX)),
             answers_waiting: Semaphore::new(ANSWERS_WAITING_MAX),
         }))
+    }
+
+    fn count(&self, activity: &'static str, result: &'static str, detail: &str) {
+        if let Some(outcomes) = &self.0.outcomes {
+            outcomes.add(&Outcome { detail, ..Outcome::new(activity, ("", ""), result) }, 1);
+        }
     }
 
     fn open(&self) -> MutexGuard<'_, OpenConnections> {
@@ -115,6 +136,7 @@ impl ConnectionTable {
         open.next += 1;
         open.by_origin.entry(origin).or_default().insert(number, Arc::clone(&connection));
         drop(open);
+        self.count("connections", "opened", "");
         Some(ConnectionSlot { connections: self.clone(), origin, number, connection, _place: place })
     }
 
@@ -127,6 +149,7 @@ impl ConnectionTable {
         let idlest =
             of_origin.iter().filter_map(|(number, connection)| Some((connection.idle_since()?, *number))).min();
         of_origin.remove(&idlest?.1)?.send_away();
+        self.count("idle connections", "no_room", "(`connections_per_address`)");
         Some(())
     }
 
@@ -158,6 +181,7 @@ impl ConnectionTable {
         for (_, origin, number) in idle.into_iter().take(leaving) {
             if let Some(connection) = open.by_origin.get_mut(&origin).and_then(|of_origin| of_origin.remove(&number)) {
                 connection.send_away();
+                self.count("idle connections", "no_room", "(`connections_max`)");
             }
         }
     }
@@ -187,7 +211,10 @@ impl ConnectionTable {
         let all = open.by_origin.values().flat_map(BTreeMap::values);
         let mut slow: Vec<_> = all.filter_map(|connection| Some((connection.stalls_since(now)?, connection))).collect();
         slow.sort_unstable_by_key(|(since, _)| *since);
-        slow.into_iter().take(CUT_AT_ONCE).for_each(|(_, connection)| connection.send_away());
+        for (_, connection) in slow.into_iter().take(CUT_AT_ONCE) {
+            connection.send_away();
+            self.count("stalled connections", "no_room", "(memory for answers)");
+        }
     }
 
     /// Returns when all connections have closed.

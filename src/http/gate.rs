@@ -16,6 +16,8 @@ use ringfort_apps::host::Nested;
 use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
 
+use crate::admission::Held;
+use crate::outcomes::{self, Counting};
 use crate::peer::{Peer, bearer};
 use crate::problem::Problem;
 use crate::refusals::Asked;
@@ -77,7 +79,7 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
     let Some(matched) = request.extensions().get::<MatchedPath>().cloned() else {
         return nothing_here(&gate, &request);
     };
-    let Some(row) = gate.table.find(request.method(), matched.as_str()).copied() else {
+    let Some(row) = gate.table.find(request.method(), matched.as_str()) else {
         return not_so(&gate, matched.as_str(), &request);
     };
     gate.pass(row, started, request, |request| next.run(request)).await
@@ -85,7 +87,12 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
 
 impl Gate {
     /// Like [`enter`], for a request that bypasses the router.
-    pub(super) fn pass_directly(&self, row: Row, request: Request, answer: Direct) -> BoxFuture<'_, Response> {
+    pub(super) fn pass_directly<'g>(
+        &'g self,
+        row: &'g Row,
+        request: Request,
+        answer: Direct,
+    ) -> BoxFuture<'g, Response> {
         let started = time::mono();
         match host::check(&self.node, &request) {
             Ok(()) => Box::pin(self.pass(row, started, request, move |request| answer(self.node.clone(), request))),
@@ -96,18 +103,22 @@ impl Gate {
     /// Admits the caller, runs the handler and counts the response.
     async fn pass<F: Future<Output = Response>>(
         &self,
-        row: Row,
+        row: &Row,
         started: Instant,
         mut request: Request,
         run: impl FnOnce(Request) -> F,
     ) -> Response {
         let gate = self;
         let route = row.route;
-        if request.extensions().get::<Nested>().is_some() {
-            return match admit_nested(&mut request, route) {
+        if let Some(Nested(caller)) = request.extensions().get() {
+            let asked = Asked::of_app(route, &request, caller);
+            let mut counting = Counting::new(&gate.node, row.activity.as_ref(), Some(&asked), started);
+            let mut response = match admit_nested(&mut request, route) {
                 Ok(()) => run(request).await,
                 Err(problem) => problem.into_response(),
             };
+            counting.finish(&mut response, started.elapsed());
+            return response;
         }
         let work = flight::begin_work(route.operation as usize);
         let _panics = PanicCounter { node: &gate.node, operation: route.operation, started };
@@ -117,7 +128,8 @@ impl Gate {
         let admitted = entrance.is_ok();
         // A deliberate wait does not count as latency.
         let mut waited = if entrance.as_ref().is_err_and(is_too_fast) { TOO_FAST_PAUSE } else { Duration::ZERO };
-        let asked = Asked::of(route, &request, from);
+        let asked = Asked::of(row, &request, from);
+        let mut counting = Counting::new(&gate.node, row.activity.as_ref(), asked.as_ref(), started);
         let slot = match entrance {
             Ok(Entrance::Free) => Ok(None),
             Ok(Entrance::Counted) => {
@@ -131,10 +143,11 @@ impl Gate {
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run(request).await;
-                drop(slot);
+                (counting.admission, counting.body) = slot.map(Held::release).unwrap_or_default();
                 if let Some(later) = long_poll::take(&response) {
                     let began = time::mono();
                     drop(work);
+                    counting.waits = true;
                     response = later.await;
                     waited = began.elapsed();
                 }
@@ -145,26 +158,28 @@ impl Gate {
             }
             Err(problem) => refuse(&gate.node, row, problem, request),
         };
-        harden(&mut response, cache_of(route));
-        if gate.node.cluster.sends_away() {
-            send_away(&gate.node, from, admitted && is_for_devices(route.need), &mut response);
-        }
-        if route.need != Need::Nothing {
-            tell_age(&gate.node, &mut response);
-        }
-        gate.node.telemetry.answered(
-            route.operation,
-            response.status().as_u16(),
-            started.elapsed().saturating_sub(waited),
-        );
-        if let Some(asked) = asked {
+        add_headers(&gate.node, route, (from, admitted), &mut response);
+        let took = started.elapsed().saturating_sub(waited);
+        gate.node.telemetry.answered(route.operation, response.status().as_u16(), took);
+        counting.finish(&mut response, took);
+        if let Some(asked) = &asked {
             asked.count(&gate.node, &response);
         }
         response
     }
 }
 
-fn refuse(node: &Node, row: Row, problem: Problem, request: Request) -> Response {
+fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bool), response: &mut Response) {
+    harden(response, cache_of(route));
+    if node.cluster.sends_away() {
+        send_away(node, from, admitted && is_for_devices(route.need), response);
+    }
+    if route.need != Need::Nothing {
+        tell_age(node, response);
+    }
+}
+
+fn refuse(node: &Node, row: &Row, problem: Problem, request: Request) -> Response {
     let response = (row.refuse)(node, problem, &RefusedRequest::of(&request));
     crate::body::discard(request.version(), request.into_body());
     response
@@ -196,7 +211,7 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
         }
         caller => caller?,
     };
-    let allowed = caller.check(need).map_err(Problem::from);
+    let allowed = caller.check(need).map_err(|error| Problem::from(error).quoting_nothing());
     let allowed = allowed.and_then(|()| reach::check(&caller, route.need, route.touches, request.uri()));
     let enough = match allowed {
         Ok(()) => node.control.check_contact(&caller, need).await.map_err(Problem::from),
@@ -299,7 +314,7 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
 }
 
 pub(super) fn unauthorized(detail: &str) -> Problem {
-    Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail)
+    Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail.to_owned()).quoting_nothing()
 }
 
 fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
@@ -324,7 +339,7 @@ pub fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
             let detail = format!("this device may send {rate} requests a second; nothing was changed");
             Problem {
                 retry_after_s: wait_s.try_into().ok(),
-                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail)
+                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail).quoting_nothing()
             }
         }
     }
@@ -399,6 +414,7 @@ fn nothing_here(gate: &Gate, request: &Request) -> Response {
         "nothing is served under this path; see /v1/openapi.json"
     };
     let problem = Problem::new(StatusCode::NOT_FOUND, "no_such_path", detail);
+    outcomes::count_stray(&gate.node, request, problem.code, "");
     let refuse = gate.table.refuse_under(request.uri().path());
     let mut response = refuse(&gate.node, problem, &RefusedRequest::of(request));
     harden(&mut response, None);
@@ -421,6 +437,7 @@ fn not_so(gate: &Gate, path: &str, request: &Request) -> Response {
     }
     let detail = format!("this path takes {methods}; nothing was changed; see /v1/openapi.json");
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail);
+    outcomes::count_stray(&gate.node, request, problem.code, &format!("(`{path}` takes {methods})"));
     let mut response = gate.table.refuse_of(path)(&gate.node, problem, &RefusedRequest::of(request));
     if let Ok(methods) = HeaderValue::from_str(&methods) {
         response.headers_mut().insert(header::ALLOW, methods);

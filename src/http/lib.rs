@@ -25,6 +25,7 @@ pub mod long_poll;
 pub mod malformed;
 pub mod nested;
 pub mod origin;
+pub mod outcomes;
 pub mod path;
 pub mod peer;
 pub mod problem;

@@ -3,56 +3,76 @@
 use std::net::IpAddr;
 
 use axum::extract::Request;
+use axum::http::Method;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::Response;
 
 use crate::problem::{Problem, ProblemNote};
+use crate::route::Row;
 use crate::route::{Route, is_for_devices};
 use crate::{path, peer};
 use ringfort_admin::access::refusals::table::Shown;
 use ringfort_node::Node;
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use ringfort_proto::diagnostics::refusals::Last;
 use ringfort_runtime::caller::Caller;
 
 /// The parts of a request that the count needs after the handler has consumed it.
 pub(super) struct Asked {
     route: &'static Route,
-    uri: Uri,
-    shown: Shown,
+    pub(super) uri: Uri,
+    pub(super) is_head: bool,
+    pub(super) shown: Shown,
     from: Option<IpAddr>,
 }
 
 impl Asked {
     /// `None` for a person at the console, who sees a refusal anyway.
-    pub(super) fn of(route: &'static Route, request: &Request, from: Option<IpAddr>) -> Option<Self> {
-        let is_program = is_for_devices(route.need) || request.headers().contains_key(header::AUTHORIZATION);
+    pub(super) fn of(row: &Row, request: &Request, from: Option<IpAddr>) -> Option<Self> {
+        let is_program = is_for_devices(row.route.need)
+            || request.headers().contains_key(header::AUTHORIZATION)
+            || (row.activity.is_some() && from.is_none());
         is_program.then(|| {
             let shown = Shown::of(request.extensions().get(), || peer::bearer(request.headers()).map(str::to_owned));
-            Self { route, uri: request.uri().clone(), shown, from }
+            Self {
+                route: row.route,
+                uri: request.uri().clone(),
+                is_head: request.method() == Method::HEAD,
+                shown,
+                from,
+            }
         })
+    }
+
+    pub(super) fn of_app(route: &'static Route, request: &Request, app: &Caller) -> Self {
+        let shown = Shown::Token(app.name.clone());
+        Self { route, uri: request.uri().clone(), is_head: request.method() == Method::HEAD, shown, from: None }
     }
 
     pub(super) fn count(&self, node: &Node, response: &Response) {
         if response.status().is_success() {
             return;
         }
-        let Self { route, uri, shown, from } = self;
+        let Self { route, uri, shown, from, .. } = self;
         let status = response.status();
-        let Some(ProblemNote { code, detail }) = response.extensions().get() else { return };
+        let Some(ProblemNote { code, detail, reason }) = response.extensions().get() else { return };
         if !is_of_token(status) {
             let Some(fault) = fault_of(status, code).filter(|_| is_for_devices(route.need)) else { return };
             node.refusals.note_rejection(Rejection { code, fault, text: detail, from: *from, counted: true });
         }
-        let names_bucket = route.path.split('/').nth(3) == Some("{bucket}") || route.path.starts_with("/v1/buckets/");
+        let names_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
+            || route.path.starts_with("/v1/buckets/");
         let bucket = path::segment(uri.path(), 2).ok().filter(|_| names_bucket);
-        node.refusals.count(code, shown, bucket.as_deref(), *from);
+        let last = Last { from: *from, route: Some((route.method, route.path)), reason: reason.clone() };
+        node.refusals.count(code, shown, bucket.as_deref(), last);
     }
 }
 
 /// Counts an operation that was refused inside a request that succeeded.
 pub fn count_operation(node: &Node, caller: &Caller, bucket: &str, problem: &Problem) {
     if !is_ordinary(problem.status, problem.code) {
-        node.refusals.count(problem.code, &Shown::of(Some(caller), || None), Some(bucket), caller.from);
+        let last = Last { from: caller.from, route: Some(("POST", "/v1/batch")), reason: problem.reason.clone() };
+        node.refusals.count(problem.code, &Shown::of(Some(caller), || None), Some(bucket), last);
     }
 }
 

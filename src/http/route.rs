@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
 use futures_util::future::BoxFuture;
 
+use crate::outcomes::Activity;
 use crate::path;
 use crate::problem::Problem;
 use crate::reach::Touches;
@@ -145,6 +146,7 @@ pub struct RouteSet {
 pub struct Row {
     pub route: &'static Route,
     pub refuse: Refuse,
+    pub activity: Option<Activity>,
 }
 
 /// The rows of all route sets.
@@ -159,7 +161,7 @@ impl Table {
     pub(crate) fn of(sets: &[RouteSet]) -> Self {
         let rows = |set: &RouteSet| {
             let refuse = set.refuse;
-            set.rows.iter().map(move |route| Row { route, refuse })
+            set.rows.iter().map(move |route| Row { route, refuse, activity: Activity::of(route) })
         };
         let under = sets.iter().map(|set| (set.under, set.refuse));
         let rows: Arc<[Row]> = sets.iter().flat_map(rows).collect();
@@ -175,18 +177,17 @@ impl Table {
     }
 
     /// The row and handler of a request that can bypass the router.
-    pub(crate) fn direct(&self, request: &Request) -> Option<(Row, Direct)> {
+    pub(crate) fn direct(&self, request: &Request) -> Option<&(Row, Direct)> {
         let path = request.uri().path();
         let method = request.method().as_str();
         if let Some(verb) = verb_of_queue(path) {
             return self
                 .direct
                 .iter()
-                .copied()
                 .find(|(row, _)| row.route.method == method && verb_of_queue(row.route.path) == Some(verb));
         }
         let start = if path.starts_with(path::APP) { path::APP } else { start_of_key(path)? };
-        self.direct.iter().copied().find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
+        self.direct.iter().find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
     }
 
     /// The methods that a path accepts.

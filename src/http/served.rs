@@ -33,7 +33,7 @@ impl Served {
     pub fn answer(&self, request: Request) -> BoxFuture<'_, Response> {
         let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.direct(&request)?)));
         match direct {
-            Some((gate, (row, answer))) => gate.pass_directly(row, request, answer),
+            Some((gate, (row, answer))) => gate.pass_directly(row, request, *answer),
             None => Box::pin(self.router.clone().call(request).map(|Ok(response)| response)),
         }
     }

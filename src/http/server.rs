@@ -171,13 +171,10 @@ impl Listeners {
     /// Serves until `stop` is true, then gives requests in flight [`SHUTDOWN_GRACE`] to finish. Connections that are
     /// refused before their first request are reported to `node`.
     pub async fn serve(self, served: impl Into<Served>, node: Option<Node>, stop: watch::Receiver<bool>) {
-        let limits = node.as_ref().map_or_else(|| ConnectionLimits::of_machine(None), |node| node.permits.connections);
-        let server = Server {
-            served: Arc::new(served.into()),
-            node,
-            connections: ConnectionTable::new(limits),
-            stop: stop.clone(),
-        };
+        let connections = node
+            .as_ref()
+            .map_or_else(|| ConnectionTable::new(ConnectionLimits::of_machine(None)), ConnectionTable::of_node);
+        let server = Server { served: Arc::new(served.into()), node, connections, stop: stop.clone() };
         // The owner gets in even when all other connection slots are taken.
         let owner =
             Server { connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)), ..server.clone() };

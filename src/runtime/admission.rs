@@ -53,6 +53,11 @@ const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 /// Concurrent uploads of files. Each holds about 256 KiB.
 const UPLOADS_MAX: usize = 256;
 
+/// Long polls and streams leave a twentieth of the connections to other requests.
+fn waits_max(connections: usize) -> usize {
+    connections - connections.div_ceil(20)
+}
+
 /// Concurrent downloads of files. Each takes about as much memory as eight idle connections.
 fn downloads_max(connections: usize) -> usize {
     (connections / 8).max((connections / 2).clamp(1, 1024))
@@ -74,6 +79,8 @@ pub struct WaitPlace {
 
 pub struct Permits {
     pub connections: ConnectionLimits,
+    /// One permit for each connection of a client.
+    pub connection_places: Arc<Semaphore>,
     pub shares: Shares,
     requests: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
@@ -95,10 +102,10 @@ impl Permits {
     #[must_use]
     pub fn new(connections: ConnectionLimits) -> Self {
         let free = |places| Arc::new(Semaphore::new(places));
-        // Long polls and streams leave a twentieth of the connections to other requests.
-        let waits = connections.all - connections.all.div_ceil(20);
+        let waits = waits_max(connections.all);
         Self {
             shares: Shares::new(connections.all, waits),
+            connection_places: free(connections.all),
             requests: free(REQUESTS_MAX),
             waiting: free(REQUESTS_WAITING_MAX),
             small_bodies: free(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
@@ -176,6 +183,22 @@ impl Permits {
     /// The owner's streams have their own pool. Others cannot exhaust it, and it leaves room on the control socket.
     fn streams_of<'a>(&'a self, caller: &Caller, others: &'a Arc<Semaphore>) -> &'a Arc<Semaphore> {
         if caller.via == Via::Local { &self.owner_streams } else { others }
+    }
+
+    pub fn connections_now(&self) -> usize {
+        self.connections.all - self.connection_places.available_permits()
+    }
+
+    /// The name, the use and the limit of each pool that clients can fill.
+    pub fn pools(&self) -> [(&'static str, usize, usize); 5] {
+        let all = self.connections.all;
+        [
+            ("Connections (`connections_max`)", self.connections_now(), all),
+            ("Requests at once", self.inside_now(), REQUESTS_MAX),
+            ("Waiting requests and streams", waits_max(all) - self.long_polls.available_permits(), waits_max(all)),
+            ("Downloads", self.downloads_now(), downloads_max(all)),
+            ("Uploads", self.uploads_now(), UPLOADS_MAX),
+        ]
     }
 
     pub fn inside_now(&self) -> usize {

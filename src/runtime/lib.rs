@@ -26,6 +26,7 @@ pub mod control;
 pub mod disk;
 pub mod drill;
 pub mod error;
+pub mod outcomes;
 pub mod procfs;
 pub mod program;
 pub mod settings;
@@ -44,6 +45,7 @@ pub struct Runtime {
     pub configuration: Arc<Configuration>,
     pub control: Arc<Control>,
     pub disk: Arc<DataDisk>,
+    pub outcomes: Arc<outcomes::Outcomes>,
     pub permits: Arc<Permits>,
     pub store: Arc<DiskStore>,
     pub telemetry: Arc<Telemetry>,

@@ -77,6 +77,31 @@ pub fn open_files(pid: u32) -> Option<u64> {
     fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|files| files.count() as u64)
 }
 
+/// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not tell.
+#[must_use]
+pub fn prometheus(started_s: u64) -> String {
+    let status = read("/proc/self/status");
+    let bytes = |name| number(&status, name).map(|kib| kib.saturating_mul(1024));
+    // Since Linux 6.2 the size is the count, which saves listing a million sockets.
+    let counted = fs::metadata("/proc/self/fd").ok().map(|it| it.len()).filter(|count| *count > 0);
+    let gauges = [
+        ("resident_memory_bytes", "Resident memory.", bytes("VmRSS")),
+        ("virtual_memory_bytes", "Virtual memory.", bytes("VmSize")),
+        ("threads", "Threads of the operating system.", number(&status, "Threads")),
+        ("open_fds", "Open file descriptors.", counted.or_else(|| open_files(std::process::id()))),
+        ("max_fds", "The limit of file descriptors.", Some(ringfort_base::open_files::limit() as u64)),
+        ("start_time_seconds", "The start, in seconds since 1970.", Some(started_s)),
+    ];
+    let metric = |name: &str, help: &str, kind: &str, value: String| {
+        format!("# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}\n")
+    };
+    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    let used = format!("{}.{:09}", used.tv_sec, used.tv_nsec);
+    let gauges =
+        gauges.into_iter().filter_map(|(name, help, value)| Some(metric(name, help, "gauge", value?.to_string())));
+    gauges.chain([metric("cpu_seconds_total", "User and system processor time.", "counter", used)]).collect()
+}
+
 /// Whether a process is stopped (SIGSTOP, or by a debugger).
 #[must_use]
 pub fn is_stopped(pid: u32) -> bool {

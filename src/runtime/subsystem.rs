@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::telemetry::Gauge;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::outcomes::Series;
 use ringfort_proto::diagnostics::shared::Piece;
 
 pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
@@ -16,6 +17,11 @@ pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
 pub trait Subsystem: Send + Sync {
     /// Its rows of `/metrics`.
     fn gauges(&self) -> Vec<Gauge> {
+        Vec::new()
+    }
+
+    /// How many things it has now, such as present devices. The report tells of lasting changes in them.
+    fn levels(&self) -> Vec<(Series, u64)> {
         Vec::new()
     }
 

@@ -16,6 +16,7 @@ use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
@@ -162,6 +163,14 @@ impl Queues {
 }
 
 impl Subsystem for Queues {
+    fn levels(&self) -> Vec<(Series, u64)> {
+        let of_queue = |(name, it): (&String, &Counts)| {
+            [(WAITING, it.ready), ("delayed", it.delayed)]
+                .map(|(result, count)| (Series::new("jobs", ("queue", name), result, Measure::ClusterLevel), count))
+        };
+        self.counted.lock().iter().flat_map(of_queue).collect()
+    }
+
     fn gauges(&self) -> Vec<Gauge> {
         let mut all = Counts::default();
         self.counted.lock().values().for_each(|counts| all.add(*counts));

@@ -249,6 +249,7 @@ impl Queues {
             if taken.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
                 self.give_up(queue, &receipt)?;
             } else {
+                self.note_outcome(queue, "starts of jobs", if taken.nth_try > 1 { "repeated" } else { "first" }, 1);
                 let good_ms = taken.expires_ms.map_or(u64::MAX, |at_ms| at_ms - now_ms).min(wish.lease_ms);
                 let start_within_ms = Some(time::millis(wish.began.elapsed()) + good_ms);
                 jobs.push(JobView {

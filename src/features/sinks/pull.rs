@@ -13,6 +13,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::time;
 use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::diagnostics::outcomes::OK;
 use ringfort_proto::log::backlog::Item;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::EntryId;
@@ -23,6 +24,7 @@ use ringfort_proto::log::sink::SITE;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::{draw, now_ms};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes;
 
 /// How often a waiting consumer's node asks the others.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -273,9 +275,15 @@ impl SinkService {
 
     /// Records entries as delivered, or as parked where they have a reason.
     pub(super) fn record<'w>(&self, answers: impl Iterator<Item = (Item, Option<&'w str>)>) {
+        let state = self.control.state();
         let mut backlog = self.backlog();
         let wall_ms = time::wall_ms();
         for (item, why) in answers {
+            let mut sinks = state.sections.sinks.by_name.iter();
+            if let Some((name, _)) = sinks.find(|(_, sink)| sink.feeds.values().any(|feed| feed.id == item.0)) {
+                self.outcomes
+                    .add(&outcomes::Outcome::new("deliveries", ("sink", name), why.map_or(OK, |_| "rejected")), 1);
+            }
             self.delivered.fetch_add(u64::from(why.is_none()), Ordering::Relaxed);
             backlog.record(item, why.map_or(Outcome::Delivered, |_| Outcome::Parked), why.unwrap_or_default(), wall_ms);
         }

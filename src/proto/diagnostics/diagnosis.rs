@@ -92,6 +92,10 @@ pub enum Question {
     Contacts,
     /// Asks for the key and the certificate of the authority with this SHA-256. Needs format level 2.
     NewAuthority([u8; 32]),
+    /// One part of the node's history of outcomes.
+    Outcomes(u8),
+    /// Its slowest requests, busiest keys and resources.
+    Load,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

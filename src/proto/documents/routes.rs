@@ -131,6 +131,17 @@ impl Rule {
         self.path.strip_suffix('*').unwrap_or(&self.path)
     }
 
+    /// Its bucket or server, for support. The rest of a URL may hold a secret.
+    #[must_use]
+    pub fn public_target(&self) -> String {
+        if let Some(bucket) = self.bucket() {
+            return format!("bucket `{bucket}`");
+        }
+        let (scheme, rest) = self.to.split_once("://").unwrap_or_default();
+        let server = rest.split(['/', '?', '#']).next().and_then(|it| it.rsplit('@').next()).unwrap_or_default();
+        crate::control::difference::private(&format!("{scheme}://{server}"))
+    }
+
     /// The bucket that it reads from.
     #[must_use]
     pub fn bucket(&self) -> Option<&str> {

@@ -109,7 +109,8 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        if Level::of(&release) < Level::ONE {
+        let is_new = matches!(question, Question::Outcomes(_) | Question::Load);
+        if Level::of(&release) < if is_new { Level::TWO } else { Level::ONE } {
             return Err(format!("it still runs release {release}"));
         }
         match self.diagnose(node, &DiagnosisRequest::Ask(question), within).await {

@@ -1,0 +1,83 @@
+//! Counts what clients get, until the diagnostics collect it every ten seconds. A count takes one lock and allocates
+//! nothing, except for the first of its series in those seconds.
+
+pub mod extremes;
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use extremes::Extremes;
+use ringfort_base::rng;
+use ringfort_proto::diagnostics::outcomes::history::SERIES_MAX;
+use ringfort_proto::diagnostics::outcomes::{Measure, Series};
+
+/// A [`Series`] that is counted.
+#[derive(Debug, Clone, Copy)]
+pub struct Outcome<'t> {
+    pub activity: &'static str,
+    pub kind: &'static str,
+    pub object: &'t str,
+    pub token: &'t str,
+    pub result: &'static str,
+    pub detail: &'t str,
+}
+
+pub struct Outcomes {
+    /// Keeps a client from choosing a name whose hash is that of another series.
+    seed: u64,
+    counts: Mutex<BTreeMap<u64, (Series, u64)>>,
+    pub extremes: Extremes,
+}
+
+impl<'t> Outcome<'t> {
+    #[must_use]
+    pub fn new(activity: &'static str, (kind, object): (&'static str, &'t str), result: &'static str) -> Self {
+        Self { activity, kind, object, token: "", result, detail: "" }
+    }
+
+    #[must_use]
+    pub fn series(&self) -> Series {
+        let series = Series::new(self.activity, (self.kind, self.object), self.result, Measure::Count);
+        Series { token: self.token.to_owned(), detail: self.detail.to_owned(), ..series }
+    }
+
+    /// A constant counts by its address. If it has two, the history adds up both rows.
+    fn hash(&self, seed: u64) -> u64 {
+        let seed = seed ^ self.activity.as_ptr().addr() as u64 ^ (self.result.as_ptr().addr() as u64).rotate_left(32);
+        let hash = xxh3_64_with_seed(self.token.as_bytes(), xxh3_64_with_seed(self.object.as_bytes(), seed));
+        if self.detail.is_empty() { hash } else { xxh3_64_with_seed(self.detail.as_bytes(), hash) }
+    }
+}
+
+impl Default for Outcomes {
+    fn default() -> Self {
+        Self { seed: rng::nonzero_u64().unwrap_or(1), counts: Mutex::default(), extremes: Extremes::default() }
+    }
+}
+
+impl Outcomes {
+    /// Counts an outcome whose texts the cluster has defined.
+    pub fn add(&self, outcome: &Outcome<'_>, count: u64) {
+        if count == 0 {
+            return;
+        }
+        let hash = outcome.hash(self.seed);
+        let mut counts = self.counts.lock();
+        let has_room = counts.len() < SERIES_MAX || counts.contains_key(&hash);
+        let series = || if has_room { outcome.series() } else { Series::overflow() };
+        counts.entry(if has_room { hash } else { 0 }).or_insert_with(|| (series(), 0)).1 += count;
+    }
+
+    /// Counts an outcome if its series has begun, and says so. This saves the caller from checking its names.
+    pub fn add_to_known(&self, outcome: &Outcome<'_>) -> bool {
+        let hash = outcome.hash(self.seed);
+        self.counts.lock().get_mut(&hash).map(|(_, count)| *count += 1).is_some()
+    }
+
+    /// The counts since the last call.
+    pub fn take(&self) -> impl Iterator<Item = (Series, u64)> + use<> {
+        std::mem::take(&mut *self.counts.lock()).into_values()
+    }
+}
