@@ -1,6 +1,8 @@
 //! Stores this node's events and merges those of all nodes with `proto::diagnostics::timeline`. The latest events stay
 //! in memory, and the lasting kinds also go to disk. A full or slow disk loses entries and blocks nothing.
 
+pub(crate) mod suspects;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
 use ringfort_base::{schema, time};
+use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::crash::UNNOTED;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
@@ -120,7 +123,12 @@ impl Filter {
 
     fn takes(&self, link: &Linked) -> bool {
         let Linked { entry, told_by, .. } = link;
-        let of_node = |node: NodeId| entry.node == Some(node) || (entry.node.is_none() && **told_by == [node]);
+        let is_shared = entry.code.as_deref().and_then(Code::named).is_some_and(Code::is_shared);
+        let of_node = |node: NodeId| {
+            entry.node == Some(node)
+                || (is_shared && told_by.contains(&node))
+                || (entry.node.is_none() && **told_by == [node])
+        };
         (self.since_ms..=self.until_ms).contains(&entry.at_ms())
             && self.node.is_none_or(of_node)
             && self.kind.as_ref().is_none_or(|kind| *kind == entry.kind)

@@ -187,6 +187,7 @@ pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
             | Kind::LayoutCommitted
             | Kind::LayoutPhase
             | Kind::Ordered
+            | Kind::DataChanged
             | Kind::ConfigReloaded
             | Kind::LeaderChanged,
         )
@@ -225,6 +226,7 @@ pub fn words(entry: &EntryView) -> String {
         Some(Kind::HandoffPaused) => "Copying paused",
         Some(Kind::HandoffResumed) => "Copying resumed",
         Some(Kind::Repaired) => "Repaired",
+        Some(Kind::DataChanged) => "Data changed",
         Some(Kind::RecoveryBegun) => "Recovery",
         Some(Kind::RecoveryEnded) => "Recovered",
         Some(Kind::LeaderChanged) => "Coordinator",

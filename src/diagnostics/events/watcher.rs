@@ -81,6 +81,7 @@ impl EventWatcher {
         let mut presence = Presence::default();
         log_members(&mut presence, &before);
         let mut repairs = Repairs::default();
+        let mut state = self.control.state();
         let mut orders = self.control.state().audit_chain(Chain::All).head().seq;
         self.record_start().await;
         loop {
@@ -104,6 +105,8 @@ impl EventWatcher {
             log_members(&mut presence, &after);
             let mut events = self.orders_behind(&mut orders);
             events.extend(event::between(&before, &after));
+            let earlier = std::mem::replace(&mut state, self.control.state());
+            events.extend(event::data::between(&earlier, &state));
             let brought = self.repair.counts.brought.load(Ordering::Relaxed);
             let repaired = repairs.look(brought, time::steady_ms().0);
             events.extend(repaired.map(|repaired| Event::repaired(self.cluster.who.node, repaired)));

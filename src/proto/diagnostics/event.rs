@@ -10,6 +10,7 @@ use crate::diagnostics::logline::stamp::Stamp;
 use ringfort_base::id::NodeId;
 use ringfort_base::units::lasting;
 
+pub mod data;
 pub mod presence;
 #[cfg(test)]
 mod tests;
@@ -111,9 +112,11 @@ pub enum Kind {
     RecoveryBegun,
     RecoveryEnded,
     LeaderChanged,
+    /// A staged version came into force, or a source changed its rows.
+    DataChanged,
 }
 
-pub const KINDS: [Kind; 30] = [
+pub const KINDS: [Kind; 31] = [
     Kind::NodeStarted,
     Kind::MemberJoined,
     Kind::MemberMoved,
@@ -144,6 +147,7 @@ pub const KINDS: [Kind; 30] = [
     Kind::RecoveryBegun,
     Kind::RecoveryEnded,
     Kind::LeaderChanged,
+    Kind::DataChanged,
 ];
 
 impl Kind {
@@ -180,6 +184,7 @@ impl Kind {
             Self::RecoveryBegun => "recovery_begun",
             Self::RecoveryEnded => "recovery_ended",
             Self::LeaderChanged => "leader_changed",
+            Self::DataChanged => "data_changed",
         }
     }
 

@@ -8,6 +8,7 @@ use crate::diagnostics::crash::UNNOTED;
 use crate::diagnostics::event::Kind;
 use crate::diagnostics::logline::stamp::Stamp;
 use crate::diagnostics::logline::{Level, Record, text};
+use crate::diagnostics::mentions;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 
@@ -131,7 +132,13 @@ impl Entry {
     }
 
     fn is_of_the_same(&self, other: &Self) -> bool {
-        (&self.kind, self.node, &self.code, self.epoch) == (&other.kind, other.node, &other.code, other.epoch)
+        (&self.kind, self.place(), &self.code, self.epoch) == (&other.kind, other.place(), &other.code, other.epoch)
+            && (self.node == other.node || mentions::covers(&self.text, &other.text))
+    }
+
+    /// Its node, unless it is an alarm that many nodes raise for one cause.
+    fn place(&self) -> Option<NodeId> {
+        self.node.filter(|_| !self.code().is_some_and(Code::is_shared))
     }
 }
 
@@ -160,8 +167,9 @@ fn ends(linked: &[Linked], at: usize) -> Option<EntryId> {
     if end.kind() != Some(Kind::AlarmCleared) {
         return None;
     }
-    let begins =
-        |entry: &Entry| entry.kind() == Some(Kind::AlarmRaised) && entry.code == end.code && entry.node == end.node;
+    let begins = |entry: &Entry| {
+        entry.kind() == Some(Kind::AlarmRaised) && entry.code == end.code && entry.place() == end.place()
+    };
     let begun = linked.get(..at)?.iter().rev().find(|link| begins(&link.entry));
     begun.map(|link| link.entry.id.clone())
 }
@@ -171,7 +179,7 @@ fn together(entries: Vec<Entry>) -> Vec<Linked> {
     let mut linked: Vec<Linked> = Vec::new();
     let mut open: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> = BTreeMap::new();
     for entry in entries {
-        let key = (entry.kind.clone(), entry.node, entry.code.clone(), entry.epoch);
+        let key = (entry.kind.clone(), entry.place(), entry.code.clone(), entry.epoch);
         let known = open.get(&key).filter(|at| is_known(&linked, **at, &entry)).and_then(|at| linked.get_mut(*at));
         match known {
             Some(known) => {
@@ -388,7 +396,12 @@ fn rules(effect: &Entry) -> Vec<Rule> {
             Rule::of(Kind::MemberStopping),
             Rule::of(Kind::MemberSuspect),
         ],
-        Kind::NodeStopped | Kind::Failure | Kind::MemberSuspect | Kind::Ordered | Kind::ConfigReloaded => Vec::new(),
+        Kind::NodeStopped
+        | Kind::Failure
+        | Kind::MemberSuspect
+        | Kind::Ordered
+        | Kind::DataChanged
+        | Kind::ConfigReloaded => Vec::new(),
     }
 }
 
@@ -418,7 +431,13 @@ fn raised(code: Code) -> Vec<Rule> {
         Code::HandoffPaused => vec![Rule::of(Kind::HandoffPaused)],
         Code::TransferStuck => vec![Rule::of(Kind::MemberDown), Rule::of(Kind::LayoutCommitted)],
         Code::Removed => vec![Rule::same(Kind::MemberRemoved)],
-        Code::AccessRefused | Code::RequestsRefused => vec![Rule::of(Kind::Ordered)],
+        Code::AccessRefused
+        | Code::RequestsRefused
+        | Code::TaskFailing
+        | Code::SourceFailed
+        | Code::SinkBehind
+        | Code::SinkParked
+        | Code::LogFull => vec![Rule::of(Kind::Ordered)],
         Code::CertificateEnds => vec![Rule::of(Kind::ConfigReloaded)],
         Code::Twin
         | Code::FilesGone
@@ -429,7 +448,6 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::ConfigRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
-        | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
         | Code::AuthorityStuck
@@ -437,9 +455,6 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::SyslogFailing
         | Code::SiteFailing
         | Code::SiteClockSkew
-        | Code::SourceFailed
-        | Code::SinkBehind
-        | Code::SinkParked
         | Code::SavesFenced
         | Code::IndexFailing
         | Code::FileBucketFailing
@@ -448,7 +463,6 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::AppBehind
         | Code::JobsDead
         | Code::QueueUnattended
-        | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
         | Code::DiskFull

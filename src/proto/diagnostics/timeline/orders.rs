@@ -3,6 +3,7 @@
 use super::Entry;
 use crate::diagnostics::alarm::code::Code;
 use crate::diagnostics::event::Kind;
+use crate::diagnostics::mentions;
 use ringfort_base::id::NodeId;
 
 /// The prefixes of audit texts that enter the timeline, each with the events that it can cause.
@@ -19,39 +20,45 @@ const ORDERS: &[(&str, &[Kind])] = &[
     ("drops the staged plan", &[Kind::PlanCleared]),
     ("commits plan", &[Kind::LayoutCommitted]),
     ("sets bucket", &[Kind::LayoutCommitted]),
-    // These take access away from devices or people.
-    ("removes bucket", &[Kind::AlarmRaised]),
-    ("removes token", &[Kind::AlarmRaised]),
-    ("removes fleet", &[Kind::AlarmRaised]),
-    ("changes fleet", &[Kind::AlarmRaised]),
-    ("sets fleet", &[]),
-    ("blocks ", &[]),
-    ("removes user", &[]),
-    ("removes index", &[]),
-    ("removes document", &[]),
-    ("removes task", &[]),
-    ("removes source", &[]),
-    ("removes sink", &[]),
-    ("removes the link", &[]),
     ("changes bucket", &[Kind::LayoutCommitted]),
     ("changes node", &[Kind::LayoutCommitted, Kind::PlanStaged]),
-    ("changes user", &[]),
-    ("changes task", &[]),
-    ("changes source", &[]),
-    ("changes sink", &[]),
-    ("changes the setting", &[]),
-    ("sets task", &[]),
-    ("sets source", &[]),
-    ("defines sink", &[]),
-    ("pauses task", &[]),
-    ("pauses sink", &[]),
-    ("resumes task", &[]),
-    ("resumes sink", &[]),
-    ("asks node", &[]),
-    ("deploys app", &[]),
-    ("rolls the app back", &[]),
-    ("removes the app", &[]),
 ];
+
+/// The first words of all other audit texts that enter the timeline. Sign-ins, downloads and the like change nothing.
+const VERBS: &[&str] = &[
+    "approves ",
+    "asks node",
+    "begins the update",
+    "blocks ",
+    "cancels ",
+    "changes ",
+    "defines ",
+    "deletes ",
+    "deploys ",
+    "discards ",
+    "drops ",
+    "ends all fences",
+    "finishes the update",
+    "frees an id",
+    "imports ",
+    "links site",
+    "parks ",
+    "pauses ",
+    "puts a job",
+    "removes ",
+    "resends ",
+    "restores a ",
+    "resumes ",
+    "retries ",
+    "rolls ",
+    "sets ",
+    "unblocks ",
+    "uploads ",
+];
+
+/// These only add something, so they explain no failure.
+const ADDITIONS: &[&str] =
+    &["sets bucket", "sets fleet", "sets index", "sets task", "sets source", "defines sink", "resumes ", "lets node `"];
 
 fn order(words: &str) -> Option<&'static [Kind]> {
     ORDERS.iter().find(|(begins, _)| words.starts_with(begins)).map(|(_, brings)| *brings)
@@ -60,35 +67,48 @@ fn order(words: &str) -> Option<&'static [Kind]> {
 /// Whether an audit text belongs in the timeline.
 #[must_use]
 pub fn is_told(words: &str) -> bool {
-    order(words).is_some()
+    let is_left_out = ["changes their own", "sets user", "sets what user", "sets alarms"]
+        .iter()
+        .any(|start| words.starts_with(start))
+        || words.ends_with(" for CSV");
+    order(words).is_some() || (VERBS.iter().any(|verb| words.starts_with(verb)) && !is_left_out)
+}
+
+/// Whether an entry, given as `NAME: WORDS` if somebody ordered it, changes something that was there before.
+#[must_use]
+pub fn alters(told: &str) -> bool {
+    let words = told.split_once(": ").map_or(told, |(_, words)| words);
+    let is_staged = words.starts_with("sets document") && words.contains("` from ");
+    !ADDITIONS.iter().any(|start| words.starts_with(start)) && !is_staged && !told.contains("` filled bucket `")
+}
+
+/// The kind of thing that a change has altered, if the text of a problem names the same thing.
+#[must_use]
+pub fn link(told: &str, problem: &str, code: Option<Code>) -> Option<&'static str> {
+    // No change of a bucket makes a token invalid.
+    let matters = |kind: &&str| code != Some(Code::AccessRefused) || matches!(*kind, "token" | "fleet");
+    let of_app =
+        (problem.contains("he app") && (told.contains(": deploys app") || told.contains(" the app"))).then_some("app");
+    // A blocked device raises no alarm.
+    let is_other = code.is_some() && told.contains("blocks ");
+    mentions::shared(told, problem).map(|(kind, _)| kind).find(matters).or(of_app).filter(|_| alters(told) && !is_other)
 }
 
 /// Whether the command, given as `NAME: WORDS`, caused this entry.
 pub(super) fn is_ordered(effect: &Entry, told: &str) -> bool {
+    if effect.kind() == Some(Kind::AlarmRaised) {
+        return link(told, &effect.text, effect.code()).is_some();
+    }
     let Some(words) = told.split_once(": ").map(|(_, words)| words) else { return false };
     let brings = order(words).is_some_and(|kinds| effect.kind().is_some_and(|kind| kinds.contains(&kind)));
-    // A removed token explains `access_refused`, and a removed bucket `requests_refused`.
-    let is_refused_for = |code| {
-        let wrong = [
-            (Code::AccessRefused, "removes bucket"),
-            (Code::RequestsRefused, "removes token"),
-            (Code::RequestsRefused, "removes fleet"),
-            (Code::RequestsRefused, "changes fleet"),
-        ];
-        !wrong.iter().any(|(alarm, order)| *alarm == code && words.starts_with(order))
-    };
     let names_it = |node: NodeId| {
         let name = format!("node {node}");
         words.match_indices(&name).any(|(at, found)| {
             !words.get(at + found.len()..).is_some_and(|rest| rest.starts_with(|next: char| next.is_ascii_digit()))
         })
     };
-    // A node that is being admitted has no number yet, and a token is valid on every node.
-    brings
-        && effect.code().is_none_or(is_refused_for)
-        && (effect.kind() == Some(Kind::AlarmRaised)
-            || words.starts_with("lets node `")
-            || effect.node.is_none_or(names_it))
+    // A node that is being admitted has no number yet.
+    brings && (words.starts_with("lets node `") || effect.node.is_none_or(names_it))
 }
 
 /// Whether a command, given as `NAME: WORDS`, can take data or access away.

@@ -236,7 +236,9 @@ fn orders_about_who_may_do_what_are_not_told_unless_they_take_something_away() {
 #[test]
 fn tokens_are_refused_because_one_was_removed() {
     let order = ordered(10, "removes token 7, `d`");
-    let refused = alarm(2, 40_000, Kind::AlarmRaised, Code::AccessRefused, 2);
+    let text = "The token `d` does not allow what is asked in bucket `b`".to_owned();
+    let refused = Entry { text, ..alarm(2, 40_000, Kind::AlarmRaised, Code::AccessRefused, 2) };
+    assert_eq!(link(vec![ordered(10, "removes token 8, `unused`"), refused.clone()])[1].cause, None);
     let linked = link(vec![order.clone(), refused.clone()]);
     assert_eq!(linked[1].cause.as_deref(), Some(linked[0].entry.id.as_str()));
     let other = link(vec![ordered(10, "removes bucket `b` with all its data"), refused]);
