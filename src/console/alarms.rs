@@ -6,6 +6,7 @@ use crate::show::Prose;
 use ringfort_base::id::NodeId;
 use ringfort_diagnostics::alarms::ReportedAlarm;
 use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
+use ringfort_proto::diagnostics::alarm::remedy::{self, Remedy};
 use ringfort_proto::diagnostics::alarm::{Alarm, AlarmDocument};
 
 mod help;
@@ -33,6 +34,7 @@ pub struct AlarmView {
     pub harm: Harm,
     /// Its section of the manual; none for a code that only a newer release knows.
     pub help: Option<&'static str>,
+    pub remedy: Option<Remedy>,
 }
 
 /// What an alarm does to devices, the worst first.
@@ -77,26 +79,31 @@ pub fn of_all(told: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
 }
 
 fn views(parts: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
-    let mut views: Vec<AlarmView> = Vec::new();
-    for view in parts.chunk_by(|_, next| next.follows_from.is_some()).filter_map(|group| view(group, names)) {
-        // Devices use all machines, so each of them reports the same refusals.
-        match (views.iter_mut().find(|known| known.cause.is_some() && known.summary == view.summary), &view.cause) {
-            (Some(known), Some(cause)) => known.details.push(cause.clone()),
-            _ => views.push(view),
-        }
-    }
-    views
+    parts.chunk_by(|_, next| next.follows_from.is_some()).filter_map(|group| view(group, names)).collect()
+}
+
+/// The cause and what to do, for a reader without a shell.
+fn in_words(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
+    let remedy = Code::named(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.cause));
+    let to_do = remedy.as_ref().map_or_else(|| alarm.to_do.clone(), |remedy| remedy.to_do(&alarm.to_do));
+    (remedy::cause_without_commands(&alarm.cause), to_do, remedy)
 }
 
 fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
     let (root, others) = group.split_first()?;
     let code = Code::named(&root.code);
-    let name = root.node.map(|node| names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}")));
-    let (to_do, more) = first_sentence(&root.to_do);
-    let follows = others.iter().map(|part| format!("{} {}", part.cause, part.to_do));
-    let is_of_use = code.is_some_and(Code::is_of_use);
+    let name = root
+        .node
+        .filter(|_| root.also_on.is_empty())
+        .map(|node| names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}")));
+    let (cause, to_do, remedy) = in_words(root);
+    let (to_do, more) = first_sentence(&to_do);
+    let follows = others.iter().map(in_words).map(|(cause, to_do, _)| format!("{cause} {to_do}"));
+    let is_of_use = code.is_some_and(|code| {
+        code.is_of_use() || code.is_shared() || matches!(code, Code::AppAlarm | Code::JobsDead | Code::QueueUnattended)
+    });
     let details = (!is_of_use)
-        .then(|| root.cause.clone())
+        .then(|| cause.clone())
         .into_iter()
         .chain([more.to_owned()])
         .chain(follows)
@@ -111,11 +118,12 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
             |code| code.summary(name.as_deref()),
         ),
         since: root.since.clone(),
-        cause: is_of_use.then(|| Prose::of(&root.cause)),
+        cause: is_of_use.then(|| Prose::of(&cause)),
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
         harm,
         help: code.map(help::link),
+        remedy,
     })
 }
 
@@ -149,8 +157,12 @@ mod tests {
         let names = [(NodeId(2), "n2".to_owned())].into();
         let views = of(&alarms, &names);
         assert_eq!((views.len(), &*views[0].summary, views[0].harm), (1, "n2 is down", Harm::None));
-        assert_eq!(views[0].to_do.to_string(), "Start it again: on n2, <code>systemctl start ringfort</code>.");
-        assert_eq!((views[0].details.len(), views[0].details[1].to_string()), (4, "Or replace it.".to_owned()));
+        assert_eq!(views[0].to_do.to_string(), "Start or restart Ringfort on that machine.");
+        assert_eq!(views[0].remedy.as_ref().unwrap().path, "/members/2");
+        assert_eq!(
+            (views[0].details.len(), views[0].details[1].to_string()),
+            (4, "Only if it will never come back, replace or remove it. Or replace it.".to_owned())
+        );
     }
 
     #[test]

@@ -168,7 +168,7 @@ async fn view(node: &Node, range: Range) -> View {
     let names = node.control.node_names();
     let mut alarms = node.alarms.list();
     let availability = node.availability.recent_view().await;
-    if alarms.iter().any(|alarm| alarm.code.is_of_use()) {
+    if alarms.iter().any(|alarm| alarm.code.is_of_use() || alarm.code.is_shared()) {
         alarms = node.alarms.with_causes(alarms).await;
     }
     let alarms = alarms::of(&alarms, &names);

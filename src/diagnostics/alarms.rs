@@ -31,6 +31,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::judge::{Faults, HeldBack, RefusedThreads, Stall};
+use ringfort_proto::diagnostics::alarm::merge_shared;
 use ringfort_proto::diagnostics::alarm::{Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::old_quotes;
@@ -175,7 +176,12 @@ impl Alarms {
         let known: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
         alarms.extend(self.gossiped_alarms().into_iter().filter(|alarm| !known.contains(&alarm.key())));
         self.note_alike(&mut alarms);
-        fold(alarms)
+        let mut alarms = merge_shared(fold(alarms));
+        for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
+            alarm.cause += &self.also_on(&alarm.also_on);
+            alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
+        }
+        alarms
     }
 
     /// The alarms that this node detects itself.
@@ -212,6 +218,7 @@ impl Alarms {
         all.add_gossiped(self.gossiped_alarms());
         all.drop_refuted();
         self.note_alike_of_all(&mut all);
+        self.merge_shared_of_all(&mut all);
         all
     }
 

@@ -211,16 +211,16 @@ impl Mailer {
         ledger: &mut Ledger,
     ) -> Result<(), NodeError> {
         let alarms = self.alarms.list();
-        told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
+        told.retain(|key| alarms.iter().any(|alarm| alarm.key_of_cause() == *key));
         if !self.writes_mail() {
             // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.
             let old_ms = time::wall_ms().saturating_sub(time::millis(MAIL_HANDOVER));
-            told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key));
+            told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key_of_cause));
             return Ok(());
         }
         // A mail about this machine's own mail failure would arrive only after the failure is over.
         let own = Key { code: Code::MailFailing, subject: Subject::Node(self.cluster.who.node) };
-        let new = alarms.into_iter().filter(|alarm| !told.contains(&alarm.key()) && alarm.key() != own);
+        let new = alarms.into_iter().filter(|alarm| !told.contains(&alarm.key_of_cause()) && alarm.key() != own);
         let new = self.alarms.with_causes(new.collect()).await;
         let Some(first) = new.first() else { return Ok(()) };
         let about = first
@@ -229,7 +229,7 @@ impl Mailer {
             .unwrap_or_else(|| "the cluster".to_owned());
         let subject = format!("Ringfort: {about} {}", first.code.says());
         if self.mail_within_limit(options, ledger, &subject, findings(&new)).await? {
-            told.extend(new.iter().map(Alarm::key));
+            told.extend(new.iter().map(Alarm::key_of_cause));
         }
         Ok(())
     }

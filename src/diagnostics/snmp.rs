@@ -208,10 +208,10 @@ impl SnmpAgent {
                 }
                 _at = tick.tick() => {
                     let alarms = self.alarms.list();
-                    for (row, alarm) in (1..).zip(&alarms).filter(|(_, alarm)| !told.contains(&alarm.key())) {
+                    for (row, alarm) in (1..).zip(&alarms).filter(|(_, alarm)| !told.contains(&alarm.key_of_cause())) {
                         writer.write_all(&trap(alarm, row, session)?).await?;
                     }
-                    *told = alarms.iter().map(Alarm::key).collect();
+                    *told = alarms.iter().map(Alarm::key_of_cause).collect();
                 }
             }
         }

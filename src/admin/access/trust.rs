@@ -272,7 +272,7 @@ impl Subsystem for TrustService {
         let Some(why) = self.failure.lock().clone() else { return Vec::new() };
         let state = self.control.state();
         let open = state.sections.trust.replacement.as_ref().filter(|it| !it.done.contains(&self.identity.node));
-        let cause = open.map(|it| format!("It cannot do its part of `ringfort ca {}`: {why}.", it.step.name()));
+        let cause = open.map(|it| format!("It cannot do its part of the step `{}`: {why}.", it.step.name()));
         let to_do = "Correct that; it tries again by itself. The cluster serves meanwhile.";
         Vec::from_iter(cause.map(|cause| Finding::new(Code::AuthorityStuck, me, cause, to_do)))
     }

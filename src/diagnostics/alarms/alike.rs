@@ -7,6 +7,8 @@ use ringfort_proto::diagnostics::alarm::code::Code;
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::alarm::Alarm;
+use ringfort_proto::diagnostics::alarm::AlarmDocument;
+use ringfort_proto::diagnostics::mentions;
 
 /// The fewest machines for which a shared cause is suggested. Two may fail alike by chance.
 const ALIKE_MACHINES_MIN: usize = 3;
@@ -25,6 +27,43 @@ impl Alarms {
         let codes = of_every(&machines, alarms.iter().filter_map(|alarm| Some((alarm.code.name(), own(alarm)?))));
         for alarm in alarms.iter_mut().filter(|alarm| own(alarm).is_some() && codes.contains(alarm.code.name())) {
             alarm.cause += &words(machines.len());
+            alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
+        }
+    }
+
+    /// A sentence to append to the cause of a merged alarm.
+    pub(super) fn also_on(&self, nodes: &[NodeId]) -> String {
+        let names = self.control.node_names();
+        let names: Vec<&str> = nodes.iter().filter_map(|node| names.get(node)).map(String::as_str).collect();
+        if names.is_empty() { String::new() } else { format!(" Also raised on {}.", names.join(", ")) }
+    }
+
+    /// Makes one alarm of those with the same shared code, unless each names a sink, token or bucket that the other does not.
+    pub(super) fn merge_shared_of_all(&self, all: &mut AllAlarms) {
+        let is_shared = |it: &AlarmDocument| {
+            it.node.is_some() && it.follows_from.is_none() && Code::named(&it.code).is_some_and(Code::is_shared)
+        };
+        let covers =
+            |one: &ReportedAlarm, other: &ReportedAlarm| mentions::covers(&one.alarm.cause, &other.alarm.cause);
+        for mut told in std::mem::take(&mut all.alarms) {
+            let is_same = |known: &&mut ReportedAlarm| {
+                known.alarm.code == told.alarm.code
+                    && is_shared(&known.alarm)
+                    && (covers(known, &told) || covers(&told, known))
+            };
+            let Some(known) = all.alarms.iter_mut().find(is_same).filter(|_| is_shared(&told.alarm)) else {
+                all.alarms.push(told);
+                continue;
+            };
+            if !covers(known, &told) {
+                std::mem::swap(known, &mut told);
+            }
+            known.alarm.since = told.alarm.since.min(known.alarm.since.clone());
+            known.alarm.also_on.extend(told.alarm.node.into_iter().chain(told.alarm.also_on));
+            known.told_by.extend(told.told_by);
+        }
+        for ReportedAlarm { alarm, .. } in all.alarms.iter_mut().filter(|it| !it.alarm.also_on.is_empty()) {
+            alarm.cause += &self.also_on(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
@@ -59,7 +98,7 @@ fn of_every<'c>(machines: &BTreeSet<NodeId>, told: impl Iterator<Item = (&'c str
         by_code.entry(code).or_default().insert(node);
     }
     // A wrong token or relay is the same on all machines, and no shared disk or host explains it.
-    by_code.retain(|code, _| !Code::named(code).is_some_and(Code::is_of_use));
+    by_code.retain(|code, _| !Code::named(code).is_some_and(|code| code.is_of_use() || code.is_shared()));
     by_code.into_iter().filter(|(_, nodes)| machines.is_subset(nodes)).map(|(code, _)| code).collect()
 }
 

@@ -42,6 +42,7 @@ impl Alarms {
                 let Some(alarm) = alarms.iter_mut().find(is_it) else { continue };
                 (alarm.cause, alarm.to_do) = (told.cause, told.to_do);
                 old_quotes::remove(&mut alarm.cause);
+                alarm.cause += &self.also_on(&alarm.also_on);
                 alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
                 alarm.since_ms = time::parse_rfc3339(&told.since).unwrap_or(alarm.since_ms);
             }

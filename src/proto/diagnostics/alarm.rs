@@ -17,6 +17,7 @@ use ringfort_base::{schema, time};
 pub mod code;
 pub mod judge;
 pub mod rejections;
+pub mod remedy;
 #[cfg(test)]
 mod tests;
 
@@ -95,6 +96,8 @@ pub struct Alarm {
     pub follows_from: Option<Code>,
     /// How many alarms follow from this one.
     pub follow: usize,
+    /// Other nodes that have raised it too.
+    pub also_on: Vec<NodeId>,
 }
 
 /// An alarm as JSON. Its codes are text, because a newer release may know more of them.
@@ -114,6 +117,9 @@ pub struct AlarmDocument {
     pub since: String,
     pub follows_from: Option<String>,
     pub follow: usize,
+    /// Other nodes that have raised it too.
+    #[serde(default)]
+    pub also_on: Vec<NodeId>,
 }
 
 impl From<&Alarm> for AlarmDocument {
@@ -130,6 +136,7 @@ impl From<&Alarm> for AlarmDocument {
             since: alarm.since(),
             follows_from: alarm.follows_from.map(|code| code.to_string()),
             follow: alarm.follow,
+            also_on: alarm.also_on.clone(),
         }
     }
 }
@@ -218,12 +225,21 @@ impl Alarm {
             since_ms,
             follows_from: None,
             follow: 0,
+            also_on: Vec::new(),
         }
     }
 
     #[must_use]
     pub fn key(&self) -> Key {
         Key { code: self.code, subject: self.subject }
+    }
+
+    /// Like [`Self::key`], but the same whichever node stands for a shared alarm. It keeps mail from repeating it.
+    #[must_use]
+    pub fn key_of_cause(&self) -> Key {
+        let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
+        // No node has the number 0.
+        if is_merged { Key { code: self.code, subject: Subject::Node(NodeId(0)) } } else { self.key() }
     }
 
     /// The start in RFC 3339 form.
@@ -242,6 +258,24 @@ impl Alarm {
         let causes = self.code.follows_from();
         causes.iter().find_map(|cause| all.iter().filter(fits).find(|other| other.code == *cause)).map(Self::key)
     }
+}
+
+/// Keeps one of the shared alarms that several nodes raise, preferably the one that this node knows in detail.
+#[must_use]
+pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
+    let mut merged: Vec<Alarm> = Vec::new();
+    for mut alarm in folded {
+        let Some(known) = merged.iter_mut().find(|known| known.key_of_cause() == alarm.key_of_cause()) else {
+            merged.push(alarm);
+            continue;
+        };
+        if alarm.said_by.is_none() {
+            std::mem::swap(known, &mut alarm);
+        }
+        known.since_ms = known.since_ms.min(alarm.since_ms);
+        known.also_on.extend(alarm.node.into_iter().chain(alarm.also_on));
+    }
+    merged
 }
 
 /// Splits the result of [`fold`] into groups of a root and its consequences.

@@ -443,6 +443,21 @@ impl Code {
         )
     }
 
+    /// Whether machines that raise it together usually have one cause, outside all of them.
+    #[must_use]
+    pub fn is_shared(self) -> bool {
+        (self.is_of_use() && !matches!(self, Self::SnmpFailing | Self::AuthorityStuck))
+            || matches!(
+                self,
+                Self::LogFull
+                    | Self::AppFailing
+                    | Self::AppBehind
+                    | Self::SavesFenced
+                    | Self::FileBucketFailing
+                    | Self::CertificateEnds
+            )
+    }
+
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         CODES.into_iter().find(|code| code.name() == name)
