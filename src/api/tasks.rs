@@ -250,13 +250,17 @@ pub async fn act(
     Ok(Json(node.tasks.view(&name, true).await?))
 }
 
-pub async fn runs(State(node): State<Node>, uri: Uri) -> Result<Json<RunsView>, Problem> {
+pub async fn runs(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<RunsView>, Problem> {
     let query = parameter::parse(&uri, RUNS_PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(100);
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(TaskError::invalid("limit", format!("{limit} is not between 1 and {LIST_PAGE_MAX}")).into());
     }
-    Ok(Json(node.tasks.runs(&name(&uri)?, query.text("before")?, limit).await?))
+    Ok(Json(node.tasks.runs(&name(&uri)?, query.text("before")?, limit, caller.may(Need::Data)).await?))
 }
 
 pub async fn take(

@@ -33,11 +33,15 @@ use ringfort_proto::tasks::{TaskError, state};
 
 mod descendants;
 mod guard;
+pub(crate) mod tail;
 
 /// How long one question for the turn waits. A longer one could win the turn after this process was killed.
 const ASK_EVERY: Duration = Duration::from_millis(300);
 /// A node answers within this time also during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a slow reader may take for the last output of the command.
+const OUTPUT_PATIENCE: Duration = Duration::from_secs(30);
+
 /// These ask for the end; the others are only passed on.
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 const OTHER_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
@@ -87,7 +91,7 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     let mut signals = Signals::listen().map_err(failed)?;
     let mut task = TaskClient { global, name, life, connection: None, last_message: String::new() };
     loop {
-        let mut guard = Guard::spawn(name).await.map_err(failed)?;
+        let (mut guard, mut tail) = Guard::spawn(name).await.map_err(failed)?;
         let Some(turn) = task.await_turn(&mut signals).await? else { return Ok(Exit::Ok.code()) };
         task.say(&format!("starting the command with fence {}", turn.fence));
         let ran = run(arguments, &mut task, &mut guard, &mut signals, turn).await;
@@ -101,7 +105,9 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
             }
             Causes { .. } => (if status.success() { Outcome::Ok } else { Outcome::Failed }, status.to_string()),
         };
-        task.report(turn, outcome, &note).await;
+        tail.drain(TASK_POLL).await;
+        task.report(turn, outcome, &tail.append_to(&note)).await;
+        tail.drain(OUTPUT_PATIENCE).await;
         if causes.was_signalled || !causes.lost_turn {
             let code = status.code().or_else(|| Some(128 + status.signal()?));
             return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX));

@@ -182,7 +182,12 @@ fn print_runs(RunsView { runs, next, incomplete }: RunsView) {
             it.remarks(),
         ]
     };
+    let last = runs.iter().find_map(|it| Some((it.fence?, it.output.clone()?)));
     print_table(runs, ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"], row, "no run has ended yet");
+    if let Some((fence, last)) = last {
+        output::note(format_args!("the last output with fence {fence}; --json has that of every run:"));
+        last.lines().for_each(|line| output::note(format_args!("  {}", crate::table::cell(line))));
+    }
     if let Some(next) = next {
         output::note(format_args!("older runs: add --before {next}"));
     }

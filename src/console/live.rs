@@ -63,7 +63,7 @@ enum View {
     Activity(activity::Search),
     Site,
     /// `/tasks`, or one task; with its buttons where whoever looks may press them.
-    Tasks(Option<String>, bool),
+    Tasks(Option<String>, tasks::Rights),
     /// `/sources`, or one source.
     Sources(Option<String>, sources::Rights),
     /// `/sinks`, or one sink.
@@ -83,7 +83,9 @@ impl View {
             Some("ring") => (Self::Ring(ring::Choice::of(&named)?, may(Need::Operate)), &["view", "p", "node"]),
             Some("convergence") => (Self::Convergence, &["view"]),
             Some("updates") => (Self::Updates(may(Need::Admin)), &["view"]),
-            Some("tasks") => (Self::Tasks(named.text("id")?.map(str::to_owned), may(Need::Operate)), &["view", "id"]),
+            Some("tasks") => {
+                (Self::Tasks(named.text("id")?.map(str::to_owned), tasks::Rights::of(visitor)), &["view", "id"])
+            }
             Some("sources") => {
                 (Self::Sources(named.text("id")?.map(str::to_owned), sources::Rights::of(visitor)), &["view", "id"])
             }

@@ -18,6 +18,7 @@ use ringfort_http::path;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 pub const LIST: &str = "/tasks";
@@ -75,33 +76,46 @@ impl List {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rights {
+    may_operate: bool,
+    may_see_output: bool,
+}
+
+impl Rights {
+    pub fn of(caller: &Caller) -> Self {
+        Self { may_operate: caller.may(Need::Operate), may_see_output: caller.may(Need::Data) }
+    }
+}
+
 impl One {
-    async fn of(node: &Node, name: &str, before: Option<&str>, may_operate: bool) -> Result<Self, NodeError> {
+    async fn of(node: &Node, name: &str, before: Option<&str>, rights: Rights) -> Result<Self, NodeError> {
+        let Rights { may_operate, may_see_output } = rights;
         Ok(Self {
             task: node.tasks.view(name, may_operate).await?,
-            ledger: node.tasks.runs(name, before, ROWS).await?,
+            ledger: node.tasks.runs(name, before, ROWS, may_see_output).await?,
             may_operate,
         })
     }
 }
 
 /// The live part of the list, or of one task.
-pub async fn live(node: &Node, name: Option<&str>, may_operate: bool) -> Option<String> {
+pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<String> {
     match name {
-        Some(name) => One::of(node, name, None, may_operate).await.ok()?.render().ok(),
-        None => List::of(node, may_operate).await.render().ok(),
+        Some(name) => One::of(node, name, None, rights).await.ok()?.render().ok(),
+        None => List::of(node, rights.may_operate).await.render().ok(),
     }
 }
 
 impl Frame {
     async fn of_list(node: &Node, visit: &Visit) -> Self {
         let page = Page { live: "/live?view=tasks".to_owned(), ..Page::new(node, visit, Section::Jobs, "Tasks") };
-        let live = live(node, None, visit.caller.may(Need::Operate)).await.unwrap_or_default();
+        let live = live(node, None, Rights::of(&visit.caller)).await.unwrap_or_default();
         Self { page, done: "", live, task: None, is_source: false, fields: Fields::default(), wrong: String::new() }
     }
 
     async fn of_task(node: &Node, visit: &Visit, name: &str, before: Option<&str>) -> Result<Self, NodeError> {
-        let one = One::of(node, name, before, visit.caller.may(Need::Operate)).await?;
+        let one = One::of(node, name, before, Rights::of(&visit.caller)).await?;
         let mut page = Page::new(node, visit, Section::Jobs, format!("Task {name}"));
         if before.is_none() {
             page.live = format!("/live?view=tasks&id={name}");

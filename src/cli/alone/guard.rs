@@ -21,6 +21,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use super::tail::Tail;
 use crate::alone::descendants;
 use ringfort_base::limits::TASK_POLL;
 use ringfort_base::{program, time};
@@ -87,18 +88,19 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    pub(super) async fn spawn(name: &str) -> io::Result<Self> {
+    pub(super) async fn spawn(name: &str) -> io::Result<(Self, Tail)> {
         let is_only_child = !descendants::reap(|_, _| ());
         if is_only_child {
             descendants::adopt_orphans()?;
         }
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         send_input(&ours)?;
-        let process =
-            Command::from(copy(name, GUARD)?).arg("(guard)").process_group(0).stdin(OwnedFd::from(theirs)).spawn()?;
+        let mut guard = copy(name, GUARD)?;
+        let tail = Tail::attach(&mut guard)?;
+        let process = Command::from(guard).arg("(guard)").process_group(0).stdin(OwnedFd::from(theirs)).spawn()?;
         let mut channel = Channel::new(ours)?;
         channel.receive::<Event>().await.ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok(Self { process, channel, until_ms: 0, is_only_child })
+        Ok((Self { process, channel, until_ms: 0, is_only_child }, tail))
     }
 
     /// When the guard kills its descendants.

@@ -150,7 +150,7 @@ async fn keep_end(from: Option<&mut ChildStderr>, end: &mut Vec<u8>) {
 
 /// The reason comes last, so the output must leave room for it.
 fn error_of(output: &[u8], reason: &str) -> String {
-    let error = format!("{} ({reason})", String::from_utf8_lossy(output).trim());
+    let error = format!("{} ({reason})", crate::alone::tail::plain(output));
     error.split_at(error.ceil_char_boundary(error.len().saturating_sub(ERROR_BYTES_MAX))).1.trim().to_owned()
 }
 

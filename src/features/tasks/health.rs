@@ -72,7 +72,8 @@ impl Subsystem for TaskService {
                     let failure = outcome.and_then(|outcome| health::reason(&task.definition, outcome, &run.note));
                     json!({ "at": run.tick, "by": run.by, "verdict": run.result(), "tries": run.try_number, "took_ms": run.took_ms, "failure": failure })
                 };
-                let runs = self.runs(&view.name, None, BUNDLE_ROWS).await.map(|page| page.runs).unwrap_or_default();
+                let runs =
+                    self.runs(&view.name, None, BUNDLE_ROWS, false).await.map(|page| page.runs).unwrap_or_default();
                 let runs: Vec<Value> = runs.into_iter().map(row).collect();
                 tasks.push(json!({ "name": view.name, "schedule": view.schedule, "state": view.state, "next": view.next, "runs": runs }));
             }

@@ -109,7 +109,13 @@ impl TaskService {
 
     /// A page of a task's ledger. If the bucket cannot be read, the first page is marked incomplete and a later one
     /// fails.
-    pub async fn runs(&self, name: &str, before: Option<&str>, limit: usize) -> Result<RunsView, NodeError> {
+    pub async fn runs(
+        &self,
+        name: &str,
+        before: Option<&str>,
+        limit: usize,
+        may_see_output: bool,
+    ) -> Result<RunsView, NodeError> {
         // Read the state first, because a row leaves it only after it is in the bucket.
         let task = self.known(name).await?;
         // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future come last, or they would hide
@@ -130,7 +136,10 @@ impl TaskService {
             Some(error) if before.is_some() => return Err(error),
             error => error.map(|error| format!("older runs cannot be read now: {error}")),
         };
-        let (mut positions, runs): (Vec<_>, _) = page.rows.into_iter().take(limit).unzip();
+        let (mut positions, mut runs): (Vec<_>, Vec<RunView>) = page.rows.into_iter().take(limit).unzip();
+        if !may_see_output {
+            runs.iter_mut().for_each(|run| run.output = None);
+        }
         Ok(RunsView { runs, next: positions.pop().filter(|_| page.has_more), incomplete })
     }
 
@@ -139,7 +148,7 @@ impl TaskService {
         let mut rows = BTreeMap::new();
         for row in task.rows.all() {
             let (position, node) = self.position(task, row);
-            rows.insert(position, RunView::of_row(row, node));
+            rows.insert(position, with_output(row, node));
         }
         if let Some(bucket) = self.control.state().buckets.get(BUCKET) {
             let prefix = format!("{}/", task.id);
@@ -151,7 +160,7 @@ impl TaskService {
                     rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {
                         let position = std::str::from_utf8(&listed.key).ok()?.strip_prefix(&prefix)?;
                         let (row, node) = Row::decode(&value?.0)?;
-                        Some((position.to_owned(), RunView::of_row(&row, node)))
+                        Some((position.to_owned(), with_output(&row, node)))
                     }));
                 }
                 Err(error) => to.error = Some(error),
@@ -160,4 +169,8 @@ impl TaskService {
         to.rows.extend(rows.into_iter().rev().filter(|(position, _)| positions.contains(&position.as_str())));
         to.has_more |= to.rows.len() > limit;
     }
+}
+
+fn with_output(row: &Row, node: Option<String>) -> RunView {
+    RunView { output: row.end.note_and_output().1.map(str::to_owned), ..RunView::of_row(row, node) }
 }

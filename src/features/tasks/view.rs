@@ -59,6 +59,9 @@ pub struct RunView {
     #[schemars(transform = schema::one_of(&["ok", "failed", "unknown", "missed", "skipped"]))]
     pub outcome: Option<String>,
     pub note: String,
+    /// The last output of a command under `ringfort alone`. Only in the ledger, and only with the scope `data`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -93,11 +96,12 @@ impl RunView {
             took_ms: None,
             outcome: None,
             note: String::new(),
+            output: None,
         }
     }
 
     fn of_run(run: &Run) -> Self {
-        let note = if run.current.is_some() { String::new() } else { run.end.note.clone() };
+        let note = if run.current.is_some() { String::new() } else { run.end.note_and_output().0.to_owned() };
         Self { note, ..Self::new(run.tick_ms, run.by_hand, run.current.as_ref().or(run.last_try.as_ref())) }
     }
 
@@ -110,7 +114,7 @@ impl RunView {
             ended: Some(time::rfc3339(row.end.at_ms)),
             took_ms: row.last_try.as_ref().map(|it| row.end.at_ms.saturating_sub(it.began_ms)),
             outcome: Some(row.end.outcome.name().to_owned()),
-            note: row.end.note.clone(),
+            note: row.end.note_and_output().0.to_owned(),
             ..begun
         }
     }

@@ -13,6 +13,13 @@ const RESTARTS_MS: u64 = 10 * 60_000;
 /// A service manager starts a command again within this time.
 const WITHOUT_PROGRAM_MS: u64 = 30_000;
 
+/// How a command under `ringfort alone` ended. Only the number is taken from the note.
+fn exit_of(note: &str) -> Option<String> {
+    let number = |start| note.strip_prefix(start)?.split_whitespace().next()?.parse::<u8>().ok();
+    let status = number("exit status: ").map(|status| format!("ended with exit status {status}"));
+    status.or_else(|| number("signal: ").map(|signal| format!("was ended by signal {signal}")))
+}
+
 /// Describes how a run ended without quoting the program.
 #[must_use]
 pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<String> {
@@ -21,6 +28,7 @@ pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<S
     let words = match (outcome, status) {
         (Outcome::Ok | Outcome::Skipped, _) => return None,
         (Outcome::Failed, Some(status)) if is_called => return Some(format!("its program answered {status}")),
+        (Outcome::Failed, _) if let Some(exit) = exit_of(note) => return Some(format!("its program {exit}")),
         (Outcome::Failed, _) => "its program reported a failure",
         (Outcome::Unknown, _) => "its program began and did not report an end in time",
         (Outcome::Missed, _) if note.contains("may_call") => "`may_call` does not allow its address",

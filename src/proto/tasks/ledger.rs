@@ -13,6 +13,9 @@ const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
 /// The bucket of all ledgers. No bucket of a user can have this name, and no request for values reaches it.
 pub const BUCKET: &str = "~runs";
+/// In a note, what follows this is the last output of a program. Only those who may read data get it.
+pub const BEFORE_OUTPUT: &str = "\noutput:\n";
+
 /// The format of a row in it.
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"ledger row";
@@ -52,6 +55,11 @@ pub struct End {
 }
 
 impl End {
+    #[must_use]
+    pub fn note_and_output(&self) -> (&str, Option<&str>) {
+        self.note.split_once(BEFORE_OUTPUT).map_or((&self.note, None), |(note, output)| (note, Some(output)))
+    }
+
     /// Cuts a note that is too long.
     #[must_use]
     pub fn new(outcome: Outcome, note: &str, at_ms: u64) -> Self {
