@@ -163,6 +163,7 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
         output::note(format_args!("bucket {} is new", arguments.bucket));
     }
     report.notes.iter().for_each(output::note);
+    report.columns.iter().for_each(|columns| output::note(format_args!("the columns have changed: {columns}")));
     for RowError { line, column, reason } in errors.iter().take(ERRORS_SHOWN) {
         output::note(format_args!("line {line} column {column}: {reason}"));
     }

@@ -37,6 +37,7 @@ use ringfort_runtime::{Runtime, worker};
 mod archive;
 mod columns;
 mod digits;
+mod drift;
 pub(crate) mod exported;
 mod layout;
 pub mod rows;
@@ -98,6 +99,9 @@ pub struct ImportReport {
     /// Other remarks about the file.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// How the file's columns differ from those of the rows that it replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub columns: Option<String>,
 }
 
 /// An event of a running import.
@@ -268,10 +272,16 @@ impl Import {
     /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the import. After an error
     /// the earlier rows are stored, and repeating the import resumes it.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
-        let Self { imports, lease, caller, bucket, options, file, survey, report, place } = self;
+        let Self { imports, lease, caller, bucket, options, file, survey, mut report, place } = self;
         let columns = merged(&bucket.columns, &survey.columns);
         let name = report.bucket.clone();
         let existing = options.existing;
+        if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
+            match survey.sample.compare(&imports.keys, &name).await {
+                Ok(columns) => report.columns = columns,
+                Err(error) => report.notes.push(format!("the columns were not compared with the stored ones: {error}")),
+            }
+        }
         let shape = options.shape;
         let storing = Storing::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).under(lease);
         let stored = worker::block("importing", move || {
@@ -279,6 +289,12 @@ impl Import {
             store_all(storing, &survey, &file, &shape)
         });
         let report = stored.await?;
+        if let Some(columns) = &report.columns {
+            imports
+                .control
+                .order_in_words(&caller, format!("changes the columns of bucket `{name}`: {columns}"), Command::Note)
+                .await?;
+        }
         if let Some(columns) = columns.filter(|_| report.stored + report.unchanged > 0) {
             imports.control.order(&caller, Command::SetColumns { bucket: name, columns }).await?;
         }
@@ -324,6 +340,7 @@ struct Survey {
     /// The definition of the bucket that an export came from.
     definition: Option<exported::Origin>,
     has_concurrent: bool,
+    sample: drift::Sample,
     /// Random, so that a digest collision does not recur in the next import.
     seed: u64,
     /// The digests of all keys.
@@ -391,6 +408,7 @@ impl Survey {
         self.has_concurrent |= entry.values.len() > 1;
         let key = entry.key.as_bytes();
         let digest = self.digest(key);
+        self.sample.offer(digest, entry);
         if !seen.insert(digest) {
             self.repeated.insert(digest, (self.rows, line));
             self.first_repeated.get_or_insert_with(|| (line, key.escape_ascii().to_string()));

@@ -67,12 +67,20 @@ impl Subsystem for Sources {
     /// Without the URLs and paths of the files.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sources", async {
-            let run = |it: SourceRunView| json!({ "at": it.tick, "by": it.by, "verdict": it.outcome, "what": it.counts.to_string(), "failure": it.failure });
+            let run = |it: SourceRunView| {
+                json!({
+                    "at": it.tick, "by": it.by, "verdict": it.outcome, "what": it.counts.to_string(),
+                    "columns": it.columns, "failure": it.failure,
+                })
+            };
             let source = |it: SourceView| {
                 let runs: Vec<Value> = it.runs.into_iter().map(run).collect();
                 let kind = it.definition.mode;
                 let schedule = it.schedule;
-                json!({ "name": it.name, "kind": kind, "schedule": schedule, "state": it.state, "failure": it.failure, "runs": runs })
+                json!({
+                    "name": it.name, "kind": kind, "bucket": it.definition.bucket, "schedule": schedule,
+                    "state": it.state, "failure": it.failure, "runs": runs,
+                })
             };
             json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source).collect::<Vec<_>>() })
         }))

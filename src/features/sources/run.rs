@@ -25,6 +25,7 @@ use ringfort_proto::tasks::ledger::{End, Outcome};
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes;
 
 /// The control state keeps one with each run.
 const DETAIL_BYTES_MAX: usize = 500;
@@ -66,6 +67,7 @@ struct Attempt<'a> {
     watch: LeaseWatch,
     run: Run,
     memory: Memory,
+    columns: Option<String>,
 }
 
 impl Sources {
@@ -82,9 +84,9 @@ impl Sources {
         let known = bucket.and_then(|bucket| source.imported(lease.fence, bucket.id));
         let run = Run { tick_ms: lease.tick_ms, by: self.cluster.who.name.clone(), ..Run::default() };
         let memory = Memory { imported: None, held: None, ..source.memory.clone() };
-        let mut attempt = Attempt { sources: self, name, source, lease, watch, run, memory };
+        let mut attempt = Attempt { sources: self, name, source, lease, watch, run, memory, columns: None };
         let ended = attempt.import(known).await;
-        let Attempt { mut run, memory, .. } = attempt;
+        let Attempt { mut run, memory, columns, .. } = attempt;
         let mut wait = Duration::ZERO;
         if let Err(Failure { trouble, detail, retry_after }) = ended {
             (run.trouble, run.detail) = (Some(trouble), detail);
@@ -93,9 +95,16 @@ impl Sources {
         // The try stays open meanwhile, so no machine begins another. A longer wait also ends the run.
         tokio::time::sleep(wait.min(TASK_RETRY_AFTER_MAX)).await;
         run.detail.truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
+        run.set_columns(columns.as_deref());
         run.took_ms = time::millis(began.elapsed());
         self.tries.fetch_add(1, Ordering::Relaxed);
         self.rows_written.fetch_add(run.counts.added + run.counts.changed + run.counts.removed, Ordering::Relaxed);
+        let Counts { added, changed, removed, unchanged, rejected } = run.counts;
+        for (result, count) in
+            [("stored", added + changed), ("removed", removed), ("unchanged", unchanged), ("rejected", rejected)]
+        {
+            self.outcomes.add(&outcomes::Outcome::new("rows", ("source", name), result), count);
+        }
         let outcome = run.outcome();
         let is_last = wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(Trouble::may_pass);
         let end = End::new(outcome, &run.note(), self.cluster.time_ms());
@@ -196,6 +205,7 @@ impl Attempt<'_> {
         let import = imports.prepare(&caller, name, surveyed, Some(self.watch.clone())).await?;
         let bucket = self.sources.control.bucket_here(name)?;
         let report = import.finish().await.map_err(Failure::interrupted)?;
+        self.columns = report.columns;
         let changed = report.changed;
         let unchanged = report.unchanged;
         let rejected = report.rejected;

@@ -57,6 +57,9 @@ pub struct SourceRunView {
     pub failure: Option<String>,
     /// May quote the file, so only those who may define sources get it.
     pub detail: Option<String>,
+    /// How the file's columns differ from those of the rows that it replaced.
+    #[serde(default)]
+    pub columns: Option<String>,
 }
 
 impl SourceRunView {
@@ -69,15 +72,20 @@ impl SourceRunView {
             counts: run.counts,
             same_file: run.same_file,
             failure: run.trouble.map(|trouble| trouble.text().to_owned()),
-            detail: (may_define && !run.detail.is_empty()).then(|| run.detail.clone()),
+            detail: Some(run.detail_and_columns().0.to_owned()).filter(|detail| may_define && !detail.is_empty()),
+            columns: run.detail_and_columns().1.map(str::to_owned),
         }
     }
 
     /// Remarks to show beside the counts.
     #[must_use]
     pub fn remarks(&self) -> String {
-        let parts =
-            [self.same_file.then_some("the file is unchanged"), self.failure.as_deref(), self.detail.as_deref()];
+        let parts = [
+            self.same_file.then_some("the file is unchanged"),
+            self.failure.as_deref(),
+            self.columns.as_deref(),
+            self.detail.as_deref(),
+        ];
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 

@@ -19,6 +19,8 @@ use ringfort_base::shared::Shared;
 
 /// Runs that a source keeps. The ledger of its task has older ones.
 pub const RUNS_KEPT: usize = 20;
+const BEFORE_COLUMNS: &str = "\ncolumns: ";
+
 /// Misses in a row that raise the alarm in the smallest clusters.
 const MISSES_MIN: usize = 3;
 
@@ -151,6 +153,18 @@ impl fmt::Display for Counts {
 }
 
 impl Run {
+    /// Keeps what the run did to the columns behind `detail`, because the stored form has no field for it.
+    pub fn set_columns(&mut self, columns: Option<&str>) {
+        self.detail = self.detail.replace(BEFORE_COLUMNS, " ");
+        self.detail.extend(columns.into_iter().flat_map(|columns| [BEFORE_COLUMNS, columns]));
+    }
+
+    /// The text that may quote the file, and what the run did to the columns.
+    #[must_use]
+    pub fn detail_and_columns(&self) -> (&str, Option<&str>) {
+        self.detail.split_once(BEFORE_COLUMNS).map_or((&self.detail, None), |(detail, columns)| (detail, Some(columns)))
+    }
+
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         self.trouble.map_or(Outcome::Ok, Trouble::outcome)

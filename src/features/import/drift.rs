@@ -1,0 +1,139 @@
+//! Finds what an import does to the columns, by comparing a sample of its rows with what the bucket holds for their keys.
+//! A file with a renamed or emptied column imports without an error, and breaks its readers. The result names columns and
+//! never a value.
+
+use std::collections::BTreeMap;
+
+use futures_util::future;
+use serde_json::{Map, Value};
+
+use super::rows::Entry;
+use ringfort_kv::Keys;
+use ringfort_kv::requests::ReadOptions;
+use ringfort_proto::control::difference::private;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+use ringfort_runtime::error::NodeError;
+
+/// Enough to tell nine rows in ten from a few.
+const ROWS_MAX: usize = 40;
+/// With fewer, one edited row would look like a changed column.
+const ROWS_MIN: usize = 3;
+/// Larger rows are no table.
+const ROW_BYTES_MAX: usize = 64 * 1024;
+const TOLD_MAX: usize = 5;
+const NAME_BYTES_MAX: usize = 40;
+
+type Row = Map<String, Value>;
+
+/// The rows with the smallest digests of their keys, which are a random choice.
+#[derive(Default)]
+pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
+
+impl Sample {
+    pub(super) fn offer(&mut self, digest: u64, entry: &Entry) {
+        let has_room = self.0.len() < ROWS_MAX || self.0.last_key_value().is_some_and(|(last, _)| digest <= *last);
+        if let [Action::Put { body, .. }] = entry.values.as_slice()
+            && has_room
+            && let Some(row) = parse(&body.0)
+        {
+            self.0.insert(digest, (entry.key.clone(), row));
+            if self.0.len() > ROWS_MAX {
+                self.0.pop_last();
+            }
+        }
+    }
+
+    /// Describes the changed columns, if there are any.
+    pub(super) async fn compare(&self, keys: &Keys, bucket: &str) -> Result<Option<String>, NodeError> {
+        let stored =
+            future::try_join_all(self.0.values().map(|(key, _)| keys.get(bucket, key, ReadOptions::default()))).await?;
+        let (old, new): (Vec<Row>, Vec<Row>) = stored
+            .into_iter()
+            .zip(self.0.values())
+            .filter_map(|(stored, (_, new))| {
+                let stored = stored?;
+                let (_, body) = stored.object.live(stored.now_ms).next()?.live(stored.now_ms)?;
+                Some((parse(&body.0)?, new.clone()))
+            })
+            .unzip();
+        Ok(differences(&old, &new))
+    }
+}
+
+fn parse(body: &[u8]) -> Option<Row> {
+    (body.len() <= ROW_BYTES_MAX).then(|| serde_json::from_slice(body).ok())?
+}
+
+/// What a cell holds.
+fn kind_of(cell: &Value) -> &'static str {
+    let is_number = |text: &str| text.parse::<f64>().is_ok_and(f64::is_finite);
+    match cell {
+        Value::Null => "nothing",
+        Value::String(text) if text.trim().is_empty() => "nothing",
+        Value::String(text) if text.trim() != text => "text with spaces around it",
+        Value::String(text) if is_number(text) => "numbers",
+        Value::String(text) if is_number(&text.replace('.', "").replacen(',', ".", 1)) && text.contains(',') => {
+            "numbers with a comma"
+        }
+        Value::String(_) => "text",
+        Value::Number(_) => "JSON numbers",
+        Value::Bool(_) => "true or false",
+        Value::Array(_) | Value::Object(_) => "lists or objects",
+    }
+}
+
+fn differences(old: &[Row], new: &[Row]) -> Option<String> {
+    let is_most = |count: usize| count >= ROWS_MIN && count * 10 >= old.len() * 8;
+    let [before, after] = [old, new].map(|rows| {
+        let mut kinds = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
+        rows.iter()
+            .flatten()
+            .for_each(|(name, cell)| *kinds.entry(name).or_default().entry(kind_of(cell)).or_default() += 1);
+        kinds
+    });
+    let usual = |kinds: &BTreeMap<&'static str, usize>| {
+        kinds.iter().max_by_key(|(_, count)| **count).map_or("nothing", |(kind, _)| *kind)
+    };
+    let shown = |name: &str| private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0);
+    let mut told = Vec::new();
+    for (name, had) in before.iter().filter(|(_, kinds)| is_most(kinds.values().sum())) {
+        match after.get(name) {
+            None => told.push(format!("{} is gone", shown(name))),
+            Some(has)
+                if is_most(has.iter().filter(|(kind, _)| !had.contains_key(*kind)).map(|(_, count)| count).sum()) =>
+            {
+                told.push(format!("{} holds {} instead of {}", shown(name), usual(has), usual(had)));
+            }
+            Some(_) => {}
+        }
+    }
+    let added = after.iter().filter(|(name, kinds)| is_most(kinds.values().sum()) && !before.contains_key(*name));
+    told.extend(added.map(|(name, _)| format!("{} is new", shown(name))));
+    // A file that has lost its header has values as the names of its columns.
+    if !told.is_empty() && !before.keys().any(|name| after.contains_key(name)) {
+        return Some("all columns have other names".to_owned());
+    }
+    let more = (told.len() > TOLD_MAX).then(|| format!("{} more differ", told.len() - TOLD_MAX));
+    told.into_iter().take(TOLD_MAX).chain(more).reduce(|one, next| format!("{one}, {next}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{differences, parse};
+
+    fn told(old: &str, new: &str) -> Option<String> {
+        let [old, new] = [old, new].map(|row| vec![parse(row.as_bytes()).unwrap(); 10]);
+        differences(&old, &new)
+    }
+
+    #[test]
+    fn renamed_emptied_and_retyped_columns_are_named_and_values_are_not() {
+        let old = r#"{"id":"1","city":"Ulm","price":"1.5","zip":"89073"}"#;
+        assert_eq!(told(old, r#"{"id":"1","city":"Bonn","price":"20","zip":"53111"}"#), None);
+        let expected = "“city” is gone, “price” holds numbers with a comma instead of numbers, \
+                        “zip” holds nothing instead of numbers, “town” is new";
+        assert_eq!(told(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(), expected);
+        assert_eq!(told(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(), "all columns have other names");
+    }
+}
