@@ -1,5 +1,6 @@
-//! What tells how the cluster serves its users: refused requests, availability, and the MIB for SNMP.
+//! What tells how the cluster serves its users: outcomes, refused requests, availability, and the MIB for SNMP.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::{Json, routing};
 
@@ -8,12 +9,32 @@ use crate::endpoint::{Endpoint, Routes};
 use ringfort_admin::access::refusals::table::RefusalsView;
 use ringfort_diagnostics::availability::AvailabilityView;
 use ringfort_diagnostics::snmp;
+use ringfort_diagnostics::trends::load::LoadView;
+use ringfort_diagnostics::trends::view::OutcomesView;
+use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/outcomes", Need::Observe, "What clients get, and its lasting changes", || {
+                routing::get(outcomes)
+            }),
+            || describe::ok::<OutcomesView>("Of all machines, over 15 days"),
+        ),
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/v1/requests",
+                Need::Observe,
+                "The slowest requests, the busiest keys and the pools",
+                || routing::get(requests),
+            ),
+            || describe::ok::<LoadView>("Of all machines"),
+        ),
         Endpoint::new(
             Route::new("GET", "/v1/refused", Need::Observe, "Refused requests by code, token and bucket", || {
                 routing::get(refused)
@@ -46,4 +67,12 @@ async fn refused(State(node): State<Node>) -> Json<RefusalsView> {
 
 async fn availability(State(node): State<Node>) -> Json<AvailabilityView> {
     Json(node.availability.view().await)
+}
+
+async fn outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Problem> {
+    Ok(Json(node.trends.view().await?))
+}
+
+async fn requests(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<LoadView> {
+    Json(node.trends.load(&caller).await)
 }

@@ -99,7 +99,7 @@ pub async fn readyz(State(node): State<Node>) -> Response {
 }
 
 pub async fn metrics(State(node): State<Node>) -> Response {
-    let text = node.status.metrics();
+    let text = node.status.metrics() + &node.trends.prometheus();
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 

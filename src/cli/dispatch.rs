@@ -88,6 +88,8 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::User(command) => admin::user(&client()?, command, as_json).await,
         Command::Ca(options) => ca::ca(options, &arguments.global, &RunArguments::default().load()?).await,
         Command::Refused => monitoring::refused(&client()?, as_json).await,
+        Command::Outcomes => monitoring::outcomes(&client()?, as_json).await,
+        Command::Requests => monitoring::requests(&client()?, as_json).await,
         Command::Availability => monitoring::availability(&client()?, as_json).await,
         Command::Restart { machine } => machine::restart(&client()?, machine).await,
         Command::Certificate(command) => machine::certificate(&client()?, command, as_json).await,

@@ -143,6 +143,8 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "logs",
             "crashes",
             "refused",
+            "outcomes",
+            "requests",
             "availability",
             "ring",
             "where",
@@ -229,6 +231,10 @@ pub enum Command {
     Bundle(bundle::BundleCommand),
     /// Refused requests, by code, token and bucket
     Refused,
+    /// What clients get, and what has risen, fallen or stopped
+    Outcomes,
+    /// The slowest requests, the busiest keys, and the use of each limit
+    Requests,
     /// The share of time in which all data could be read and written
     Availability,
     /// Mail to the operator

@@ -1,4 +1,4 @@
-//! `ringfort refused` and `ringfort availability`.
+//! `ringfort outcomes`, `requests`, `refused` and `availability`.
 
 use hyper::Method;
 
@@ -8,17 +8,71 @@ use crate::output::Done;
 use crate::table::{cell, print_table, text};
 use ringfort_admin::access::refusals::table::{RefusalView, RefusalsView};
 use ringfort_base::units::lasting;
+use ringfort_base::units::latency;
 use ringfort_diagnostics::availability::{AvailabilityView, OutageView};
+use ringfort_diagnostics::trends::load::{KeyView, LoadView, PoolView};
+use ringfort_diagnostics::trends::view::{OutcomesView, SeriesView};
 use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::outcomes::extremes::SlowRequest;
+
+pub async fn outcomes(client: &Client, as_json: bool) -> Done {
+    output::answer(&client.ask(Method::GET, "/v1/outcomes").await?, as_json, |view: OutcomesView| {
+        for it in &view.changes {
+            output::line(format_args!("Since about {}: {}", cell(&it.since), cell(&it.text)));
+            it.beside.iter().chain(&it.linked).for_each(|text| output::line(format_args!("  {}", cell(text))));
+            it.shortly_before.iter().for_each(|text| output::line(format_args!("  Shortly before, {}", cell(text))));
+        }
+        match (view.changes.is_empty(), view.caveat.as_str()) {
+            (true, _) => output::line(format_args!("There is no lasting change.")),
+            (false, "") => {}
+            (false, caveat) => output::line(format_args!("Not known: {}", cell(caveat))),
+        }
+        output::line(format_args!(""));
+        let row = |it: SeriesView| {
+            let [minute, hour, day] = [it.last_minute, it.last_hour, it.last_day].map(|mean| it.in_words(mean));
+            [minute, hour, day, it.text]
+        };
+        print_table(view.series, ["LAST MINUTE", "HOUR", "DAY", "WHAT"], row, "nothing is counted yet");
+        note_unanswered(&view.unanswered);
+    })
+}
+
+pub async fn requests(client: &Client, as_json: bool) -> Done {
+    output::answer(&client.ask(Method::GET, "/v1/requests").await?, as_json, |view: LoadView| {
+        let slow = |it: SlowRequest| {
+            let [all, slot, body, work] = [it.time_us, it.admission_us, it.body_us, it.work_us].map(latency);
+            [all, slot, body, work, it.at, it.machine, it.series.subject(), it.series.result]
+        };
+        let head = ["TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "ONE OF", "RESULT"];
+        print_table(view.slowest, head, slow, "no recent request took 10 ms");
+        output::line(format_args!(""));
+        let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];
+        print_table(view.busiest, ["REQUESTS", "BUCKET", "KEY", "HASH"], key, "no key stands out");
+        output::line(format_args!(""));
+        let pool = |it: PoolView| [it.machine, it.what, it.used.to_string(), it.limit.to_string()];
+        print_table(view.pools, ["MACHINE", "POOL", "USED", "LIMIT"], pool, "no machine has answered");
+        note_unanswered(&view.unanswered);
+    })
+}
 
 pub async fn refused(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/refused").await?, as_json, |view: RefusalsView| {
         let row = |it: RefusalView| {
             let token = it.token_in_words();
             let state = if it.keeps_failing { "keeps failing" } else { "" }.to_owned();
-            [it.code, token, text(it.bucket), it.count.to_string(), it.first, it.last, text(it.from), state]
+            [
+                it.code,
+                token,
+                text(it.bucket),
+                it.count.to_string(),
+                it.first,
+                it.last,
+                text(it.from),
+                state,
+                text(it.reason),
+            ]
         };
-        let head = ["CODE", "TOKEN", "BUCKET", "COUNT", "FIRST", "LAST", "LAST FROM", "STATE"];
+        let head = ["CODE", "TOKEN", "BUCKET", "COUNT", "FIRST", "LAST", "LAST FROM", "STATE", "REASON"];
         print_table(view.refused, head, row, "no request was refused since the machines started");
         note_unanswered(&view.unanswered);
     })

@@ -232,6 +232,8 @@ const ROUTES: &[Route] = &[
         || get(convergence::show),
     ),
     Route::new("GET", "/refused", Need::Observe, "Refused requests", || get(monitoring::refused)),
+    Route::new("GET", "/outcomes", Need::Observe, "What clients get", || get(monitoring::outcomes)),
+    Route::new("GET", "/requests", Need::Observe, "Slow requests and busy keys", || get(monitoring::requests)),
     Route::new("GET", "/availability", Need::Observe, "Availability and outages", || get(monitoring::availability)),
     Route::new("GET", crashes::LIST, Need::Observe, "What failed in the cluster, by cause", || get(crashes::list)),
     Route::new("GET", crashes::ONE, Need::Observe, "One crash report, to read", || get(crashes::show)),

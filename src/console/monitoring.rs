@@ -1,12 +1,16 @@
-//! `/refused` and `/availability`: how the cluster serves its users.
+//! `/outcomes`, `/requests`, `/refused` and `/availability`: how the cluster serves its users.
 
 use askama::Template;
 use axum::extract::State;
 
 use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
+use crate::show::Prose;
 use ringfort_admin::access::refusals::table::RefusalsView;
+use ringfort_base::units;
 use ringfort_diagnostics::availability::AvailabilityView;
+use ringfort_diagnostics::trends::load::LoadView;
+use ringfort_diagnostics::trends::view::OutcomesView;
 use ringfort_node::Node;
 
 #[derive(Template)]
@@ -21,6 +25,30 @@ struct Refusals {
 struct Availability {
     page: Page,
     view: AvailabilityView,
+}
+
+#[derive(Template)]
+#[template(path = "monitoring/outcomes.html")]
+struct Outcomes {
+    page: Page,
+    view: OutcomesView,
+}
+
+#[derive(Template)]
+#[template(path = "monitoring/requests.html")]
+struct Requests {
+    page: Page,
+    view: LoadView,
+}
+
+pub async fn outcomes(State(node): State<Node>, visit: Visit) -> Answer {
+    let view = node.trends.view().await?;
+    page::render(&Outcomes { page: Page::new(&node, &visit, Section::Activity, "Outcomes"), view })
+}
+
+pub async fn requests(State(node): State<Node>, visit: Visit) -> Answer {
+    let view = node.trends.load(&visit.caller).await;
+    page::render(&Requests { page: Page::new(&node, &visit, Section::Activity, "Slow and busy"), view })
 }
 
 pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {

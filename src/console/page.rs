@@ -150,7 +150,7 @@ const MENU: [Entry; 7] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 35] = [
+const TABS: [Entry; 37] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -165,7 +165,9 @@ const TABS: [Entry; 35] = [
     entry(Section::Jobs, "Second site", "/site", Need::Observe),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
     entry(Section::Activity, "Timeline", "/timeline", Need::Observe),
+    entry(Section::Activity, "Outcomes", "/outcomes", Need::Observe),
     entry(Section::Activity, "Refused requests", "/refused", Need::Observe),
+    entry(Section::Activity, "Slow and busy", "/requests", Need::Observe),
     entry(Section::Activity, "Availability", "/availability", Need::Observe),
     entry(Section::Activity, "Logs", "/logs", Need::Observe),
     entry(Section::Activity, "Crashes", "/crashes", Need::Observe),

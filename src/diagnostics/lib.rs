@@ -26,4 +26,5 @@ pub mod support;
 pub mod syslog;
 pub mod timeline;
 pub mod top_clients;
+pub mod trends;
 pub mod trial;

@@ -15,11 +15,13 @@ use ringfort_cluster::survival::Survives;
 use ringfort_control::message;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::diagnostics::alarm::AlarmDocument;
+use ringfort_proto::diagnostics::alarm::code::{CODES, Code};
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::procfs;
 use ringfort_runtime::program::COMMIT;
 use ringfort_runtime::subsystem::Subsystems;
 use ringfort_runtime::telemetry::{Gauge, Telemetry};
@@ -242,8 +244,28 @@ impl StatusReporter {
             gauge("ringfort_tasks", "Tasks running now.", worker::running() as u64),
             gauge("ringfort_uptime_seconds", "Seconds since the process began to serve.", status.uptime_s),
         ];
-        gauges.push(self.permits.shares.gauge());
+        let state = self.control.state();
+        let members = || state.members.keys().copied().filter(|node| state.member(*node).is_some());
+        let up = members().filter(|node| *node == self.cluster.who.node || self.cluster.is_up(*node)).count();
+        gauges.extend([
+            gauge("ringfort_members", "Machines of the cluster.", members().count() as u64),
+            gauge("ringfort_members_up", "Those that are up, as this one sees it.", up as u64),
+            gauge("ringfort_connections", "Open connections of clients.", self.permits.connections_now() as u64),
+            self.permits.shares.gauge(),
+        ]);
         gauges.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.gauges()));
-        self.telemetry.prometheus(&gauges) + &self.refusals.prometheus()
+        let (steady_ms, lived_ms) = time::steady_ms();
+        let process = procfs::prometheus((steady_ms - lived_ms) / 1000);
+        [self.telemetry.prometheus(&gauges), self.refusals.prometheus(), by_code(&status.alarms), process].concat()
     }
+}
+
+/// Every code has a row, so that a rule can tell a cleared alarm from a misspelt one.
+fn by_code(alarms: &[AlarmDocument]) -> String {
+    const NAME: &str = "ringfort_alarms_raised";
+    let row = |code: Code| {
+        let count = alarms.iter().filter(|alarm| alarm.code == code.name()).count();
+        format!("{NAME}{{code=\"{code}\",severity=\"{}\"}} {count}\n", code.severity())
+    };
+    format!("# HELP {NAME} Alarms raised now, by code.\n# TYPE {NAME} gauge\n{}", CODES.map(row).concat())
 }

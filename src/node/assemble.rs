@@ -50,6 +50,7 @@ use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::syslog::Syslog;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::top_clients::ClientCounter;
+use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
 use ringfort_features::backup::Backups;
 use ringfort_features::cache::Cache;
@@ -131,6 +132,7 @@ pub(crate) fn assemble(
         control,
         store: Arc::new(store),
         telemetry: Arc::default(),
+        outcomes: Arc::default(),
         stopping,
         closing: Stopping::default(),
     };
@@ -257,6 +259,7 @@ pub(crate) fn assemble(
         ring.clone(),
         alarms.clone(),
     ));
+    let trends = Arc::new(Trends::new(runtime, subsystems.clone(), timeline.clone()));
     let bundles = Arc::new(Bundles::new(
         runtime,
         subsystems.clone(),
@@ -268,6 +271,7 @@ pub(crate) fn assemble(
         last_minutes.clone(),
         activities.clone(),
         status.clone(),
+        trends.clone(),
     ));
 
     Ok(Node(Arc::new(Parts {
@@ -281,6 +285,8 @@ pub(crate) fn assemble(
         disk: runtime.disk.clone(),
         permits: runtime.permits.clone(),
         telemetry: runtime.telemetry.clone(),
+        outcomes: runtime.outcomes.clone(),
+        trends,
         stopping: runtime.stopping.clone(),
         closing: runtime.closing.clone(),
         topics: Topics::open(runtime),

@@ -19,6 +19,7 @@ use ringfort_diagnostics::health::DiskMonitor;
 use ringfort_diagnostics::mail::Mailer;
 use ringfort_diagnostics::series::Sampler;
 use ringfort_diagnostics::snmp::SnmpAgent;
+use ringfort_diagnostics::trends::Trends;
 use ringfort_features::backup::Backups;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
@@ -34,6 +35,7 @@ use ringfort_runtime::worker;
 
 pub fn keep_all(node: &Node) {
     kept("history", &node.sampler, Sampler::run);
+    kept("outcomes", &node.trends, Trends::run);
     kept("figures", &node.black_box, BlackBox::run_figures);
     kept("health", &node.disk_monitor, DiskMonitor::run);
     kept("sign-ins", &node.access, Access::run);

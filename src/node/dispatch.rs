@@ -212,6 +212,8 @@ impl Node {
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.of_this_machine().await),
             Question::Locks => answer(&self.configuration.locks()),
+            Question::Outcomes(part) => answer(&self.trends.part(part)),
+            Question::Load => answer(&self.trends.own_load()),
             Question::Contacts => answer(&self.contacts.here().await),
             Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,
             Question::App(question) => self.app.answer(question).await,

@@ -49,6 +49,7 @@ use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::syslog::Syslog;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::top_clients::ClientCounter;
+use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
 use ringfort_features::backup::Backups;
 use ringfort_features::cache::Cache;
@@ -76,6 +77,7 @@ use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
@@ -110,6 +112,7 @@ pub struct Parts {
     pub disk: Arc<DataDisk>,
     pub permits: Arc<Permits>,
     pub telemetry: Arc<Telemetry>,
+    pub outcomes: Arc<Outcomes>,
     pub stopping: Stopping,
     pub closing: Stopping,
 
@@ -175,6 +178,7 @@ pub struct Parts {
     snmp: Arc<SnmpAgent>,
     pub doctor: Arc<Doctor>,
     pub trials: Arc<Trials>,
+    pub trends: Arc<Trends>,
     pub trust: Arc<TrustService>,
     pub contacts: Arc<Contacts>,
     pub sign_on: Arc<SignOn>,

@@ -116,6 +116,8 @@ const PAGES: &[(&str, &str)] = &[
     ("contacts", "/settings/contacts"),
     ("about", "/settings/about"),
     ("refused", "/refused"),
+    ("outcomes", "/outcomes"),
+    ("requests", "/requests"),
     ("availability", "/availability"),
     ("import", "/data/new/import"),
     ("updates", "/settings/updates"),

@@ -1,0 +1,91 @@
+//! The slowest requests, the busiest keys, and the pools of each machine beside their limits.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Trends;
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::codec;
+use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::outcomes::extremes::{self, BusyKey, ROWS_MAX, SlowRequest};
+
+/// One machine's answer to [`Question::Load`].
+#[derive(Serialize, Deserialize)]
+pub struct OwnLoad {
+    slowest: Vec<SlowRequest>,
+    keys: Vec<(BusyKey, u64)>,
+    pools: Vec<PoolView>,
+}
+
+/// The lists cover the last 30 to 60 minutes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Requests")]
+pub struct LoadView {
+    pub slowest: Vec<SlowRequest>,
+    pub busiest: Vec<KeyView>,
+    pub pools: Vec<PoolView>,
+    pub unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "BusyKey")]
+pub struct KeyView {
+    pub bucket: String,
+    /// Only for callers who may read it.
+    pub key: Option<String>,
+    /// Stands for the key in bundles. Only this cluster can compute it.
+    pub hash: String,
+    /// An estimate from sampling.
+    pub requests: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Pool")]
+pub struct PoolView {
+    pub machine: String,
+    pub what: String,
+    pub used: u64,
+    pub limit: u64,
+}
+
+impl Trends {
+    pub fn own_load(&self) -> OwnLoad {
+        let pool = |(what, used, limit): (&str, usize, usize)| PoolView {
+            machine: self.cluster.who.name.clone(),
+            what: what.to_owned(),
+            used: used as u64,
+            limit: limit as u64,
+        };
+        let extremes = &self.outcomes.extremes;
+        OwnLoad { slowest: extremes.slowest(), keys: extremes.busiest(), pools: self.permits.pools().map(pool).into() }
+    }
+
+    pub async fn load(&self, reader: &Caller) -> LoadView {
+        let (machines, unanswered) = self.cluster.ask_all(Question::Load, ASK_WITHIN, async { self.own_load() }).await;
+        let mut view = LoadView { slowest: Vec::new(), busiest: Vec::new(), pools: Vec::new(), unanswered };
+        let mut sums = BTreeMap::<BusyKey, u64>::new();
+        for OwnLoad { slowest, keys, pools } in machines {
+            view.slowest.extend(slowest);
+            view.pools.extend(pools);
+            keys.into_iter().for_each(|(key, count)| *sums.entry(key).or_default() += count);
+        }
+        extremes::keep_slowest(&mut view.slowest);
+        view.pools.sort_by(|one, other| one.machine.cmp(&other.machine));
+        // A plain hash of a meter's number could be guessed.
+        let secret = HmacKey::new(&self.control.state().birth.as_ref().map_or([0; 32], |birth| birth.context_secret));
+        view.busiest.extend(sums.into_iter().map(|((bucket, key), requests)| {
+            let may_read = reader.may(Need::ReadData) && reader.reaches(Need::ReadValues, &bucket, Target::Key(&key));
+            let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
+            KeyView { key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()), bucket, hash, requests }
+        }));
+        view.busiest.sort_by_key(|it| std::cmp::Reverse(it.requests));
+        view.busiest.truncate(ROWS_MAX);
+        view
+    }
+}
