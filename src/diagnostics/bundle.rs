@@ -34,6 +34,7 @@ use crate::logs::merged::{LineView, LogQuery, LogSearch};
 use crate::series::{Range, Sample};
 use crate::status::StatusReporter;
 use crate::timeline::{Filter, Timeline};
+use crate::trends::Trends;
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
 use ringfort_base::{release, schema, time};
 use ringfort_cluster::members::Membership;
@@ -48,6 +49,7 @@ use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::subsystem::Subsystems;
 use ringfort_runtime::{Runtime, worker};
 
+mod definitions;
 mod documents;
 mod fields;
 mod findings;
@@ -188,6 +190,7 @@ pub struct Bundles {
     last_minutes: Arc<LastMinutes>,
     activities: Arc<Activities>,
     status: Arc<StatusReporter>,
+    trends: Arc<Trends>,
     kept: Mutex<VecDeque<Arc<Bundle>>>,
     making: tokio::sync::Mutex<()>,
     /// Held while the file of [`history`] is rewritten.
@@ -207,6 +210,7 @@ impl Bundles {
         last_minutes: Arc<LastMinutes>,
         activities: Arc<Activities>,
         status: Arc<StatusReporter>,
+        trends: Arc<Trends>,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -222,6 +226,7 @@ impl Bundles {
             last_minutes,
             activities,
             status,
+            trends,
             kept: Mutex::default(),
             making: tokio::sync::Mutex::default(),
             noting: Mutex::default(),
@@ -273,6 +278,9 @@ impl Bundles {
                 ALL,
                 async move { value(self.timeline.view(&Filter { since_ms, ..Filter::default() }).await) }.boxed(),
             ),
+            ("outcomes", ALL, async { value(self.trends.view().await.map_err(|error| error.to_string())?) }.boxed()),
+            ("requests", ALL, async { value(self.trends.load(&Caller::anonymous(None)).await) }.boxed()),
+            ("definitions", HERE, async { Ok(definitions::of(&self.control.state())) }.boxed()),
             ("crashes", ALL, self.whole_reports(crashes).boxed()),
             ("figures", ALL, self.figures_of_all().boxed()),
             ("log", ALL, self.last_lines(lines).boxed()),
@@ -392,6 +400,9 @@ fn pack(
         let failed = said.as_ref().err().map(|why| names.show(&fields::without_secrets(why)));
         origins.insert(name, Origin { source, took_ms, failed });
         if let Ok(mut document) = said {
+            if let Some(members) = document.as_object_mut().filter(|_| source == HERE) {
+                members.insert("as_seen_by".to_owned(), me.into());
+            }
             fields.clean(&mut document, &mut names);
             documents.insert(name, document);
         }

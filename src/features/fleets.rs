@@ -151,7 +151,12 @@ impl Subsystem for Fleets {
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("fleets", async {
-            let row = |it: FleetView| json!({ "name": it.name, "keys": it.fingerprints, "patterns": ([it.read, it.write].concat()), "limit": it.rate, "blocked": it.blocked });
+            let row = |it: FleetView| {
+                json!({
+                    "name": it.name, "keys": it.fingerprints, "patterns": ([&it.read[..], &it.write].concat()),
+                    "read": it.read, "write": it.write, "limit": it.rate, "volume": it.volume, "blocked": it.blocked,
+                })
+            };
             json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>() })
         }))
     }

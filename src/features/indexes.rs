@@ -290,7 +290,6 @@ impl Subsystem for Indexes {
         self.finding(me).into_iter().collect()
     }
 
-    /// Only counts: the names of fields are the customer's data.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("indexes", async {
             let (count, building) = self.counts();

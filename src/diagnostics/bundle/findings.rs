@@ -12,6 +12,7 @@ use crate::bundle::documents::{Documents, items, list, mib, number, text};
 use ringfort_base::flight::cut;
 use ringfort_proto::diagnostics::alarm::code::CODES;
 
+mod changes;
 mod network;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,8 @@ const PAST_MAX: usize = 8;
 const FRAMES_MAX: usize = 3;
 /// Bytes of each frame. The rest is generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
+const POOL_FULL_PERCENT: u64 = 95;
+
 /// A limit below half a processor slows requests before the load is high enough for an alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 
@@ -35,11 +38,21 @@ pub struct Finding {
     pub unknown: String,
     pub to_do: String,
     pub follow: Vec<String>,
+    /// Lasting changes of the same things, from about the same time.
+    pub beside: Vec<String>,
+    /// Changes that are only near in time.
+    pub shortly_before: Vec<String>,
 }
 
 #[derive(Debug)]
 pub struct Findings {
     pub now: Vec<Finding>,
+    /// Lasting changes that no alarm covers.
+    pub trends: Vec<Finding>,
+    /// What is staged or paused.
+    pub pending: Vec<String>,
+    /// The latest changes that are not among `removals`, newest first.
+    pub latest: Vec<String>,
     /// Past events that may still explain a problem, newest first.
     pub earlier: Vec<Finding>,
     /// Recent changes that removed data or access, newest first.
@@ -52,12 +65,22 @@ impl Findings {
     pub fn of(documents: &Documents) -> Self {
         let mut now = of_alarms(documents);
         now.extend(of_limits(documents));
+        now.extend(of_pools(documents));
         now.extend(of_orders(documents));
         let mut earlier = of_crashes(documents);
         earlier.extend(of_losses(documents));
         earlier.sort_by(|one, other| other.since.cmp(&one.since));
         let removals = entries(documents, "ordered").filter(|entry| orders::takes_away(&text(entry, "/text")));
-        Self { now, earlier, removals: removals.take(2 * PAST_MAX).map(dated).collect(), over: over(documents) }
+        let trends = changes::trends(documents, &mut now);
+        Self {
+            now,
+            trends,
+            pending: changes::pending(documents),
+            latest: changes::latest(documents),
+            earlier,
+            removals: removals.take(2 * PAST_MAX).map(dated).collect(),
+            over: over(documents),
+        }
     }
 }
 
@@ -67,7 +90,7 @@ impl fmt::Display for Findings {
         if self.now.is_empty() {
             writeln!(f, "No alarm is raised.\n")?;
         }
-        for (when, findings) in [("Since", &self.now), ("At", &self.earlier)] {
+        for (when, findings) in [("Since", &self.now), ("Since about", &self.trends), ("At", &self.earlier)] {
             for Finding { cause, since, unknown, to_do, .. } in findings {
                 writeln!(f, "{cause}")?;
                 let lines = [(when, since), ("Not known:", unknown), ("To do:", to_do)];
@@ -76,6 +99,9 @@ impl fmt::Display for Findings {
                 }
                 writeln!(f)?;
             }
+        }
+        if !self.pending.is_empty() {
+            writeln!(f, "Staged or paused:\n{}\n", self.pending.join("\n"))?;
         }
         if !self.removals.is_empty() {
             writeln!(f, "Recent changes that removed data or access:\n{}\n", self.removals.join("\n"))?;
@@ -110,7 +136,7 @@ fn of_alarms(documents: &Documents) -> Vec<Finding> {
         }
         let mut finding = network::of_silence(documents, root).unwrap_or_else(|| of_alike(root, &roots));
         finding.follow.extend(follow);
-        finding.evidence.extend(order_behind(documents, root));
+        changes::explain_alarm(documents, root, &mut finding);
         finding.evidence.extend(flood(documents, root));
         found.push(finding);
     }
@@ -162,11 +188,6 @@ fn order_of(documents: &Documents, entry: &Value) -> Option<String> {
     Some(format!("It began after this order, at {}: {}", text(order, "/at"), text(order, "/text")))
 }
 
-fn order_behind(documents: &Documents, alarm: &Value) -> Option<String> {
-    let is_it = |entry: &&Value| ["code", "node"].iter().all(|field| entry.get(field) == alarm.get(field));
-    order_of(documents, entries(documents, "alarm_raised").find(is_it)?)
-}
-
 /// The line that floods a log.
 fn flood(documents: &Documents, alarm: &Value) -> Option<String> {
     alarm.get("code").filter(|code| *code == "log_dropped")?;
@@ -194,6 +215,22 @@ fn of_limits(documents: &Documents) -> Vec<Finding> {
         })
     });
     limited.collect()
+}
+
+/// A full pool closes idle connections or ends waits early, which no client reports as an error.
+fn of_pools(documents: &Documents) -> Vec<Finding> {
+    let full = list(documents, "requests", "/pools").iter().filter_map(|pool| {
+        let (used, limit) = number(pool, "/used").zip(number(pool, "/limit"))?;
+        (used * 100 >= limit * POOL_FULL_PERCENT)
+            .then(|| format!("{} on {}: {used} of {limit}.", text(pool, "/what"), text(pool, "/machine")))
+    });
+    let to_do = "Raise `connections_max`, or spread the clients over more machines.".to_owned();
+    let cause = full.reduce(|one, next| format!("{one} {next}"));
+    Vec::from_iter(cause.map(|all| Finding {
+        cause: format!("A limit is used up. {all}"),
+        to_do,
+        ..Finding::default()
+    }))
 }
 
 /// Orders that are still in force. They raise no alarm and are easily forgotten.
@@ -258,7 +295,7 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
             evidence: Vec::from_iter((!stack.is_empty()).then(|| format!("Stack: {stack}"))),
             unknown: "Texts that may come from devices. `ringfort app logs` shows them at the site.".to_owned(),
             to_do: "The app's vendor corrects it. app.json counts how often it happened.".to_owned(),
-            follow: Vec::new(),
+            ..Finding::default()
         };
     }
     // Skip the frames of the panic machinery.
@@ -290,7 +327,7 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
         evidence,
         unknown: unknown.to_owned(),
         to_do: to_do.to_owned(),
-        follow: Vec::new(),
+        ..Finding::default()
     }
 }
 

@@ -13,8 +13,22 @@ use ringfort_proto::control::State;
 /// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
 /// Text that precedes a name in a sentence. It also finds the names of removed things.
-const NAMED: [&str; 10] =
-    ["fleet `", "sink `", "source `", "user `", "task `", "token `", "bucket `", "node `", "machine `", "`, in `"];
+const NAMED: [&str; 14] = [
+    "document `",
+    "index `",
+    "queue `",
+    "register `",
+    "fleet `",
+    "sink `",
+    "source `",
+    "user `",
+    "task `",
+    "token `",
+    "bucket `",
+    "node `",
+    "machine `",
+    "`, in `",
+];
 /// In the audit log, the text before the buckets and key prefixes of a limited token. They end the sentence.
 const AREAS: &str = ", only in `";
 
@@ -46,6 +60,7 @@ impl Names {
             .keys()
             .chain(state.buckets.keys())
             .chain(state.tasks.all.keys())
+            .chain(state.sections.documents.all.keys())
             .chain(state.sections.sinks.by_name.keys())
             .cloned();
         let tokens = state.tokens.values().map(|token| token.name.clone()).chain(state.sections.fleets.keys().cloned());

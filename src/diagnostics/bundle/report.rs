@@ -1,6 +1,8 @@
 //! Renders the HTML report of a bundle, which opens in any browser without a network or our software. Problems come
 //! first, ordered by cause. The report uses only the documents beside it, so it cannot reveal more than they do.
 
+mod features;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -104,7 +106,7 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
             ],
         ),
     ];
-    tables.splice(1..1, of_use(documents));
+    tables.splice(1..1, of_use(documents).into_iter().chain(features::tables(documents)));
     for machine in list(documents, "machines", "/machines") {
         tables.push(inside(machine));
     }
@@ -139,6 +141,8 @@ fn of_use(documents: &Documents) -> [Table; 3] {
         ("Last", "/last"),
         ("Last from", "/from"),
         ("Keeps failing", "/keeps_failing"),
+        ("Last request", "/route"),
+        ("Reason", "/reason"),
     ];
     let outages = [("Began", "/at"), ("Seconds", "/seconds"), ("Cause", "/cause")];
     let runs = list(documents, "tasks", "/tasks").iter().flat_map(|task| {

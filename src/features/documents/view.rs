@@ -1,9 +1,11 @@
 //! Documents, their versions and their differences as the API, the console and the commands show them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use similar::TextDiff;
 
 use super::{DocumentService, check_read};
@@ -13,9 +15,12 @@ use ringfort_proto::documents::{Content, Document, Version};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
+
+/// Rows of the routing table in a bundle.
+const ROUTES_SHOWN: usize = 100;
 
 /// After this time a diff is still right, but no longer the shortest.
 const DIFF_BUDGET: Duration = Duration::from_secs(1);
@@ -194,6 +199,38 @@ impl Subsystem for DocumentService {
                 documents.unsealed().filter(|ms| *ms > now_ms).count(),
             ),
         ]
+    }
+
+    /// Without their content, except for the paths and servers of routes.
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("documents", async {
+            let row = |name: &str, it: &VersionView| {
+                let what = if it.removes { "removes it".to_owned() } else { format!("{} bytes", it.bytes) };
+                json!({ "name": name, "version": it.version, "from": it.from, "at": it.made, "by": it.author, "what": what })
+            };
+            let views = self.views();
+            let current: Vec<_> = views.iter().filter_map(|it| Some(row(&it.name, it.current.as_ref()?))).collect();
+            let staged: Vec<_> =
+                views.iter().flat_map(|it| it.staged.iter().map(|version| row(&it.name, version))).collect();
+            let table = self.current_table().await;
+            let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
+            // A rule for one device has its id in the path, so only the first segment is shown.
+            let mut routes = BTreeMap::<_, usize>::new();
+            for rule in rules {
+                let start = rule
+                    .path
+                    .trim_start_matches('/')
+                    .split_once('/')
+                    .map_or_else(String::new, |(first, _)| format!("/{first}"));
+                *routes.entry((format!("{start}/…"), rule.public_target())).or_default() += 1;
+            }
+            let routes = routes
+                .into_iter()
+                .take(ROUTES_SHOWN)
+                .map(|((path, to), count)| json!({ "patterns": path, "to": to, "count": count }));
+            let failure = table.as_ref().err().map(|_| "the routing table cannot be read");
+            json!({ "documents": current, "staged": staged, "routes": Vec::from_iter(routes), "failure": failure })
+        }))
     }
 
     fn shared_state(&self) -> Option<shared::Piece> {

@@ -10,6 +10,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::diagnostics::shared;
 use ringfort_proto::log::entry::HOUR_MS;
 use ringfort_proto::log::request::{Backlog, SinkRequest, SinkResponse, Status};
@@ -132,6 +133,11 @@ impl SinkService {
 }
 
 impl Subsystem for SinkService {
+    fn levels(&self) -> Vec<(Series, u64)> {
+        let level = |it: &Backlog| (Series::new("changes", ("sink", &it.sink), WAITING, Measure::Level), it.waiting);
+        self.status.lock().sinks.iter().map(level).collect()
+    }
+
     fn gauges(&self) -> Vec<Gauge> {
         let status = self.status.lock();
         let gauge = |name, help, value| Gauge { name, help, value };
@@ -228,7 +234,11 @@ impl Subsystem for SinkService {
         Some(BundlePart::new("sinks", async {
             let sink = |it: SinkView| {
                 let kind = if it.definition.to == ringfort_proto::log::sink::PULL { "pull" } else { "push" };
-                json!({ "name": it.name, "kind": kind, "state": it.state, "waiting": it.waiting, "parked": it.parked, "since": it.oldest, "failure": it.last_error, "bytes": it.log_bytes })
+                json!({
+                    "name": it.name, "kind": kind, "bucket": it.definition.buckets, "state": it.state,
+                    "waiting": it.waiting, "parked": it.parked, "since": it.oldest, "failure": it.last_error,
+                    "bytes": it.log_bytes, "bytes_max": it.log_bytes_max,
+                })
             };
             json!({ "sinks": self.views(false).await.into_iter().map(sink).collect::<Vec<_>>() })
         }))

@@ -60,7 +60,10 @@ impl SchemaCommand {
             Self::PutIndex { bucket, name, index } => {
                 let of_type = index.of_type.name();
                 let field = index.field.escape_debug();
-                format!("sets index `{name}` of bucket `{bucket}`: {of_type} at `{field}`")
+                format!(
+                    "sets index `{name}` of bucket `{bucket}`: {of_type} at {}",
+                    super::difference::private(&field.to_string())
+                )
             }
             Self::RemoveIndex { bucket, name } => format!("removes index `{name}` of bucket `{bucket}`"),
         }

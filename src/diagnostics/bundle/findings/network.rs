@@ -10,6 +10,9 @@ use crate::bundle::documents::{Documents, items, list, number, text};
 use crate::inside::peers::{Connect, PeerView};
 use ringfort_base::limits::LATE_PERCENT;
 
+/// From this processor load on, a machine answers pings late.
+const BUSY_PERCENT: u64 = 90;
+
 /// Late pings that make a link bad: one pause of a process delays four at most before its connection ends.
 const PINGS_LATE_MIN: usize = 5;
 
@@ -156,6 +159,14 @@ pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
     finding.evidence.extend(bad.iter().map(|Link { from_name, to, .. }| {
         format!("{from_name} to {}: {} of the last {} pings were late.", to.name, to.pings_late, to.pings)
     }));
+    let members = list(documents, "members", "/members").iter();
+    let loads = members
+        .filter_map(|it| Some((text(it, "/name"), number(it, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?)));
+    let busy: Vec<String> = loads.map(|(name, load)| format!("{name} ({load} %)")).collect();
+    if !busy.is_empty() && common.is_none() {
+        finding.cause += &format!(" The processors of {} are fully used, which delays their answers.", busy.join(", "));
+        "Whether the network drops packets as well.".clone_into(&mut finding.unknown);
+    }
     Some(Lossy { finding, ends: pairs.into_iter().flat_map(<[u64; 2]>::from).collect() })
 }
 
