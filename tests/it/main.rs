@@ -74,6 +74,7 @@ mod million;
 mod monitoring;
 mod odd_answers;
 mod openapi;
+mod outcomes;
 mod presence;
 mod problems;
 mod proxy;
