@@ -32,8 +32,17 @@
     time.title = "age" in time.dataset || "lasts" in time.dataset ? local + " (" + time.dataset.utc + ")" : time.dataset.utc;
   });
 
+  const zone = instant.resolvedOptions().timeZone;
+  const ticks = {
+    second: { timeStyle: "medium", hourCycle: "h23" },
+    minute: { timeStyle: "short", hourCycle: "h23" },
+    day: { month: "short", day: "numeric" },
+  };
+
   const wake = (root) => {
     times(root);
+    each(root, "[data-zone]", (name) => { name.textContent = zone; });
+    each(root, ".axis text", (tick) => { tick.textContent = new Date(+tick.dataset.at).toLocaleString([], ticks[tick.dataset.form]); });
     each(root, "[data-opens], [data-copies], [data-follows]", (button) => { button.hidden = false; });
     // One stop for the keyboard on the ring; arrows go on from there.
     each(root, ".wedges", (wedges) => {
@@ -62,6 +71,7 @@
 
   // The figures of a chart under the pointer, read off its lines.
   const words = {
+    count: (v) => Math.round(v).toLocaleString("en"),
     rate: (v) => (v < 10 ? v.toFixed(1) : Math.round(v).toLocaleString("en")) + "/s",
     time: (us) => us < 1e3 ? Math.round(us) + " µs" : us < 1e6 ? (us / 1e3).toFixed(1) + " ms" : (us / 1e6).toFixed(1) + " s",
     size: (bytes) => {

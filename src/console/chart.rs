@@ -3,11 +3,17 @@
 
 use std::fmt::Write as _;
 
+use crate::chart::axis::Tick;
 use ringfort_base::units;
+
+pub mod axis;
 
 /// Units of the box: wide enough that a step of five seconds in fifteen minutes is several of them.
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 120.0;
+
+/// A chart of less than a minute would only jump.
+pub const SPAN_MS_MIN: u64 = 60_000;
 
 /// Rows of the table beside a chart: what a listener can follow.
 const ROWS_MAX: usize = 15;
@@ -21,6 +27,7 @@ pub enum Unit {
     PerSecond,
     Microseconds,
     Bytes,
+    Count,
 }
 
 impl Unit {
@@ -31,6 +38,7 @@ impl Unit {
             Self::PerSecond if value > 0.0 && value < 10.0 => format!("{value:.1}/s"),
             Self::PerSecond => format!("{}/s", units::count(whole(value))),
             Self::Microseconds => units::latency(whole(value)),
+            Self::Count => units::count(whole(value)),
             Self::Bytes => units::size(whole(value)),
         }
     }
@@ -41,6 +49,7 @@ impl Unit {
         match self {
             Self::PerSecond => "rate",
             Self::Microseconds => "time",
+            Self::Count => "count",
             Self::Bytes => "size",
         }
     }
@@ -67,7 +76,7 @@ const MARK_BYTES_MAX: usize = 240;
 pub struct Line {
     /// Its name in the legend.
     pub name: String,
-    /// Its colour, `c1` to `c6` of the style; also its dashes, so that colour is not needed to tell it.
+    /// Its colour, `c1` to `c6` of the style or that of a machine, and its dashes.
     pub class: &'static str,
     /// What it shows, at each instant of the chart; `None` where there is nothing to show.
     pub values: Vec<Option<f64>>,
@@ -98,9 +107,10 @@ pub struct Chart {
     pub title: &'static str,
     /// In a sentence, for who does not see it.
     pub description: String,
-    /// The figure at its upper edge.
-    pub top: String,
-    /// The same for script, with its unit and the instants at both ends.
+    /// The figures of the vertical axis, from the top, each with the height of its rule.
+    pub levels: Vec<(String, String)>,
+    pub ticks: Vec<Tick>,
+    /// The figure at its upper edge and its unit, for script.
     pub scale: (f64, Unit),
     pub ends_ms: (u64, u64),
     pub paths: Vec<Drawn>,
@@ -127,6 +137,20 @@ pub struct Row {
 }
 
 impl Chart {
+    /// A chart of one line, through pairs of wall milliseconds and a figure. `id` must be unique in its page.
+    #[must_use]
+    pub fn of_line(id: &'static str, title: &'static str, unit: Unit, points: &[(u64, f64)]) -> Self {
+        let mut points = points.to_vec();
+        // The wall clock may have been set back.
+        points.sort_by_key(|(at_ms, _)| *at_ms);
+        let instants: Vec<u64> = points.iter().map(|(at_ms, _)| *at_ms).collect();
+        let end_ms = instants.last().copied().unwrap_or_default();
+        let span_ms = instants.first().map_or(0, |first| end_ms - first).max(SPAN_MS_MIN);
+        let values = points.iter().map(|(_, value)| value.is_finite().then_some(*value)).collect();
+        let lines = vec![Line { name: title.to_owned(), class: "c1", values }];
+        draw(&Plot { id, title, unit, instants, end_ms, span_ms, lines, marks: Vec::new() })
+    }
+
     /// Whether there is nothing to be seen.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -139,7 +163,9 @@ impl Chart {
 pub fn draw(plot: &Plot) -> Chart {
     let values = plot.lines.iter().flat_map(|line| line.values.iter().flatten().copied());
     let highest = values.fold(0.0, f64::max);
-    let top = nice_top(highest);
+    let levels = axis::levels(plot.unit, highest);
+    let top = levels.first().copied().unwrap_or(1.0);
+    let level = |value: f64| (plot.unit.words(value), format!("{:.1}", HEIGHT - value / top * HEIGHT));
     let figure = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), |value| plot.unit.words(value));
     let paths = plot.lines.iter().map(|line| Drawn {
         name: line.name.clone(),
@@ -153,7 +179,8 @@ pub fn draw(plot: &Plot) -> Chart {
         id: plot.id,
         title: plot.title,
         description: format!("Now: {}. Highest: {}.", now.join(", "), plot.unit.words(highest)),
-        top: plot.unit.words(top),
+        levels: levels.into_iter().map(level).collect(),
+        ticks: axis::ticks(plot.end_ms.saturating_sub(plot.span_ms), plot.span_ms),
         scale: (top, plot.unit),
         ends_ms: (plot.end_ms.saturating_sub(plot.span_ms), plot.end_ms),
         paths,
@@ -168,18 +195,19 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
     let within = plot.marks.iter().filter(|mark| (begin_ms..=plot.end_ms).contains(&mark.at_ms));
     let mut drawn: Vec<(u64, String)> = Vec::new();
     for mark in within {
-        let x = (mark.at_ms - begin_ms) * MARKS_MAX / plot.span_ms.max(1);
+        let after_ms = mark.at_ms - begin_ms;
         match drawn.last_mut() {
-            Some((last, text)) if *last == x => {
+            Some((last, text)) if after_ms.abs_diff(*last) < plot.span_ms / MARKS_MAX => {
                 if text.len() + mark.text.len() < MARK_BYTES_MAX {
                     text.push_str("; ");
                     text.push_str(&mark.text);
                 }
             }
-            Some(_) | None => drawn.push((x, mark.text.clone())),
+            Some(_) | None => drawn.push((after_ms, mark.text.clone())),
         }
     }
-    drawn.into_iter().map(|(x, text)| (format!("{:.1}", (x as f64 + 0.5) * WIDTH / MARKS_MAX as f64), text)).collect()
+    let x = |after_ms: u64| after_ms as f64 / plot.span_ms.max(1) as f64 * WIDTH;
+    drawn.into_iter().map(|(after_ms, text)| (format!("{:.1}", x(after_ms)), text)).collect()
 }
 
 /// The path of one line, with a gap where there is nothing to show.
@@ -207,16 +235,6 @@ fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
     path
 }
 
-/// The next of 1, 2, 5, 10, 20, 50, … at or above a value, so that the edge of a chart is a figure that people use.
-fn nice_top(highest: f64) -> f64 {
-    if highest <= 0.0 || !highest.is_finite() {
-        return 1.0;
-    }
-    let power = 10_f64.powf(highest.log10().floor());
-    let steps = [1.0, 2.0, 2.5, 5.0, 10.0];
-    steps.into_iter().map(|step| step * power).find(|top| *top >= highest).unwrap_or(highest)
-}
-
 fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<Row> {
     let every = plot.instants.len().div_ceil(ROWS_MAX).max(1);
     // From the newest back, so that "now" is always among them.
@@ -230,7 +248,7 @@ fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<Row> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Line, Mark, Plot, Unit, draw, nice_top};
+    use super::{Chart, Line, Mark, Plot, Unit, draw};
 
     fn plot(values: Vec<Option<f64>>) -> Plot {
         let instants: Vec<u64> = (1..=values.len() as u64).map(|step| step * 5000).collect();
@@ -244,13 +262,13 @@ mod tests {
     #[test]
     fn a_line_lies_in_its_box_and_has_gaps() {
         let chart = draw(&plot(vec![Some(0.0), Some(80.0), None, Some(40.0)]));
-        assert_eq!(chart.top, "100/s");
-        assert_eq!(chart.paths[0].path, "M225.0 120.0h0L450.0 24.0M900.0 72.0h0");
+        assert_eq!(chart.levels[0].0, "80/s");
+        assert_eq!(chart.paths[0].path, "M225.0 120.0h0L450.0 0.0M900.0 60.0h0");
         assert_eq!(chart.description, "Now: Reads 40/s. Highest: 80/s.");
         assert_eq!(chart.rows[0].figures, ["40/s"]);
         assert_eq!(chart.rows[1].figures, ["–"]);
         let marks: Vec<_> = chart.marks.iter().map(|(x, text)| (x.as_str(), text.as_str())).collect();
-        assert_eq!(marks, [("11.2", "1"), ("461.2", "10000; 10010"), ("911.2", "20000")]);
+        assert_eq!(marks, [("0.0", "1"), ("450.0", "10000; 10010"), ("900.0", "20000")]);
     }
 
     #[test]
@@ -273,7 +291,9 @@ mod tests {
     }
 
     #[test]
-    fn the_upper_edge_is_a_round_figure() {
-        assert_eq!([0.0, 0.7, 1.0, 3.0, 99.0, 101.0].map(nice_top), [1.0, 1.0, 1.0, 5.0, 100.0, 200.0]);
+    fn one_line_takes_its_points_in_any_order() {
+        let chart = |points| Chart::of_line("x", "Backlog", Unit::Count, points);
+        assert_eq!(chart(&[(180_000, 4.0), (60_000, 0.0)]).paths[0].path, "M0.0 120.0h0L900.0 0.0");
+        assert!(chart(&[]).is_empty());
     }
 }

@@ -70,8 +70,6 @@ struct View {
     totals: Totals,
     rows: Vec<Row>,
     charts: Vec<Chart>,
-    /// How far back the charts reach.
-    ago: String,
 }
 
 /// How the cluster is, in one or two sentences.
@@ -194,7 +192,6 @@ async fn view(node: &Node, range: Range) -> View {
         totals: totals(node, &activity, &rows),
         rows,
         charts: slots.charts(&activity, &names),
-        ago: format!("{} ago", units::duration(slots.span_ms() / 1000)),
     }
 }
 

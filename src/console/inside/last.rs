@@ -2,7 +2,7 @@
 //! that explain most, and how people read each.
 
 use crate::chart::{Chart, Line, Plot, Unit};
-use crate::{chart, show};
+use crate::chart;
 use ringfort_base::{time, units};
 use ringfort_diagnostics::blackbox::last_minutes::{LastView, LookView};
 use ringfort_proto::diagnostics::logline::text;
@@ -61,8 +61,6 @@ pub struct Last {
     pub rows: Vec<Row>,
     /// Some of them over time.
     pub charts: Vec<Chart>,
-    /// Where the charts begin and end.
-    pub ends: (String, String),
     /// Lines of the log, the newest first.
     pub log: Vec<LogRow>,
 }
@@ -71,11 +69,9 @@ pub struct Last {
 #[must_use]
 pub fn draw(view: &LastView) -> Last {
     let looks = view.figures.as_slice();
-    let seen = |at: Option<&LookView>| at.map(|look| show::clock(&look.at).to_owned()).unwrap_or_default();
     Last {
         rows: ROWS.iter().filter_map(|(name, figure, write)| row(looks, name, figure, *write)).collect(),
         charts: if looks.len() > 1 { charts(looks) } else { Vec::new() },
-        ends: (format!("{} UTC", seen(looks.first())), format!("{} UTC, its end", seen(looks.last()))),
         log: view.log.iter().rev().map(said).collect(),
         view: view.clone(),
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::alarms::Names;
 use crate::chart;
-use crate::chart::{Chart, Line, Mark, Plot, Unit};
+use crate::chart::{Chart, Line, Mark, Plot, SPAN_MS_MIN, Unit};
 use crate::overview::NAMES;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
@@ -14,8 +14,6 @@ use ringfort_proto::diagnostics::logline::text;
 
 /// Reads and writes: what devices do, and whose latency people watch.
 const WATCHED: [usize; 2] = [0, 1];
-/// A chart of less than a minute would only jump.
-const SPAN_MS_MIN: u64 = 60_000;
 /// Machines with a line of their own.
 const MACHINES_MAX: usize = 6;
 
