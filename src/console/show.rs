@@ -59,6 +59,20 @@ fn age(at_ms: u64, now_ms: u64) -> String {
     }
 }
 
+/// The class of a machine's colour. It follows from the number alone, so it stays when other machines come and go.
+#[must_use]
+pub fn colour(machine: impl Borrow<u64>) -> &'static str {
+    match machine.borrow() % 7 {
+        1 => "m1",
+        2 => "m2",
+        3 => "m3",
+        4 => "m4",
+        5 => "m5",
+        6 => "m6",
+        _ => "m7",
+    }
+}
+
 /// A name as one segment of a path or one value of a query.
 #[must_use]
 pub fn escaped(name: &str) -> String {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::alarms::Names;
-use crate::chart;
 use crate::chart::{Chart, Line, Mark, Plot, SPAN_MS_MIN, Unit};
 use crate::overview::NAMES;
+use crate::{chart, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_diagnostics::activity::{Activity, MachineActivity};
@@ -151,9 +151,9 @@ impl Slots {
 
 /// A line for each of the first machines.
 fn by_machine(filled: &BTreeMap<NodeId, Filled>, names: &Names, figure: impl Fn(&Sample) -> Option<f64>) -> Vec<Line> {
-    let lines = filled.iter().zip(NAMES).take(MACHINES_MAX).map(|((node, slots), (_, class))| Line {
+    let lines = filled.iter().take(MACHINES_MAX).map(|(node, slots)| Line {
         name: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
-        class,
+        class: show::colour(node.0),
         values: slots.iter().map(|slot| slot.as_ref().and_then(&figure)).collect(),
     });
     lines.collect()

@@ -6,14 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use crate::show;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_cluster::ring::{PartitionView, RingView};
 
 /// Owners that are drawn, the first one outside.
 const BANDS: [(&str, &str); 3] = [("First owner", "88"), ("Second owner", "76"), ("Third owner", "64")];
-/// In the style sheet: those of Okabe and Ito, which people with any common colour blindness tell apart.
-const COLOURS: usize = 7;
 
 /// Arcs of one look in one band.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +27,7 @@ pub struct Arc {
 /// How a machine is drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Look {
-    Up { colour: usize },
+    Up { colour: &'static str },
     Down,
 }
 
@@ -37,7 +36,7 @@ impl Look {
     #[must_use]
     pub fn class(self) -> String {
         match self {
-            Self::Up { colour } => format!("m{}", colour + 1),
+            Self::Up { colour } => colour.to_owned(),
             Self::Down => "down".to_owned(),
         }
     }
@@ -65,9 +64,8 @@ pub struct Drawing {
 /// The look of every machine that takes part, in order.
 #[must_use]
 pub fn looks(ring: &RingView, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Look> {
-    let look =
-        |index: usize, id: &NodeId| if live.contains(id) { Look::Up { colour: index % COLOURS } } else { Look::Down };
-    ring.nodes.iter().enumerate().map(|(index, share)| (share.id, look(index, &share.id))).collect()
+    let look = |id: NodeId| if live.contains(&id) { Look::Up { colour: show::colour(id.0) } } else { Look::Down };
+    ring.nodes.iter().map(|share| (share.id, look(share.id))).collect()
 }
 
 /// Draws a layout; where a machine is chosen, the others are pale.
