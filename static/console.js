@@ -53,7 +53,7 @@
 
   const point = (event) => {
     const wedge = event.target.closest && event.target.closest(".wedges a");
-    if (wedge && $("pointed")) $("pointed").textContent = "Partition " + wedge.querySelector("title").textContent;
+    if (wedge && $("pointed")) $("pointed").textContent = "Part " + wedge.querySelector("title").textContent;
   };
   document.addEventListener("pointerover", point);
   document.addEventListener("focusin", point);

@@ -1,5 +1,6 @@
 //! The ring as a drawing: 256 partitions around a circle, one band for each of the first three owners, and outside of them
-//! what needs a look. Every machine has a plain colour, and one that is down is hatched.
+//! what needs a look. Every machine has a plain colour, and one that is down is hatched. Partitions with the same
+//! owners stand together: in the order of their numbers they would be stripes.
 //!
 //! A machine's arcs in one band are one circle with dashes: its length is declared as 256, so a dash of one is a partition.
 
@@ -11,8 +12,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_cluster::ring::{PartitionView, RingView};
 
-/// Owners that are drawn, the first one outside.
-const BANDS: [(&str, &str); 3] = [("First owner", "88"), ("Second owner", "76"), ("Third owner", "64")];
+/// The radius for each owner that is drawn, from the outside.
+const BANDS: [&str; 3] = ["88", "76", "64"];
 
 /// Arcs of one look in one band.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,10 +78,12 @@ pub fn draw(
     chosen: Option<NodeId>,
 ) -> Drawing {
     let mut arcs = Vec::new();
-    for (band, (_, radius)) in BANDS.iter().enumerate() {
+    let mut partitions: Vec<&PartitionView> = ring.partitions.iter().collect();
+    partitions.sort_by_cached_key(|partition| owners(partition));
+    for (band, radius) in BANDS.into_iter().enumerate() {
         let mut of_look = BTreeMap::<(&str, Look), Vec<usize>>::new();
-        for (at, partition) in ring.partitions.iter().enumerate() {
-            if let Some((owner, comes)) = owners(partition).nth(band)
+        for (at, partition) in partitions.iter().copied().enumerate() {
+            if let Some((owner, comes)) = owners(partition).get(band).copied()
                 && let Some(look) = looks.get(&owner)
             {
                 let shade = match (chosen, comes) {
@@ -98,19 +101,22 @@ pub fn draw(
             dashes: dashes(&at),
         }));
     }
-    Drawing { arcs, marks: marks(ring), wedges: wedges(ring, names) }
+    Drawing { arcs, marks: marks(&partitions), wedges: wedges(&partitions, names) }
 }
 
-/// Those who own it, then those who come.
-fn owners(partition: &PartitionView) -> impl Iterator<Item = (NodeId, bool)> {
+/// Those who own it, and those who come while bands are free, by their numbers.
+fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
     let now = &partition.now.owners;
     let next = partition.next.iter().flat_map(|next| &next.owners).filter(|owner| !now.contains(owner));
-    now.iter().map(|owner| (*owner, false)).chain(next.map(|owner| (*owner, true)))
+    let all = now.iter().map(|owner| (*owner, false)).chain(next.map(|owner| (*owner, true)));
+    let mut drawn: Vec<_> = all.take(BANDS.len()).collect();
+    drawn.sort_unstable();
+    drawn
 }
 
-fn marks(ring: &RingView) -> Vec<Arc> {
+fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
     let mark = |class: &str, is: fn(&PartitionView) -> bool| {
-        let all = ring.partitions.iter().enumerate().filter(|(_, partition)| is(partition));
+        let all = partitions.iter().copied().enumerate().filter(|(_, partition)| is(partition));
         let at: Vec<usize> = all.map(|(at, _)| at).collect();
         (!at.is_empty()).then(|| Arc { radius: "97.5", class: class.to_owned(), dashes: dashes(&at) })
     };
@@ -127,11 +133,11 @@ pub fn worst(partition: &PartitionView) -> &'static str {
     ["lost", "below"].into_iter().find(|word| either.contains(&Some(*word))).unwrap_or("whole")
 }
 
-fn wedges(ring: &RingView, names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {
+fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {
     let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
     let wedge = |(at, partition): (usize, &PartitionView)| {
         let owners: Vec<_> = partition.now.owners.iter().take(BANDS.len()).map(name).collect();
-        let mut title = format!("{at}: {}", owners.join(", "));
+        let mut title = format!("{}: {}", partition.id.0, owners.join(", "));
         let more = match worst(partition) {
             "lost" => "; not available",
             "below" => "; a copy is missing",
@@ -141,7 +147,7 @@ fn wedges(ring: &RingView, names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {
         title.push_str(more);
         Wedge { id: partition.id.0, title, degrees: degrees(at) }
     };
-    ring.partitions.iter().enumerate().map(wedge).collect()
+    partitions.iter().copied().enumerate().map(wedge).collect()
 }
 
 /// Where a partition begins: 360/256 degrees for each.
