@@ -36,6 +36,9 @@ pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), (
 /// Free space below this part of a disk deserves a look: time to order another one.
 const DISK_LOW_PERCENT: u64 = 10;
 
+/// From this use of the processors on, requests begin to wait for them.
+pub const BUSY_PERCENT: u8 = 90;
+
 /// Which of them are shown.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Choice {
@@ -187,6 +190,10 @@ pub struct Row {
     /// The one that is asked.
     me: bool,
     zone: String,
+    /// Where devices reach it.
+    url: Option<String>,
+    /// Where other machines try first.
+    address: Option<String>,
     state: Light,
     link: Light,
     serving: Light,
@@ -302,6 +309,8 @@ fn row(me: NodeId, member: MemberView) -> Row {
         local: member.serving == "yes" && member.loopback_only,
         open: member.url.is_some() && !member.loopback_only,
         waits: member.waits.then(|| format!("{} {}.", member.name, member.reason)),
+        url: member.url,
+        address: member.addresses.into_iter().next(),
         name: member.name,
         state,
         link,
