@@ -4,7 +4,7 @@
 use std::borrow::Borrow;
 use std::fmt;
 
-use askama::filters::{Html, HtmlSafe, escape};
+use askama::filters::{Html, HtmlSafe, Safe, escape};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use ringfort_base::time;
@@ -130,6 +130,47 @@ impl fmt::Display for Prose {
 }
 
 impl HtmlSafe for Prose {}
+
+/// What a notice can say.
+pub trait Message {
+    fn html(&self) -> String;
+}
+
+impl Message for str {
+    /// Unlike [`Prose`], it leaves names and times alone: a refusal quotes what was typed, and shows what to type.
+    fn html(&self) -> String {
+        let paired = self.matches('`').count() / 2 * 2;
+        let part = |(at, part): (usize, &str)| {
+            let Ok(escaped) = escape(part, Html);
+            if at % 2 == 1 { format!("<code>{escaped}</code>") } else { escaped.to_string() }
+        };
+        self.splitn(paired + 1, '`').enumerate().map(part).collect()
+    }
+}
+
+impl Message for String {
+    fn html(&self) -> String {
+        self.as_str().html()
+    }
+}
+
+impl Message for Prose {
+    fn html(&self) -> String {
+        self.to_string()
+    }
+}
+
+impl<T: Message + ?Sized> Message for &T {
+    fn html(&self) -> String {
+        T::html(self)
+    }
+}
+
+/// A message, escaped, with what stands between backticks set as code.
+#[must_use]
+pub fn with_code(message: impl Message) -> Safe<String> {
+    Safe(message.html())
+}
 
 #[cfg(test)]
 mod tests {

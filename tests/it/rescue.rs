@@ -360,7 +360,7 @@ async fn pages_tell_why(patient: &Patient) {
     assert!(log.contains("RINGFORT_TEST_CUT_FILE is set") && !log.contains("</svg>info</span>"), "{log}");
     assert!(ann.page("/logs").await.contains("</svg>info</span>"));
     assert!(ann.page("/logs?text=nothing-says-so").await.contains("No line found"));
-    assert!(ann.page("/logs?since=yesterday").await.contains("since` is a day such as"));
+    assert!(ann.page("/logs?since=yesterday").await.contains("since</code> is a day such as"));
     let file = ann.ask("GET", "/logs/ringfort-log.ndjson?limit=10&level=warn").await;
     let lines: Vec<Value> = file.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(!lines.is_empty() && lines.len() <= 10 && lines.iter().all(|line| line["level"] != "info"), "{file:?}");
