@@ -39,6 +39,35 @@
     day: { month: "short", day: "numeric" },
   };
 
+  // The server reads a time without an offset as UTC, so a field gets the offset that holds here on that day.
+  const withZone = (field, isUtc) => {
+    const [, day, hour, rest] = field.value.trim().match(/^(\d{4}-\d\d-\d\d)(?:[T ](\d\d)(:\d\d(?::[\d.]+)?)?)?$/i) ?? [];
+    const [hours, minutes] = field.dataset.time.includes("end") ? ["23", ":59:59.999"] : ["00", ":00"];
+    const time = (hour ?? hours) + (rest ?? minutes);
+    // Not the offset of the result: in the hour that summer time skips, that would name an earlier instant.
+    const ahead = Date.parse(`${day}T${time}Z`) - Date.parse(`${day}T${time}`);
+    if (!day || Number.isNaN(ahead)) return;
+    const offset = (ahead < 0 ? "-" : "+") + new Date(Math.abs(ahead)).toISOString().slice(11, 16);
+    field.value = `${day} ${time} ${isUtc || !ahead ? "UTC" : offset}`;
+  };
+  each(document, "[data-time]", (field) => {
+    const complete = () => withZone(field, field.dataset.time.includes("utc"));
+    const button = field.nextElementSibling;
+    const picker = Object.assign(document.createElement("input"), { type: "datetime-local", tabIndex: -1, ariaHidden: "true" });
+    picker.setAttribute("form", "");
+    field.type = "text";
+    if (field.value === field.defaultValue) withZone(field, true);
+    button.hidden = false;
+    button.after(picker);
+    for (const opener of [button, picker]) opener.addEventListener("click", () => {
+      picker.value = field.value.match(/^[\d-]{10}[T ]\d\d:\d\d/)?.[0] ?? "";
+      picker.showPicker();
+    });
+    picker.addEventListener("input", () => { field.value = picker.value; complete(); });
+    field.addEventListener("change", complete);
+    field.form.addEventListener("submit", complete);
+  });
+
   const wake = (root) => {
     times(root);
     each(root, "[data-zone]", (name) => { name.textContent = zone; });

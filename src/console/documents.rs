@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use crate::data::upload::without_flags;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{page, show};
+use crate::{form, page, show};
 use ringfort_features::documents::view::{DocumentView, VersionView};
 use ringfort_features::documents::{Terms, content, need_to_change};
 use ringfort_http::path;
@@ -98,7 +98,7 @@ impl Editor {
 
     /// Returns the address of the saved version.
     async fn save(&self, node: &Node, visit: &Visit, based_on: Option<u64>) -> Result<String, NodeError> {
-        let from_ms = (!self.from.is_empty()).then(|| parse_time("from", &self.from)).transpose()?;
+        let from_ms = form::period("Holds from", &self.from)?.map(|from| from.first_ms);
         let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false)?;
         let (number, is_new) =
             node.documents.put(&visit.caller, &self.name, Some(content), Terms { from_ms, based_on }).await?;

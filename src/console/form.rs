@@ -6,6 +6,9 @@ use axum::http::{HeaderMap, StatusCode, header};
 use ringfort_http::problem::Problem;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::typed_time::{FORMS, Period};
+use ringfort_runtime::error::NodeError;
 
 /// The media type of a form without files.
 const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
@@ -67,6 +70,15 @@ impl Form {
     pub fn all<'f>(&'f self, name: &'f str) -> impl Iterator<Item = &'f str> {
         self.0.iter().filter(move |(field, _)| field == name).map(|(_, value)| value.as_str())
     }
+}
+
+/// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC, as the field says.
+pub fn period(label: &str, text: &str) -> Result<Option<Period>, NodeError> {
+    if text.trim().is_empty() {
+        return Ok(None);
+    }
+    let wrong = || Reason::Invalid.because(format!("{label}: `{}` is no time; write {FORMS}", text.escape_debug()));
+    Ok(Some(Period::parse(text).ok_or_else(wrong)?))
 }
 
 fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {

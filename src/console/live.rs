@@ -96,7 +96,7 @@ impl View {
             Some("logs") => return Self::of_logs(uri),
             Some("crashes") => return Self::of_crashes(uri),
             Some("timeline") => {
-                (Self::Timeline(timeline::Choice::of(&named)?), &["view", "since", "node", "kind", "text"])
+                (Self::Timeline(timeline::Choice::of(&named)?), &["view", "since", "until", "node", "kind", "text"])
             }
             Some("activity") => (Self::Activity(activity::Search::of(&named)?), &["view", "since", "node", "text"]),
             Some(_) => {

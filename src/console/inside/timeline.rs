@@ -28,8 +28,7 @@ pub const TIMELINE: &str = "/timeline";
 /// Alarms with one cause begin within this time, and end so.
 const TOGETHER_MS: u64 = 60_000;
 /// How far back one can look, by name.
-pub const BACK: [(&str, &str); 5] =
-    [("1h", "Last hour"), ("6h", "Last 6 hours"), ("1d", "Last day"), ("7d", "Last 7 days"), ("", "All that is kept")];
+pub const BACK: [(&str, &str); 5] = [("1h", "1h"), ("6h", "6h"), ("1d", "24h"), ("7d", "7d"), ("", "All")];
 
 /// Kinds that can be chosen alone, and how people call them.
 pub const KINDS: [(&str, &str); 11] = [
@@ -50,6 +49,7 @@ pub const KINDS: [(&str, &str); 11] = [
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Choice {
     since: String,
+    until: String,
     node: Option<u64>,
     kind: String,
     /// Only entries that say this.
@@ -62,9 +62,9 @@ impl Choice {
         let text = |name| query.text(name).map(|text| text.unwrap_or_default().to_owned());
         let since = text("since")?;
         let kind = text("kind")?;
-        if !since.is_empty() {
-            Filter::instant(&since)
-                .map_err(|why| Problem::bad_request("bad_parameter", format!("`since` is {why}")))?;
+        let until = text("until")?;
+        for (name, time) in [("since", &since), ("until", &until)].into_iter().filter(|(_, time)| !time.is_empty()) {
+            Filter::period(time).map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))?;
         }
         if !kind.is_empty() && Kind::named(&kind).is_none() {
             return Err(Problem::bad_request("bad_parameter", "`kind` is not one that this release tells of"));
@@ -73,15 +73,16 @@ impl Choice {
             None | Some("") => None,
             Some(_) => query.number("node")?,
         };
-        Ok(Self { since, node, kind, text: text("text")?.trim().to_owned() })
+        Ok(Self { since, until, node, kind, text: text("text")?.trim().to_owned() })
     }
 
     /// As the end of an address.
     #[must_use]
     pub fn query(&self) -> String {
-        let Self { since, node, kind, text } = self;
+        let Self { since, until, node, kind, text } = self;
         let node = node.map(|node| node.to_string()).unwrap_or_default();
-        format!("since={}&node={node}&kind={kind}&text={}", since.replace('+', "%2B"), show::escaped(text))
+        let [since, until, text] = [since, until, text].map(|value| show::escaped(value));
+        format!("since={since}&until={until}&node={node}&kind={kind}&text={text}")
     }
 
     /// What is looked for in the text.
@@ -91,7 +92,16 @@ impl Choice {
     }
 
     fn is_since(&self, value: &&str) -> bool {
-        self.since == *value
+        self.since == *value && self.until.is_empty()
+    }
+
+    /// The same search from another time until now.
+    fn query_since(&self, since: &str) -> String {
+        Self { since: since.to_owned(), until: String::new(), ..self.clone() }.query()
+    }
+
+    fn has_more_than_text(&self) -> bool {
+        self.node.is_some() || !self.kind.is_empty() || !BACK.iter().any(|(since, _)| self.is_since(since))
     }
 
     fn is_of(&self, node: &NodeId) -> bool {
@@ -105,7 +115,8 @@ impl Choice {
     fn filter(&self) -> Filter {
         let since_ms = Filter::instant(&self.since).unwrap_or_default();
         let kind = (!self.kind.is_empty()).then(|| self.kind.clone());
-        Filter { since_ms, node: self.node.map(NodeId), kind, limit: TIMELINE_PAGE, ..Filter::default() }
+        let until_ms = Filter::period(&self.until).map_or(Filter::default().until_ms, |until| until.last_ms);
+        Filter { since_ms, until_ms, node: self.node.map(NodeId), kind, limit: TIMELINE_PAGE }
     }
 }
 
@@ -246,7 +257,7 @@ pub fn anchor(id: &str) -> String {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let choice = Choice::of(&Query::parse(&uri, &["since", "node", "kind", "text"])?).map_err(Refused)?;
+    let choice = Choice::of(&Query::parse(&uri, &["since", "until", "node", "kind", "text"])?).map_err(Refused)?;
     let live = format!("/live?view=timeline&{}", choice.query());
     let page = Page { live, ..Page::new(&node, &visit, Section::Activity, "Timeline") };
     page::render(&Whole { page, view: view(&node, choice).await })

@@ -8,7 +8,9 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, overview, page, settings, show};
 use ringfort_admin::access::TokenView;
+use ringfort_base::limits::TTL_MS_MAX;
 use ringfort_base::redact::Redacted;
+use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_http::{path, query};
 use ringfort_node::Node;
@@ -38,6 +40,7 @@ struct Tokens {
     ticked: Vec<Scope>,
     only: String,
     lifetime: String,
+    until: String,
     wrong: String,
     done: &'static str,
     secret: Option<Redacted<String>>,
@@ -63,6 +66,7 @@ fn blank(node: &Node, visit: &Visit) -> Tokens {
         ticked: Vec::new(),
         only: String::new(),
         lifetime: String::new(),
+        until: String::new(),
         wrong: String::new(),
         done: "",
         secret: None,
@@ -92,8 +96,10 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
             let ticked = form.all("scope").filter_map(Scope::parse).collect();
             let only = form.text("only").to_owned();
             let lifetime = form.text("lifetime").to_owned();
+            let until = form.text("until").to_owned();
             let wrong = show::sentence(&problem.detail);
-            page::render_refused(&problem, &Tokens { name, ticked, only, lifetime, wrong, ..blank(&node, &visit) })
+            let typed = Tokens { name, ticked, only, lifetime, until, wrong, ..blank(&node, &visit) };
+            page::render_refused(&problem, &typed)
         }
     }
 }
@@ -104,10 +110,23 @@ async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(Rights, Red
     let only = form.text("only").lines().map(str::trim).filter(|line| !line.is_empty());
     let rights = Rights::new(scopes, only)
         .map_err(|reason| Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed")))?;
-    let lifetime = form.text("lifetime");
-    let ttl_ms = if lifetime.is_empty() { None } else { Some(query::ttl_ms("lifetime", lifetime)?) };
+    let ttl_ms = ttl_ms(form)?;
     let (_, secret) = node.access.add_token(&visit.caller, form.text("name"), rights.clone(), ttl_ms).await?;
     Ok((rights, secret))
+}
+
+/// A time wins over the list of lifetimes, in which something is always chosen.
+fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
+    let Some(until) = form::period("Valid until", form.text("until"))? else {
+        let lifetime = form.text("lifetime");
+        return (!lifetime.is_empty()).then(|| query::ttl_ms("lifetime", lifetime)).transpose();
+    };
+    let ttl_ms = until.last_ms.saturating_sub(time::wall_ms());
+    if !(1..=TTL_MS_MAX).contains(&ttl_ms) {
+        let detail = "a token must end within the next ten years; nothing was changed";
+        return Err(Problem::unprocessable("out_of_range", detail));
+    }
+    Ok(Some(ttl_ms))
 }
 
 /// Stores a value where the token may, and reads it; one that only reads lists keys.
