@@ -159,6 +159,10 @@ impl FilterForm {
         self.0.iter().all(String::is_empty)
     }
 
+    pub(super) fn has_more_than_text(&self) -> bool {
+        crashes::PARAMETERS.into_iter().any(|name| name != "text" && !self.get(name).is_empty())
+    }
+
     /// As parameters of an address.
     #[must_use]
     pub fn query(&self) -> String {
@@ -193,6 +197,13 @@ pub fn begin(reason: &str) -> String {
         Some((at, _)) => format!("{}…", reason.get(..at).unwrap_or_default()),
         None => reason.to_owned(),
     }
+}
+
+/// The first clause of a reason, as the name of its cause.
+#[must_use]
+pub fn headline(reason: &str) -> String {
+    let clause = reason.split([';', '\n']).next().unwrap_or_default();
+    show::sentence(&begin(clause)).trim_end_matches('.').to_owned()
 }
 
 /// How a process ended, for people.

@@ -22,6 +22,9 @@ use ringfort_proto::diagnostics::logline::{Level, text};
 /// Bytes of a line's message, and of what stands behind it, on the console; the rest is in the download.
 const LOG_SHOWN_BYTES_MAX: usize = 400;
 
+/// The target of the lines that repeat the audit.
+const AUDIT: &str = "ringfort::audit";
+
 /// The page.
 pub const LOGS: &str = "/logs";
 /// The same lines as a file of any name.
@@ -120,7 +123,14 @@ pub fn kind(level: &Level) -> (&'static str, &'static str) {
 }
 
 pub(super) fn row(line: LineView) -> Row {
-    let LineView { at, name, record } = line;
+    let LineView { at, name, mut record } = line;
+    // Every line of the audit has the same message; its fields say what happened.
+    if record.target == AUDIT
+        && let (Some(by), Some(what)) = (record.fields.get("by"), record.fields.get("what"))
+    {
+        record.message = format!("{by}: {what}");
+        record.fields.retain(|name, _| name == "from");
+    }
     let shown = |text: &str| {
         let mut shown = text::one_line(text);
         text::cut(&mut shown, LOG_SHOWN_BYTES_MAX);
@@ -143,7 +153,7 @@ pub(super) fn row(line: LineView) -> Row {
 fn rows(mut lines: Vec<LineView>) -> Vec<Row> {
     let mut changes = BTreeSet::new();
     lines.retain(|LineView { record, .. }| {
-        record.target != "ringfort::audit" || record.fields.get("seq").is_none_or(|seq| changes.insert(seq.clone()))
+        record.target != AUDIT || record.fields.get("seq").is_none_or(|seq| changes.insert(seq.clone()))
     });
     lines.into_iter().rev().map(row).collect()
 }
