@@ -1,5 +1,7 @@
 //! `/sinks`: all sinks with the form for a new one, and one sink with its parked events, its balance and its form.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use axum::body::Body;
 use axum::extract::State;
@@ -19,6 +21,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::log::sink::{Document, PULL};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -30,6 +33,8 @@ pub const ACTION: &str = "/sinks/{name}/{action}";
 /// The longest URL and list of buckets, with every byte escaped.
 const FORM_BYTES_MAX: usize = 32 * 1024;
 const PARKED_PAGE: usize = 20;
+/// Buckets with a box in the form. More would make the page heavy, so their names are typed.
+const BUCKETS_OFFERED: usize = 100;
 
 const DONE: &[(&str, &str)] = &[
     ("create", "The sink is made. It first sends what its buckets hold."),
@@ -49,12 +54,13 @@ const DONE: &[(&str, &str)] = &[
 pub struct Rights {
     operate: bool,
     define: bool,
+    read: bool,
 }
 
 impl Rights {
     #[must_use]
     pub fn of(caller: &Caller) -> Self {
-        Self { operate: caller.may(Need::Operate), define: may_define(caller) }
+        Self { operate: caller.may(Need::Operate), define: may_define(caller), read: caller.may(Need::ReadData) }
     }
 }
 
@@ -62,10 +68,18 @@ fn given(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }
 
+fn can_send(kind: Kind) -> bool {
+    match kind {
+        Kind::Lww | Kind::Siblings | Kind::Map | Kind::Strong => true,
+        Kind::Register | Kind::File | Kind::Queue => false,
+    }
+}
+
 fn document(form: &Form) -> Document {
     let text = |field| given(form.text(field)).map(str::to_owned);
+    let names = form.all("buckets").flat_map(|names| names.split([',', ' ']));
     Document {
-        buckets: form.text("buckets").split([',', ' ']).filter_map(given).map(str::to_owned).collect(),
+        buckets: names.filter_map(given).map(str::to_owned).collect(),
         to: text("to").unwrap_or_default(),
         single: text("single").is_some(),
         keep: text("keep"),
@@ -93,6 +107,8 @@ struct Frame {
     /// What the form shows. It never shows the secret.
     name: String,
     fields: Document,
+    /// The buckets that a sink can send.
+    buckets: Vec<String>,
     wrong: String,
 }
 
@@ -174,7 +190,14 @@ impl Frame {
         let done = String::new();
         let name = String::new();
         let wrong = String::new();
-        Ok(Self { page, done, gone: 0, secret: None, live, rights, detail, name, fields, wrong })
+        let buckets = node.control.buckets().into_iter().filter(|(_, bucket)| can_send(bucket.definition.kind));
+        let buckets = buckets.map(|(name, _)| name).collect();
+        Ok(Self { page, done, gone: 0, secret: None, live, rights, detail, name, fields, buckets, wrong })
+    }
+
+    /// The chosen buckets are always among them, so that saving drops none.
+    fn offered(&self) -> BTreeSet<&String> {
+        self.buckets.iter().take(BUCKETS_OFFERED).chain(&self.fields.buckets).collect()
     }
 
     fn refuse(self, problem: &Problem) -> Answer {

@@ -48,12 +48,13 @@ const DONE: &[(&str, &str)] = &[
 pub struct Rights {
     operate: bool,
     define: bool,
+    read: bool,
 }
 
 impl Rights {
     #[must_use]
     pub fn of(caller: &Caller) -> Self {
-        Self { operate: caller.may(Need::Operate), define: may_define(caller) }
+        Self { operate: caller.may(Need::Operate), define: may_define(caller), read: caller.may(Need::ReadData) }
     }
 }
 

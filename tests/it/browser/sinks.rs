@@ -29,9 +29,10 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     });
     browser.size(1440, 900).await;
     house.go("/sinks").await;
-    for (field, text) in [("#name", "erp"), ("#buckets", "orders"), ("#to", &receiver.url)] {
+    for (field, text) in [("#name", "erp"), ("#to", &receiver.url)] {
         browser.fill(field, text).await;
     }
+    browser.click("[name=buckets][value=orders]").await;
     browser.click("#save").await;
     let secret = browser.until("the secret", "return document.getElementById('new-secret')?.textContent").await;
     assert!(secret.as_str().unwrap().starts_with("whsec_"));
