@@ -38,6 +38,7 @@ mod monitoring;
 pub mod overview;
 pub mod page;
 pub mod presence;
+mod queues;
 pub mod rescue;
 pub mod ring;
 pub mod settings;
@@ -182,6 +183,7 @@ const ROUTES: &[Route] = &[
     Route::new("POST", sources::ACTION, Need::Operate, "Run, pause, resume, approve or remove it", || {
         post(sources::act)
     }),
+    Route::new("GET", "/queues", Need::Observe, "All job queues", || get(queues::list)),
     Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
     Route::new("POST", tasks::LIST, Need::Operate, "Create a task", || post(tasks::create)),
     Route::new("POST", tasks::ONE, Need::Operate, "Change a task", || post(tasks::change)),

@@ -150,7 +150,7 @@ const MENU: [Entry; 7] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 35] = [
+const TABS: [Entry; 36] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -159,6 +159,7 @@ const TABS: [Entry; 35] = [
     entry(Section::Data, "Documents", "/documents", Need::ReadData),
     entry(Section::Data, "Routes", "/routes", Need::ReadData),
     entry(Section::Jobs, "Tasks", "/tasks", Need::Observe),
+    entry(Section::Jobs, "Queues", "/queues", Need::Observe),
     entry(Section::Jobs, "App", "/application", Need::Observe),
     entry(Section::Jobs, "Sources", "/sources", Need::Observe),
     entry(Section::Jobs, "Sinks", "/sinks", Need::Observe),

@@ -83,6 +83,7 @@ const PAGES: &[(&str, &str)] = &[
     ("sink", "/sinks/erp"),
     ("sources", "/sources"),
     ("source", "/sources/feed"),
+    ("queues", "/queues"),
     ("tasks", "/tasks"),
     ("task", "/tasks/nightly"),
     ("convergence", "/convergence"),
