@@ -253,7 +253,7 @@ const ROUTES: &[Route] = &[
     Route::new("GET", support::PATH, Need::Observe, "Files for the vendor's support", || get(support::show)),
     Route::new("POST", support::PATH, Need::Observe, "Make one", || post(support::make)),
     Route::new("POST", support::SEND, Need::Operate, "Send one", || post(support::send)),
-    Route::new("GET", "/settings", Need::Observe, "Leads to the configuration", || get(settings::show)),
+    Route::new("GET", "/settings", Need::Observe, "What is set up, and where", || get(settings::summary::show)),
     Route::new("GET", "/settings/users", Need::Admin, "All users", || get(users::list)),
     Route::new("POST", "/settings/users", Need::Admin, "Add a user", || post(users::add)),
     Route::new("GET", users::ONE, Need::Admin, "One user", || get(users::show)),

@@ -146,11 +146,11 @@ const MENU: [Entry; 7] = [
     entry(Section::Jobs, "Jobs", "/tasks", Need::Observe),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
     entry(Section::Access, "Access", "/settings/users", Need::Admin),
-    entry(Section::Settings, "Settings", "/settings/configuration", Need::Observe),
+    entry(Section::Settings, "Settings", "/settings", Need::Observe),
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 36] = [
+const TABS: [Entry; 37] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -178,7 +178,7 @@ const TABS: [Entry; 36] = [
     entry(Section::Access, "Invites", "/settings/invites", Need::Admin),
     entry(Section::Access, "Audit", "/settings/audit", Need::Admin),
     entry(Section::Access, "Your password", "/settings/password", Need::Admin),
-    entry(Section::Settings, "Configuration", "/settings/configuration", Need::Observe),
+    entry(Section::Settings, "Settings", "/settings", Need::Observe),
     entry(Section::Settings, "Backups", "/settings/backups", Need::Admin),
     entry(Section::Settings, "Mail", "/settings/mail", Need::Observe),
     entry(Section::Settings, "Vendor", "/settings/vendor", Need::Observe),
@@ -186,6 +186,7 @@ const TABS: [Entry; 36] = [
     entry(Section::Settings, "Outgoing", "/settings/contacts", Need::Observe),
     entry(Section::Settings, "Certificates", "/settings/certificates", Need::Observe),
     entry(Section::Settings, "Updates", "/settings/updates", Need::Observe),
+    entry(Section::Settings, "Configuration", "/settings/configuration", Need::Observe),
     entry(Section::Settings, "About", "/settings/about", Need::Observe),
 ];
 

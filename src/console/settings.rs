@@ -1,9 +1,6 @@
 //! `/settings/…`: who may do what, and what can be set, each on a page of its own.
 
-use axum::response::Response;
-
 use crate::form::Form;
-use crate::page;
 use ringfort_http::problem::Problem;
 use ringfort_proto::access::scope::Scope;
 
@@ -17,6 +14,7 @@ pub mod labels;
 pub mod password;
 pub mod running;
 pub mod shared;
+pub mod summary;
 pub mod tokens;
 pub mod updates;
 pub mod users;
@@ -44,9 +42,4 @@ pub fn scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
         return Err(Problem::unprocessable("out_of_range", detail));
     }
     Ok(chosen)
-}
-
-/// `GET /settings`: the first of them.
-pub async fn show() -> Response {
-    std::future::ready(page::see_other("/settings/configuration")).await
 }

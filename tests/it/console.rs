@@ -156,7 +156,6 @@ async fn every_page_is_locked_down_and_light() {
                 ("/shared", "/convergence"),
                 ("/lab", "/ring#what-if"),
                 ("/manual", "/manual/"),
-                ("/settings", "/settings/configuration"),
             ];
             assert!(leads.contains(&(path, reply.header("location").unwrap())), "{path}: {reply:?}");
             continue;

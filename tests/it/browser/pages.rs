@@ -8,8 +8,7 @@ use crate::browser::inspect::Inspector;
 use crate::tasks::ask;
 
 /// Rows that are not asked for by the list of pages, and why.
-const NO_PAGES: [(&str, &str); 17] = [
-    ("/settings", "leads elsewhere"),
+const NO_PAGES: [(&str, &str); 16] = [
     ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),
     ("/static/{version}/{*file}", "style, script and icons"),
@@ -106,6 +105,7 @@ const PAGES: &[(&str, &str)] = &[
     ("token", "/settings/tokens/1"),
     ("invites", "/settings/invites"),
     ("certificates", "/settings/certificates"),
+    ("settings", "/settings"),
     ("configuration", "/settings/configuration"),
     ("backups", "/settings/backups"),
     ("fleets", "/fleets"),

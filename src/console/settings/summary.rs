@@ -1,0 +1,113 @@
+//! `/settings`: what is set up on this machine and what is not, each with the way to its form.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::State;
+
+use crate::page;
+use crate::page::{Answer, Page, Section, Visit};
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_runtime::settings::Settings;
+
+struct Card {
+    title: &'static str,
+    about: &'static str,
+    path: &'static str,
+    /// What its page needs.
+    need: Need,
+    /// It is set up if one of these has a value.
+    keys: &'static [&'static str],
+}
+
+static CARDS: [Card; 9] = [
+    Card {
+        title: "Automatic backups",
+        about: "Saves the whole cluster by a schedule.",
+        path: "/settings/backups",
+        need: Need::Admin,
+        keys: &["backup_dir"],
+    },
+    Card {
+        title: "Alarm mail",
+        about: "Mails you each new alarm and crash.",
+        path: "/settings/mail",
+        need: Need::Observe,
+        keys: &["mail_to"],
+    },
+    Card {
+        title: "Single sign-on",
+        about: "Lets people sign in with your site's accounts.",
+        path: "/settings/sign-on",
+        need: Need::Admin,
+        keys: &["oidc_issuer"],
+    },
+    Card {
+        title: "Your vendor's support",
+        about: "Where a file for support is sent.",
+        path: "/settings/vendor#support",
+        need: Need::Observe,
+        keys: &["support_mail", "support_url"],
+    },
+    Card {
+        title: "New releases",
+        about: "Where the cluster asks for updates.",
+        path: "/settings/vendor#updates",
+        need: Need::Observe,
+        keys: &["update_url"],
+    },
+    Card {
+        title: "Allowed servers",
+        about: "Other hosts that sinks, sources and tasks may call.",
+        path: "/settings/connections#guards",
+        need: Need::Observe,
+        keys: &["may_call"],
+    },
+    Card {
+        title: "Syslog",
+        about: "Sends the audit and alarms to a log server.",
+        path: "/settings/connections#syslog",
+        need: Need::Observe,
+        keys: &["syslog_url"],
+    },
+    Card {
+        title: "SNMP",
+        about: "Answers your monitoring, and sends it traps.",
+        path: "/settings/connections#snmp",
+        need: Need::Observe,
+        keys: &["snmp_master"],
+    },
+    Card {
+        title: "Web pages (CORS)",
+        about: "Pages on other hosts that may use the data.",
+        path: "/settings/connections#cors",
+        need: Need::Observe,
+        keys: &["cors_origins"],
+    },
+];
+
+#[derive(Template)]
+#[template(path = "settings/summary.html")]
+struct Summary {
+    page: Page,
+    cards: Vec<&'static Card>,
+    settings: Arc<Settings>,
+}
+
+impl Summary {
+    fn value(&self, card: &Card) -> Option<&str> {
+        let entries = self.settings.config.iter().filter(|entry| card.keys.contains(&entry.key.as_str()));
+        entries.map(|entry| entry.value.as_str()).find(|value| !value.is_empty())
+    }
+
+    fn needs_restart(&self) -> bool {
+        self.settings.config.iter().any(|entry| entry.pending.is_some())
+    }
+}
+
+pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
+    let page = Page::new(&node, &visit, Section::Settings, "Settings");
+    let cards = CARDS.iter().filter(|card| visit.caller.may(card.need)).collect();
+    std::future::ready(page::render(&Summary { page, cards, settings: node.configuration.now() })).await
+}
