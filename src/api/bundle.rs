@@ -22,6 +22,11 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
+/// The report quotes logs, and has a script that searches them. The sandbox gives it an origin of its own, so it cannot use
+/// the visitor's session.
+const REPORT_POLICY: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
+     script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
+
 const FETCH_PARAMETERS: &[Parameter] =
     &[parameter::query("file", "Only this file, as text", Form::TextUpTo(256), "report.html")];
 
@@ -162,13 +167,21 @@ pub async fn fetch(
     Ok(response)
 }
 
-/// A bundle, or one of its files as text.
+/// A bundle, its report as a page, or another of its files as text.
 pub(super) fn answer(bundle: &Bundle, uri: &Uri) -> Result<Response, Problem> {
     let query = parameter::parse(uri, FETCH_PARAMETERS)?;
     Ok(match query.text("file")? {
         Some(name) => {
             let missing = || Problem::new(StatusCode::NOT_FOUND, "not_found", "the bundle has no such file");
             let bytes = bundle.file(name).ok_or_else(missing)?;
+            if name == "report.html" {
+                let headers = [
+                    (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+                    (header::CONTENT_SECURITY_POLICY, REPORT_POLICY),
+                    (header::REFERRER_POLICY, "no-referrer"),
+                ];
+                return Ok((headers, bytes).into_response());
+            }
             ([(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned())], bytes).into_response()
         }
         None => {
