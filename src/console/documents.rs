@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 
 use crate::data::upload::without_flags;
+use crate::documents::rules::{RuleForm, Rules};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
@@ -15,9 +16,13 @@ use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::documents::routes::Target;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::documents::routes::{Table, Target};
 use ringfort_proto::documents::{parse_time, routes};
 use ringfort_runtime::error::NodeError;
+
+mod rules;
 
 pub const LIST: &str = "/documents";
 pub const ONE: &str = "/documents/{name}";
@@ -77,6 +82,7 @@ struct One {
     editor: Editor,
     /// A path that the visitor tried, and where it leads.
     trial: (String, String),
+    rules: Rules,
 }
 
 fn url_of(name: &str) -> String {
@@ -157,6 +163,7 @@ impl One {
             is_text: true,
             editor: Editor::default(),
             trial: Default::default(),
+            rules: Rules::default(),
         };
         if is_routes && !node.control.state().sections.documents.all.contains_key(name) {
             FIRST_TABLE.clone_into(&mut one.editor.text);
@@ -164,6 +171,11 @@ impl One {
             one.read(node, visit, name, chosen).await?;
         }
         Ok(one)
+    }
+
+    /// The form of one rule changes the table in force, so it stands beside no other version.
+    fn has_rule_form(&self) -> bool {
+        self.may_change && self.chosen.as_ref().is_none_or(|chosen| chosen.state == "current")
     }
 
     async fn read(&mut self, node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<(), NodeError> {
@@ -195,6 +207,9 @@ impl One {
                 String::from_utf8(documents.body(&content).await?.0.to_vec()).ok().filter(|text| !text.contains('\0'));
             self.is_text = text.is_some();
             let text = text.unwrap_or_default();
+            if self.is_routes {
+                self.rules.all = Table::parse(text.as_bytes()).map_err(|why| Reason::Invalid.because(why))?.rules;
+            }
             self.editor = Editor {
                 has_crlf: text.contains("\r\n"),
                 text,
@@ -219,11 +234,15 @@ impl One {
 
 /// `GET /documents/{name}` and `GET /routes`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let query = Query::parse(&uri, &["v", "done", "path"])?;
+    let query = Query::parse(&uri, &["v", "done", "path", "find", "rule"])?;
     let mut one = One::of(&node, &visit, &name_of(&uri)?, query.number("v")?).await?;
     one.done = page::done_of(&query, DONE)?;
     if let Some(path) = query.text("path")?.filter(|_| one.is_routes) {
         one.trial = (path.to_owned(), leads_to(&node, path).await?);
+    }
+    query.text("find")?.unwrap_or_default().trim().clone_into(&mut one.rules.find);
+    if let Some(path) = query.text("rule")? {
+        one.rules.choose(path);
     }
     page::render(&one)
 }
@@ -258,6 +277,9 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
         node.documents.put(&visit.caller, &name, None, Terms { from_ms: None, based_on }).await?;
         return Ok(page::see_other(&format!("{}?done=removed", url_of(&name))));
     }
+    if name == routes::NAME && !form.text("rule").is_empty() {
+        return Box::pin(change_rule(&node, &visit, &form)).await;
+    }
     let editor = Editor::of(&form, &name);
     match editor.save(&node, &visit, based_on).await.map_err(Problem::from) {
         Ok(url) => Ok(page::see_other(&url)),
@@ -265,6 +287,26 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
         Err(problem) => {
             let one = One::of(&node, &visit, &name, None).await?;
             page::render_refused(&problem, &One { editor: editor.refused(&problem), is_text: true, ..one })
+        }
+    }
+}
+
+/// Saves the table in force with one rule added, changed or removed.
+async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
+    let rule = RuleForm::of(form);
+    let saved = async {
+        let current = node.documents.current_table().await?;
+        let (version, table) = current.map(|(version, table)| (version, Table::clone(&table))).unwrap_or_default();
+        let text = if form.text("rule") == "remove" { rule.remove_from(table) } else { rule.put_into(table) }?;
+        let editor = Editor { name: routes::NAME.to_owned(), text, ..Editor::default() };
+        editor.save(node, visit, Some(version)).await
+    };
+    match saved.await.map_err(Problem::from) {
+        Ok(url) => Ok(page::see_other(&url)),
+        Err(problem) => {
+            let mut one = One::of(node, visit, routes::NAME, None).await?;
+            one.rules.form = RuleForm { wrong: show::sentence(&without_flags(&problem.detail)), ..rule };
+            page::render_refused(&problem, &one)
         }
     }
 }

@@ -27,8 +27,9 @@ async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table()
 
     let table = r#"{"rules":[{"path":"/a/*","to":"bucket:a"},{"path":"/b/*","to":"ftp://b"}]}"#;
     house.go("/routes").await;
+    browser.click("#editor summary").await;
     browser.fill("#text", table).await;
-    browser.click("main button.primary").await;
+    browser.click("#editor button.primary").await;
     browser.shows("ule 2").await;
     assert_eq!(browser.run("return document.querySelector('#text').value", &[]).await, table);
 }

@@ -1,0 +1,86 @@
+//! The rules of a routing table as rows, and the form that adds, changes or removes one of them.
+
+use askama::filters::{Html, Safe, escape};
+
+use crate::form::Form;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::documents::routes::{Rule, Table};
+use ringfort_runtime::error::NodeError;
+
+/// A table may have thousands of rules. The search finds the others.
+const ROWS_MAX: usize = 50;
+
+/// The rules of the version that a page shows.
+#[derive(Default)]
+pub struct Rules {
+    pub all: Vec<Rule>,
+    /// Only rules that contain this are shown.
+    pub find: String,
+    pub form: RuleForm,
+}
+
+#[derive(Default)]
+pub struct RuleForm {
+    /// The path of the rule to change; empty for a new one. A number could name another rule by the time it is sent.
+    pub was: String,
+    pub path: String,
+    pub to: String,
+    pub wrong: String,
+}
+
+impl Rules {
+    /// Each with its number from 1.
+    pub fn found(&self) -> impl Iterator<Item = (usize, &Rule)> {
+        (1..).zip(&self.all).filter(|(_, rule)| rule.path.contains(&self.find) || rule.to.contains(&self.find))
+    }
+
+    pub fn rows(&self) -> Vec<(usize, &Rule)> {
+        self.found().take(ROWS_MAX).collect()
+    }
+
+    /// Fills the form with the rule of this path.
+    pub fn choose(&mut self, path: &str) {
+        let Some(Rule { path, to }) = self.all.iter().find(|rule| rule.path == path).cloned() else {
+            self.form.wrong = format!("There is no rule for `{path}` any more.");
+            return;
+        };
+        self.form = RuleForm { was: path.clone(), path, to, wrong: String::new() };
+    }
+}
+
+impl RuleForm {
+    pub fn of(form: &Form) -> Self {
+        let [path, to] = ["path", "to"].map(|field| form.text(field).trim().to_owned());
+        Self { was: form.text("was").to_owned(), path, to, wrong: String::new() }
+    }
+
+    /// The text of the table with this rule. It is checked when it is saved.
+    pub fn put_into(&self, mut table: Table) -> Result<String, NodeError> {
+        let rule = Rule { path: self.path.clone(), to: self.to.clone() };
+        if self.was.is_empty() {
+            table.rules.push(rule);
+        } else {
+            let at = self.position(&table)?;
+            table.rules.splice(at..=at, [rule]);
+        }
+        Ok(table.text())
+    }
+
+    /// The text of the table without this rule.
+    pub fn remove_from(&self, mut table: Table) -> Result<String, NodeError> {
+        let at = self.position(&table)?;
+        table.rules.remove(at);
+        Ok(table.text())
+    }
+
+    fn position(&self, table: &Table) -> Result<usize, NodeError> {
+        let gone = || Reason::Conflict.because(format!("there is no rule for `{}` any more", self.was));
+        Ok(table.rules.iter().position(|rule| rule.path == self.was).ok_or_else(gone)?)
+    }
+}
+
+/// A device's path as the value of a field. With a plain slash, `under_path` would take it for an address of the console.
+pub fn field_value(path: &str) -> Safe<String> {
+    let Ok(escaped) = escape(path, Html);
+    Safe(escaped.to_string().replace('/', "&#47;"))
+}
