@@ -235,7 +235,7 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     .await;
     let version = between(&page, "name=\"version\" value=\"", "\"").to_owned();
     let refusal = [("version", version.as_str()), ("accept", "yes")];
-    assert!(refused(&olga, "/ring/commit", &refusal, 422).await.contains("Type `accept loss`"));
+    assert!(refused(&olga, "/ring/commit", &refusal, 422).await.contains("Type <code>accept loss</code>"));
     refused(&olga, "/ring/commit", &[("version", "9999")], 409).await;
 
     // Paused before it begins: nothing comes until somebody lets it.

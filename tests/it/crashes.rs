@@ -441,7 +441,7 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
     assert!(page.contains("sse-connect=\"/live?view=crashes&"), "{page}");
     let page = sam.page("/crashes?regex=(").await;
     assert!(
-        page.contains("`regex` is not an expression") && !page.contains("sse-connect=\"/live?view=crashes"),
+        page.contains("<code>regex</code> is not an expression") && !page.contains("sse-connect=\"/live?view=crashes"),
         "{page}"
     );
     assert_eq!(sam.get("/crashes?q=1").await.status, 400);

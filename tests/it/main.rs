@@ -40,6 +40,7 @@ mod compatibility;
 mod console;
 mod console_cluster;
 mod console_data;
+mod console_forms;
 mod converge;
 mod corpus;
 mod crashes;

@@ -1,8 +1,8 @@
 //! The last minutes of a machine that is gone, drawn: what its figures were at its end and at the highest, charts of those
 //! that explain most, and how people read each.
 
-use crate::chart::{Chart, Line, Plot, Unit};
 use crate::chart;
+use crate::chart::{Chart, Line, Plot, Unit};
 use ringfort_base::{time, units};
 use ringfort_diagnostics::blackbox::last_minutes::{LastView, LookView};
 use ringfort_proto::diagnostics::logline::text;

@@ -136,7 +136,7 @@ async fn press_every_button(inspector: &mut Inspector, browser: &Browser, url: &
     browser.keys("\u{e014}\u{e014}").await;
     browser.until("the first one", "return document.activeElement.id === 'p0'").await;
     browser
-        .until("its owners", "return document.getElementById('pointed').textContent.startsWith('Partition 0: ')")
+        .until("its owners", "return document.getElementById('pointed').textContent.startsWith('Part 0: ')")
         .await;
 }
 

@@ -1,5 +1,7 @@
 //! The forms of documents and routes.
 
+use serde_json::json;
+
 use super::house::House;
 use crate::support::call;
 
@@ -15,9 +17,14 @@ async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table()
     browser.click("main button.primary").await;
     browser.shows("It is the first version").await;
     browser.fill("#text", "day 34\nnight 20").await;
-    browser.fill("#from", "2099-01-04T02:00+01:00").await;
+    browser.cdp("Emulation.setTimezoneOverride", json!({ "timezoneId": "Europe/Stockholm" })).await;
+    let pick = "const picker = document.querySelector('[type=datetime-local]'); picker.value = '2099-07-04T02:00'; \
+                picker.dispatchEvent(new Event('input')); return document.querySelector('#from').value";
+    assert_eq!(browser.run(pick, &[]).await, "2099-07-04 02:00 +02:00");
+    browser.fill("#from", "2099-01-04 02:00").await;
     browser.click("main button.primary").await;
     browser.shows("+day 34").await;
+    assert!(browser.has(".staged time[datetime^='2099-01-04T01:00']").await, "a typed time is in the browser's zone");
     let later =
         async || call(&owner, "GET", "/v1/documents/tariff?at=2100-01-01T00:00:00Z", &[], "").await.text().to_owned();
     assert_eq!(later().await, "day 34\nnight 20");
