@@ -183,6 +183,14 @@ pub struct Light {
     pub word: &'static str,
 }
 
+impl Light {
+    /// Whether this [`state`] is one of a machine that does not answer.
+    #[must_use]
+    pub fn is_absent(self) -> bool {
+        matches!(self.word, "down" | "stopped" | "not answering")
+    }
+}
+
 /// One machine.
 pub struct Row {
     id: u64,
