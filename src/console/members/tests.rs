@@ -1,9 +1,12 @@
 //! The pages of very many machines.
 
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
 use askama::Template;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 
 use super::{Choice, Members, Row, row, view_of};
 use crate::page::{Page, Section, Theme};
@@ -18,9 +21,9 @@ use ringfort_runtime::caller::Caller;
 
 /// What a page with all it loads may weigh on its way to a browser.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
-/// What every page loads, the largest of them packed.
+/// What every page loads. A browser gets all of them packed.
 const LOADED: [&str; 6] =
-    ["console.css", "console.js", "icon.svg", "icons.svg", "vendor/htmx-sse.min.js", "vendor/htmx.min.js.gz"];
+    ["console.css", "console.js", "icon.svg", "icons.svg", "vendor/htmx-sse.min.js", "vendor/htmx.min.js"];
 
 /// A machine of which everything is said at its longest; every hundredth drains.
 fn member(id: u64) -> MemberView {
@@ -58,8 +61,12 @@ fn member(id: u64) -> MemberView {
 
 fn weight(html: &str) -> usize {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../static");
-    let loaded = LOADED.iter().map(|file| dir.join(file).metadata().unwrap().len());
-    html.len() + usize::try_from(loaded.sum::<u64>()).unwrap()
+    let packed = |file: &&str| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(&std::fs::read(dir.join(file)).unwrap()).unwrap();
+        encoder.finish().unwrap().len()
+    };
+    html.len() + LOADED.iter().map(packed).sum::<usize>()
 }
 
 fn rows(count: u64) -> Vec<Row> {
