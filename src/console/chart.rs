@@ -165,7 +165,8 @@ pub fn draw(plot: &Plot) -> Chart {
     let highest = values.fold(0.0, f64::max);
     let levels = axis::levels(plot.unit, highest);
     let top = levels.first().copied().unwrap_or(1.0);
-    let level = |value: f64| (plot.unit.words(value), format!("{:.1}", HEIGHT - value / top * HEIGHT));
+    let level =
+        |value: f64| (plot.unit.words(value).replace(".0", ""), format!("{:.1}", HEIGHT - value / top * HEIGHT));
     let figure = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), |value| plot.unit.words(value));
     let paths = plot.lines.iter().map(|line| Drawn {
         name: line.name.clone(),

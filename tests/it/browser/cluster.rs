@@ -135,9 +135,7 @@ async fn press_every_button(inspector: &mut Inspector, browser: &Browser, url: &
     browser.run("document.getElementById('p254').focus()", &[]).await;
     browser.keys("\u{e014}\u{e014}").await;
     browser.until("the first one", "return document.activeElement.id === 'p0'").await;
-    browser
-        .until("its owners", "return document.getElementById('pointed').textContent.startsWith('Part 0: ')")
-        .await;
+    browser.until("its owners", "return document.getElementById('pointed').textContent.startsWith('Part 0: ')").await;
 }
 
 /// Six more, of which the last one is down, while what is to come to them waits and when it came; then that one goes.
