@@ -7,6 +7,7 @@ use axum::extract::State;
 
 use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
+use crate::settings::labels;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::settings::Settings;
@@ -32,7 +33,7 @@ static CARDS: [Card; 9] = [
     Card {
         title: "Alarm mail",
         about: "Mails you each new alarm and crash.",
-        path: "/settings/mail",
+        path: labels::MAIL,
         need: Need::Observe,
         keys: &["mail_to"],
     },
@@ -97,6 +98,10 @@ struct Summary {
 
 impl Summary {
     fn value(&self, card: &Card) -> Option<&str> {
+        // Recipients without a relay get nothing.
+        if card.path == labels::MAIL && self.settings.mail.is_none() {
+            return None;
+        }
         let entries = self.settings.config.iter().filter(|entry| card.keys.contains(&entry.key.as_str()));
         entries.map(|entry| entry.value.as_str()).find(|value| !value.is_empty())
     }
