@@ -284,7 +284,7 @@ async fn users_are_added_changed_and_removed_by_forms() {
     let page = ann.page("/settings/users/bob%20b?done=added").await;
     assert!(page.contains("The user is added.") && page.contains("value=\"operate\" checked"), "{page}");
     for (fields, says) in [
-        (&bob[..], "There is a user `bob b` already"),
+        (&bob[..], "There is a user <code>bob b</code> already"),
         (&[("name", "eve")], "Choose what it may do"),
         (&[("name", "eve"), ("scope", "data"), ("password", "short"), ("again", "short")], "characters at least"),
         (&[("name", "eve\n"), ("scope", "data")], "othing was changed"),
@@ -500,6 +500,11 @@ async fn an_open_page_lives_beats_and_ends_with_its_session() {
     text.clear();
     until_it_says(&mut stream, &mut text, "event: beat").await;
     assert!(begun.elapsed() < std::time::Duration::from_secs(10));
+    let with_line = async || Some(ann.page("/").await).filter(|html| html.contains("class=\"line m1\""));
+    let html = support::eventually("a line in the machine's colour", with_line).await;
+    for drawn in ["<span>0 B</span>", "data-form=\"second\""] {
+        assert!(html.contains(drawn), "no {drawn} in {html}");
+    }
     ann.post("/sign-out", &[]).await;
     text.clear();
     until_it_says(&mut stream, &mut text, "event: end").await;

@@ -11,6 +11,9 @@ async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table()
     let browser = &house.browser;
     let owner = house.node.owner();
     house.sign_in().await;
+    house.go("/").await;
+    let is_first = "const top = (css) => document.querySelector(css).offsetTop; return top('.verdict') < top('#steps')";
+    assert_eq!(browser.run(is_first, &[]).await, true, "the verdict stands above the first steps");
     house.go("/documents").await;
     browser.fill("#name", "tariff").await;
     browser.fill("#text", "day 31\nnight 20").await;
