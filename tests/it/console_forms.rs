@@ -82,7 +82,7 @@ async fn pages_lead_to_buckets_settings_and_the_report() {
     let sink = ann.page("/sinks/erp").await;
     assert_says(&sink, &["value=\"a\" checked", "value=\"c\" checked", "href=\"/data/b\"", "class=\"crumbs\""]);
     assert!(!sink.contains("value=\"work\""));
-    assert_says(&ann.page("/data/new?writers=queue").await, &["value=\"queue\" checked"]);
+    assert_says(&ann.page("/data/new?writers=queue&name=q").await, &["value=\"queue\" checked"]);
     assert_says(&ann.page("/tasks").await, &["href=\"/queues\""]);
     assert_says(&ann.page("/queues").await, &["href=\"/data/work\""]);
     assert_says(&ann.page("/members").await, &["who m1", &node.url().await]);
