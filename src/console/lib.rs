@@ -38,6 +38,7 @@ mod monitoring;
 pub mod overview;
 pub mod page;
 pub mod presence;
+mod queues;
 pub mod rescue;
 pub mod ring;
 pub mod settings;
@@ -182,6 +183,7 @@ const ROUTES: &[Route] = &[
     Route::new("POST", sources::ACTION, Need::Operate, "Run, pause, resume, approve or remove it", || {
         post(sources::act)
     }),
+    Route::new("GET", "/queues", Need::Observe, "All job queues", || get(queues::list)),
     Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
     Route::new("POST", tasks::LIST, Need::Operate, "Create a task", || post(tasks::create)),
     Route::new("POST", tasks::ONE, Need::Operate, "Change a task", || post(tasks::change)),
@@ -253,7 +255,7 @@ const ROUTES: &[Route] = &[
     Route::new("GET", support::PATH, Need::Observe, "Files for the vendor's support", || get(support::show)),
     Route::new("POST", support::PATH, Need::Observe, "Make one", || post(support::make)),
     Route::new("POST", support::SEND, Need::Operate, "Send one", || post(support::send)),
-    Route::new("GET", "/settings", Need::Observe, "Leads to the configuration", || get(settings::show)),
+    Route::new("GET", "/settings", Need::Observe, "What is set up, and where", || get(settings::summary::show)),
     Route::new("GET", "/settings/users", Need::Admin, "All users", || get(users::list)),
     Route::new("POST", "/settings/users", Need::Admin, "Add a user", || post(users::add)),
     Route::new("GET", users::ONE, Need::Admin, "One user", || get(users::show)),

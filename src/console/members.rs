@@ -36,6 +36,9 @@ pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), (
 /// Free space below this part of a disk deserves a look: time to order another one.
 const DISK_LOW_PERCENT: u64 = 10;
 
+/// From this use of the processors on, requests begin to wait for them.
+pub const BUSY_PERCENT: u8 = 90;
+
 /// Which of them are shown.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Choice {
@@ -180,6 +183,14 @@ pub struct Light {
     pub word: &'static str,
 }
 
+impl Light {
+    /// Whether this [`state`] is one of a machine that does not answer.
+    #[must_use]
+    pub fn is_absent(self) -> bool {
+        matches!(self.word, "down" | "stopped" | "not answering")
+    }
+}
+
 /// One machine.
 pub struct Row {
     id: u64,
@@ -187,6 +198,10 @@ pub struct Row {
     /// The one that is asked.
     me: bool,
     zone: String,
+    /// Where devices reach it.
+    url: Option<String>,
+    /// Where other machines try first.
+    address: Option<String>,
     state: Light,
     link: Light,
     serving: Light,
@@ -302,6 +317,8 @@ fn row(me: NodeId, member: MemberView) -> Row {
         local: member.serving == "yes" && member.loopback_only,
         open: member.url.is_some() && !member.loopback_only,
         waits: member.waits.then(|| format!("{} {}.", member.name, member.reason)),
+        url: member.url,
+        address: member.addresses.into_iter().next(),
         name: member.name,
         state,
         link,

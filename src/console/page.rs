@@ -146,7 +146,7 @@ const MENU: [Entry; 7] = [
     entry(Section::Jobs, "Jobs", "/tasks", Need::Observe),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
     entry(Section::Access, "Access", "/settings/users", Need::Admin),
-    entry(Section::Settings, "Settings", "/settings/configuration", Need::Observe),
+    entry(Section::Settings, "Settings", "/settings", Need::Observe),
 ];
 
 /// Tabs of the sections that have more than one page.
@@ -159,6 +159,7 @@ const TABS: [Entry; 37] = [
     entry(Section::Data, "Documents", "/documents", Need::ReadData),
     entry(Section::Data, "Routes", "/routes", Need::ReadData),
     entry(Section::Jobs, "Tasks", "/tasks", Need::Observe),
+    entry(Section::Jobs, "Queues", "/queues", Need::Observe),
     entry(Section::Jobs, "App", "/application", Need::Observe),
     entry(Section::Jobs, "Sources", "/sources", Need::Observe),
     entry(Section::Jobs, "Sinks", "/sinks", Need::Observe),
@@ -179,7 +180,7 @@ const TABS: [Entry; 37] = [
     entry(Section::Access, "Invites", "/settings/invites", Need::Admin),
     entry(Section::Access, "Audit", "/settings/audit", Need::Admin),
     entry(Section::Access, "Your password", "/settings/password", Need::Admin),
-    entry(Section::Settings, "Configuration", "/settings/configuration", Need::Observe),
+    entry(Section::Settings, "Settings", "/settings", Need::Observe),
     entry(Section::Settings, "Backups", "/settings/backups", Need::Admin),
     entry(Section::Settings, "Mail", "/settings/mail", Need::Observe),
     entry(Section::Settings, "Vendor", "/settings/vendor", Need::Observe),
@@ -187,6 +188,7 @@ const TABS: [Entry; 37] = [
     entry(Section::Settings, "Outgoing", "/settings/contacts", Need::Observe),
     entry(Section::Settings, "Certificates", "/settings/certificates", Need::Observe),
     entry(Section::Settings, "Updates", "/settings/updates", Need::Observe),
+    entry(Section::Settings, "Configuration", "/settings/configuration", Need::Observe),
     entry(Section::Settings, "About", "/settings/about", Need::Observe),
 ];
 
