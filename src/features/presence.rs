@@ -32,6 +32,7 @@ use ringfort_proto::presence::table::Table;
 use ringfort_proto::presence::{self, Row, TTL_MS_MAX, TTL_MS_MIN, Wish, Write};
 use ringfort_runtime::subsystem::Subsystem;
 
+pub mod departures;
 mod room;
 mod sweeper;
 pub mod view;
@@ -63,6 +64,7 @@ struct Tracked {
     table: Mutex<Table>,
     /// None before all rows were read, and while changes may go unnoticed.
     roster: Mutex<Option<Roster>>,
+    departures: Mutex<departures::Departures>,
     /// Held while this node reads and writes its row of an id.
     stripes: Vec<tokio::sync::Mutex<()>>,
     /// When each node was last heard. It also covers nodes that have left the cluster.
@@ -125,6 +127,7 @@ impl Presence {
             rows: view.state.buckets.get(&presence::rows_bucket(bucket))?.id,
             table: Mutex::default(),
             roster: Mutex::default(),
+            departures: Mutex::default(),
             stripes: std::iter::repeat_with(Default::default).take(STRIPES).collect(),
             heard_ms: Mutex::default(),
             began_ms: now_ms(),

@@ -14,6 +14,7 @@ use crate::watch::subscription::{Event, Subscription};
 use ringfort_base::limits::ROWS_MAX;
 use ringfort_base::time;
 use ringfort_kv::list::Range;
+use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{self, Roster};
 use ringfort_proto::presence::{self, Row, Wish};
@@ -78,6 +79,9 @@ impl Presence {
                     let rows: Vec<Row> = change.bodies().filter_map(|body| Row::decode(&body.0)).collect();
                     let id = String::from_utf8_lossy(&change.key);
                     self.observe(tracked, &id, &rows);
+                    if rows.is_empty() {
+                        tracked.departures.lock().note(&id, time::wall_ms());
+                    }
                     if tracked.roster.lock().as_mut().is_some_and(|roster| roster.update(&id, &rows)) {
                         self.announce(tracked, &id, &rows);
                     }
@@ -101,6 +105,12 @@ impl Presence {
             let id = String::from_utf8_lossy(key);
             let rows = Row::all_of(object);
             self.observe(tracked, &id, &rows);
+            if let Some(at_ms) = object.siblings.iter().map(Sibling::at_ms).max().filter(|_| rows.is_empty()) {
+                // It may have come and gone unnoticed, so the tombstone has the better time.
+                let mut departures = tracked.departures.lock();
+                departures.forget(&id);
+                departures.note(&id, at_ms);
+            }
             if roster.update(&id, &rows) && announces_each {
                 self.announce(tracked, &id, &rows);
             }
@@ -116,6 +126,9 @@ impl Presence {
     }
 
     fn observe(&self, tracked: &Tracked, id: &str, rows: &[Row]) {
+        if !rows.is_empty() {
+            tracked.departures.lock().forget(id);
+        }
         tracked.table.lock().observe(id, rows.iter().find(|row| row.node == self.cluster.who.node), now_ms());
     }
 

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::departures::Departure;
 use super::{Presence, Tracked};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
@@ -113,6 +114,14 @@ impl Presence {
             page.await?;
         }
         Ok(Listing { count, unknown, machines, ids, next })
+    }
+
+    /// The departures that this node remembers of the ids with a prefix, the latest first. They are a moment behind.
+    pub async fn departed(self: &Arc<Self>, bucket: &str, prefix: &str) -> Result<Vec<Departure>, NodeError> {
+        let Some(tracked) = self.find(bucket).await? else { return Ok(Vec::new()) };
+        let mut departed = tracked.departures.lock().with_prefix(prefix);
+        departed.sort_unstable_by(|one, other| other.cmp(one));
+        Ok(departed)
     }
 
     /// The roster is a moment behind. So a small bucket is counted by a quorum list, which has every acknowledged change.

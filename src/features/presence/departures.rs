@@ -1,0 +1,71 @@
+//! When the ids of one bucket departed. The tombstones of their rows are soon purged, so each node keeps the latest
+//! departures in memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// Of one bucket: about 1 MiB with usual ids, and 4 MiB with the longest.
+pub const DEPARTURES_MAX: usize = 10_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Departure {
+    /// Wall time. An id that fell silent was last heard one TTL earlier.
+    pub at_ms: u64,
+    pub id: Arc<str>,
+}
+
+#[derive(Default)]
+pub(super) struct Departures {
+    by_id: BTreeMap<Arc<str>, u64>,
+    by_time: BTreeSet<Departure>,
+}
+
+impl Departures {
+    /// The first time stays, because a watch may repeat an event.
+    pub(super) fn note(&mut self, id: &str, at_ms: u64) {
+        if self.by_id.contains_key(id) {
+            return;
+        }
+        let id = Arc::<str>::from(id);
+        self.by_id.insert(Arc::clone(&id), at_ms);
+        self.by_time.insert(Departure { at_ms, id });
+        if self.by_time.len() > DEPARTURES_MAX
+            && let Some(oldest) = self.by_time.pop_first()
+        {
+            self.by_id.remove(&oldest.id);
+        }
+    }
+
+    pub(super) fn forget(&mut self, id: &str) {
+        if let Some((id, at_ms)) = self.by_id.remove_entry(id) {
+            self.by_time.remove(&Departure { at_ms, id });
+        }
+    }
+
+    /// In the order of their ids.
+    pub(super) fn with_prefix(&self, prefix: &str) -> Vec<Departure> {
+        let from_prefix = self.by_id.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let found = from_prefix.take_while(|(id, _)| id.starts_with(prefix));
+        found.map(|(id, at_ms)| Departure { at_ms: *at_ms, id: Arc::clone(id) }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DEPARTURES_MAX, Departure, Departures};
+
+    #[test]
+    fn the_oldest_departure_makes_room_and_a_repeated_one_keeps_its_time() {
+        let mut departures = Departures::default();
+        departures.note("old", 1);
+        departures.note("back", 2);
+        departures.forget("back");
+        departures.note("back", 9);
+        departures.note("back", 10);
+        (1..DEPARTURES_MAX).for_each(|number| departures.note(&number.to_string(), 5));
+        assert_eq!(departures.with_prefix("").len(), DEPARTURES_MAX);
+        assert_eq!(departures.with_prefix("old"), []);
+        assert_eq!(departures.with_prefix("b"), [Departure { at_ms: 9, id: "back".into() }]);
+    }
+}
