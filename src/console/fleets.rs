@@ -1,21 +1,26 @@
-//! `/fleets`: all fleets, one fleet with its blocked ids, and one device.
+//! `/fleets`: all fleets, and one fleet with its devices and its blocked ids.
 
 use askama::Template;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 
+use crate::fleets::devices::{Choice, Devices};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::size;
-use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
+use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
+use ringfort_proto::access::rights;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_runtime::error::NodeError;
+
+pub mod device;
+pub mod devices;
 
 pub const LIST: &str = "/fleets";
 pub const ONE: &str = "/fleets/{name}";
@@ -41,18 +46,13 @@ struct Fleets {
     fleet: Option<FleetView>,
     /// A page of its blocked ids, and whether more follow.
     blocked: (Vec<String>, bool),
+    choice: Choice,
+    /// None beside a refused form. An error leaves the rest of the page usable.
+    devices: Option<Result<Devices, NodeError>>,
     /// What was typed, and refused.
     typed: Option<Form>,
     done: &'static str,
     wrong: String,
-}
-
-#[derive(Template)]
-#[template(path = "fleets/device.html")]
-struct Device {
-    page: Page,
-    device: DeviceView,
-    done: &'static str,
 }
 
 impl Fleets {
@@ -67,7 +67,17 @@ impl Fleets {
             Some(name) => (Some(node.fleets.view(name).await?), node.fleets.blocked(name, after, BLOCKED_SHOWN).await?),
             None => Default::default(),
         };
-        Ok(Self { page, all: node.fleets.views(), fleet, blocked, typed: None, done: "", wrong: String::new() })
+        Ok(Self {
+            page,
+            all: node.fleets.views(),
+            fleet,
+            blocked,
+            choice: Choice::default(),
+            devices: None,
+            typed: None,
+            done: "",
+            wrong: String::new(),
+        })
     }
 
     fn value(&self, field: &str) -> String {
@@ -92,6 +102,14 @@ impl Fleets {
     }
 }
 
+/// The page of the bucket or document that a pattern opens.
+fn pattern_url(pattern: &str) -> String {
+    match pattern.strip_prefix(rights::DOCUMENT) {
+        Some(document) => format!("/documents/{}", data::escape(document.as_bytes())),
+        None => data::bucket_url(pattern.split_once('/').map_or(pattern, |(bucket, _)| bucket)),
+    }
+}
+
 fn document(form: &Form) -> Result<Document, NodeError> {
     let lines = |field: &str| {
         form.text(field).lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
@@ -110,11 +128,11 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = path::segment(uri.path(), 1)?;
-    let query = Query::parse(&uri, &["after", "done"])?;
-    page::render(&Fleets {
-        done: page::done_of(&query, DONE)?,
-        ..Fleets::of(&node, &visit, Some(&name), query.text("after")?.unwrap_or_default()).await?
-    })
+    let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
+    let shown = Fleets::of(&node, &visit, Some(&name), query.text("after")?.unwrap_or_default()).await?;
+    let choice = Choice::of(&query)?;
+    let devices = Some(Box::pin(Devices::of(&node, &name, &choice)).await);
+    page::render(&Fleets { done: page::done_of(&query, DONE)?, choice, devices, ..shown })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
@@ -155,17 +173,6 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     Ok(page::see_other(&format!("{LIST}?done=remove")))
 }
 
-pub async fn device(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = path::segment(uri.path(), 1)?;
-    let query = Query::parse(&uri, &["id", "done"])?;
-    let device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
-    page::render(&Device {
-        page: Page::new(&node, &visit, Section::Access, format!("Device {}", device.id)),
-        device,
-        done: page::done_of(&query, DONE)?,
-    })
-}
-
 /// `POST /fleets/{name}/device`: blocks it, or lets it in again.
 pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = path::segment(uri.path(), 1)?;
@@ -173,5 +180,5 @@ pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, headers: He
     let id = form.text("id");
     let done = if form.text("do") == "unblock" { "unblock" } else { "block" };
     node.fleets.set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;
-    Ok(page::see_other(&format!("{LIST}/{name}/device?id={}&done={done}", data::escape(id.as_bytes()))))
+    Ok(page::see_other(&format!("{}&done={done}", devices::url(&name, id))))
 }

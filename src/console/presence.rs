@@ -1,15 +1,19 @@
-//! `/presence`: who is online, and at which machine.
+//! `/presence`: who is online and at which machine, and who has departed.
 
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
+use crate::fleets::devices::{self, Place, Standing};
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{page, show};
+use crate::{data, page, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::{time, units};
+use ringfort_features::presence::departures::Departure;
 use ringfort_features::presence::view::Listing;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
 
 pub const PATH: &str = "/presence";
 
@@ -22,24 +26,83 @@ struct Online {
     bucket: String,
     prefix: String,
     listing: Listing,
+    shows_departed: bool,
+    /// A page of them, and how many there are.
+    departed: Vec<Departure>,
+    departed_count: u64,
+    /// The patterns of fleets in this bucket, if the visitor may see fleets.
+    places: Vec<(String, Place)>,
+    /// The address with the bucket and the prefix.
+    url: String,
     first: Option<String>,
     next: Option<String>,
 }
 
+impl Online {
+    /// Each fleet whose patterns cover this id, with the page of the device.
+    fn devices(&self, id: &str) -> Vec<(&str, String)> {
+        let places = self.places.iter();
+        let mut found: Vec<_> = places
+            .filter_map(|(fleet, place)| Some((fleet.as_str(), devices::url(fleet, place.device(id)?))))
+            .collect();
+        found.dedup();
+        found
+    }
+
+    /// Whether some ids renew at several machines, so that the machines' counts exceed the total.
+    fn has_overlap(&self) -> bool {
+        self.listing.machines.iter().map(|machine| machine.count).sum::<u64>() > self.listing.count
+    }
+}
+
+fn places(node: &Node, bucket: &str) -> Vec<(String, Place)> {
+    let state = node.control.state();
+    let mut places = Vec::new();
+    for (name, fleet) in state.sections.fleets.iter() {
+        let here = Place::all_of(&fleet.definition).into_iter().filter(|place| place.bucket == bucket);
+        places.extend(here.map(|place| (name.clone(), place)));
+    }
+    places
+}
+
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let query = Query::parse(&uri, &["bucket", "prefix", "after"])?;
+    let query = Query::parse(&uri, &["bucket", "prefix", "after", "only", "skip"])?;
     let buckets = node.presence.bucket_names();
     let bucket = query.text("bucket")?.or(buckets.first().map(String::as_str)).unwrap_or_default().to_owned();
     let prefix = query.text("prefix")?.unwrap_or_default();
     let after = query.text("after")?.unwrap_or_default();
-    let listing = if bucket.is_empty() {
-        Listing::default()
+    let shows_departed = query.text("only")? == Some("departed");
+    let skip = query.number::<usize>("skip")?.unwrap_or(0);
+    let (listing, mut departed) = if bucket.is_empty() {
+        Default::default()
     } else {
-        node.presence.list(&bucket, prefix, after, PAGE_ROWS_MAX).await?
+        (
+            node.presence.list(&bucket, prefix, after, PAGE_ROWS_MAX).await?,
+            node.presence.departed(&bucket, prefix).await?,
+        )
     };
-    let first = format!("{PATH}?bucket={}&prefix={}", show::escaped(&bucket), show::escaped(prefix));
-    let next = listing.next.as_ref().map(|next| format!("{first}&after={}", show::escaped(next)));
-    let page = Page::new(&node, &visit, Section::Data, "Presence");
-    let first = (!after.is_empty()).then_some(first);
-    page::render(&Online { page, buckets, bucket, prefix: prefix.to_owned(), listing, first, next })
+    // The list is newer than the memory of departures.
+    departed.retain(|it| listing.ids.binary_search_by(|present| present.id.as_str().cmp(&it.id)).is_err());
+    let url = format!("{PATH}?bucket={}&prefix={}", show::escaped(&bucket), show::escaped(prefix));
+    let first = if shows_departed { format!("{url}&only=departed") } else { url.clone() };
+    let next = if shows_departed {
+        let end = skip.saturating_add(PAGE_ROWS_MAX);
+        (end < departed.len()).then(|| format!("{first}&skip={end}"))
+    } else {
+        listing.next.as_ref().map(|next| format!("{first}&after={}", show::escaped(next)))
+    };
+    page::render(&Online {
+        page: Page::new(&node, &visit, Section::Data, "Presence"),
+        places: if visit.caller.may(Need::Admin) { places(&node, &bucket) } else { Vec::new() },
+        buckets,
+        bucket,
+        prefix: prefix.to_owned(),
+        listing,
+        shows_departed,
+        departed_count: departed.len() as u64,
+        departed: departed.into_iter().skip(skip).take(PAGE_ROWS_MAX).collect(),
+        url,
+        first: (!after.is_empty() || skip > 0).then_some(first),
+        next,
+    })
 }

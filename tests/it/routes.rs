@@ -469,6 +469,7 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/data/{bucket}/indexes", "PUT", "/v1/buckets/{name}/indexes/{index}"),
     ("/data/{bucket}/indexes/remove", "DELETE", "/v1/buckets/{name}/indexes/{index}"),
     ("/data/{bucket}/delete", "DELETE", "/v1/kv/{bucket}/{*key}"),
+    ("/data/{bucket}/delete-keys", "DELETE", "/v1/kv/{bucket}/{*key}"),
     ("/data/{bucket}/restore", "POST", "/v1/register/{bucket}/{id}/restore"),
     ("/data/{bucket}/free", "POST", "/v1/register/{bucket}/{id}/free"),
     ("/data/{bucket}/discard", "DELETE", "/v1/register/{bucket}/{id}/refused/{kept}"),

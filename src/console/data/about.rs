@@ -11,6 +11,7 @@ use ringfort_runtime::control::buckets::BucketOptions;
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::data::flow::Flow;
 use crate::data::promise::Promise;
 use crate::data::{promise, snippets};
 use crate::definition::{Fields, Names};
@@ -55,6 +56,7 @@ struct About {
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
     takes_imports: bool,
+    flow: Flow,
     holds_files: bool,
     fields: Fields,
     /// Its quorums are majorities, and its values never expire.
@@ -97,6 +99,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         said,
         import_lines: snippets::import(origin, bucket),
         takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
+        flow: Flow::of(node, bucket),
         holds_files: definition.kind == Kind::File,
         fields,
         is_strong: definition.kind.is_strong(),

@@ -4,6 +4,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
+use crate::data::flow::Flow;
 use crate::data::promise;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page};
@@ -13,7 +14,7 @@ use ringfort_diagnostics::series::Range;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::kv::bucket::BucketSize;
+use ringfort_proto::kv::bucket::{BucketSize, Kind};
 
 #[derive(Template)]
 #[template(path = "data/buckets.html")]
@@ -35,11 +36,17 @@ struct Row {
     name: String,
     url: String,
     size: BucketSize,
-    /// What becomes of two writers at once.
-    kind: &'static str,
+    kind: Kind,
+    flow: Flow,
     ttl: Option<String>,
     copies: u8,
     weak: bool,
+}
+
+impl Row {
+    fn kind_words(&self) -> &'static str {
+        promise::kind_words(self.kind)
+    }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -50,7 +57,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let activity = node.activities.recent(Range::Fine).await;
     let behind = buckets.iter().filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));
     let mut rows: Vec<Row> =
-        behind.take(PAGE_ROWS_MAX + 1).map(|(name, bucket)| row(name, bucket, &activity)).collect();
+        behind.take(PAGE_ROWS_MAX + 1).map(|(name, bucket)| row(&node, name, bucket, &activity)).collect();
     let more = rows.len() > PAGE_ROWS_MAX;
     rows.truncate(PAGE_ROWS_MAX);
     let last = rows.last().filter(|_| more);
@@ -61,14 +68,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Buckets { page, rows, total, next, later: after.is_some(), removed, is_counting })
 }
 
-fn row(name: &str, bucket: &Bucket, activity: &Activity) -> Row {
+fn row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> Row {
     let definition = &bucket.definition;
     let promise = promise::of(definition);
     Row {
         name: name.to_owned(),
         url: data::bucket_url(name),
         size: activity.sizes.get(&bucket.id).copied().unwrap_or_default(),
-        kind: promise::kind_words(definition.kind),
+        kind: definition.kind,
+        flow: Flow::of(node, name),
         ttl: promise::life(definition.ttl_ms),
         copies: definition.n,
         weak: promise.weak,

@@ -9,6 +9,7 @@ use axum::response::Response;
 use serde::de::IgnoredAny;
 
 use crate::data::fields::Field;
+use crate::data::flow::Flow;
 use crate::data::preview::{Verbatim, View};
 use crate::data::value::{Base, KeyQuery, Notice};
 use crate::data::{fields, preview, register, value};
@@ -204,6 +205,7 @@ pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     if register::is_one(&node, &bucket).await?
         || data::files::is_one(&node, &bucket).await?
         || data::queue::is_one(&node, &bucket).await?
+        || Flow::of(&node, &bucket).mirror.is_some()
     {
         return Ok(page::see_other(&url));
     }
@@ -303,6 +305,23 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
         Err(error) if is_conflict(&error) => conflict(&node, &visit, &parts, &subject, None).await,
         Err(error) => Err(error.into()),
     }
+}
+
+/// Deletes one key of a selection, if its values are still those of `state`. A key that is already gone is no failure.
+pub(super) async fn delete_unchanged(
+    node: &Node,
+    visit: &Visit,
+    bucket: &str,
+    key: &Key,
+    state: String,
+) -> Result<(), NodeError> {
+    node.control.recheck(&visit.caller)?;
+    let now = Base::of(node.keys.get(bucket, key, ReadOptions::default()).await?.as_ref());
+    if now.state.is_empty() {
+        return Ok(());
+    }
+    let subject = Subject { bucket: bucket.to_owned(), key: key.clone() };
+    store(node, visit, &subject, (Action::Delete, None), &Base { state, ..now }).await
 }
 
 /// What is changed.

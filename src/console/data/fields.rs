@@ -22,7 +22,7 @@ pub struct Field {
 }
 
 /// Members in their order, as they were written.
-struct Members(Vec<(String, Box<RawValue>)>);
+pub(super) struct Members(pub Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for Members {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

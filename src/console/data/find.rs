@@ -1,24 +1,25 @@
 //! Filters the table of keys by a column: through its index where that finds something, else by reading values for a while.
 
-use std::collections::BTreeMap;
-
+use crate::data::condition::Condition;
+use crate::data::listing;
+use crate::data::table::{self, COLUMNS_MAX};
 use ringfort_base::time;
 use ringfort_features::indexes::query::Query;
-use ringfort_kv::list::{Found, Range};
+use ringfort_kv::list::{Bounds, Found, PAGE_VALUE_BYTES, Range};
 use ringfort_node::Node;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 
 /// In place of a column.
 pub const ANY: &str = "*";
-/// Columns that a form offers.
-const COLUMNS_MAX: usize = 48;
+/// A page whose further conditions reject most hits of the index ends after this long.
+const SIFTING_MS_MAX: u64 = 2000;
 const NAME_BYTES_MAX: usize = 64;
 /// Values that are read to find the columns of a bucket that no table was imported into.
 const SAMPLE: usize = 10;
@@ -39,18 +40,16 @@ impl Column {
 
 /// Those of the bucket's imports, or else of its first values, and those with an index.
 pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
-    let Bucket { id, columns: mut names, .. } = node.control.bucket_view(bucket).await?;
-    if names.is_empty() {
-        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-        let values = node.keys.list_values(bucket, all, SAMPLE).await.map(|(_, values)| values).unwrap_or_default();
-        let objects = values
-            .iter()
-            .flatten()
-            .filter_map(|value| serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(&value.0).ok());
-        names = objects.flatten().collect::<BTreeMap<_, _>>().into_keys().collect();
-    }
-    names.retain(|name| name.len() <= NAME_BYTES_MAX);
+    let Bucket { id, columns: names, .. } = node.control.bucket_view(bucket).await?;
     let mut all: Vec<_> = names.into_iter().take(COLUMNS_MAX).map(|name| Column::of(&[name])).collect();
+    if all.is_empty() {
+        let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+        // These are only suggestions, and the page of indexes must open without a quorum too.
+        if let Ok(found) = node.keys.list_between(bucket, range, Bounds::default(), SAMPLE, true).await {
+            all = table::columns(&listing::entries(&found), None).0;
+        }
+    }
+    all.retain(|column| !column.path.is_empty() && column.name.len() <= NAME_BYTES_MAX);
     for path in
         node.control.state().schema(id).indexes.values().filter_map(|index| pointer::of_field(&index.field).ok())
     {
@@ -63,11 +62,15 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
 }
 
 /// What was typed.
+#[derive(Clone, Copy)]
 pub struct Filter<'f> {
     pub bucket: &'f str,
     /// None: any column.
-    pub path: Option<Vec<String>>,
+    pub path: Option<&'f [String]>,
     pub text: &'f str,
+    /// Of the keys that a scan reads.
+    pub prefix: &'f [u8],
+    pub conditions: &'f [Condition],
     /// Where the page before ended: a key if it scanned, else a position of the index.
     pub after: Option<&'f [u8]>,
     pub scans: bool,
@@ -108,7 +111,7 @@ impl Filter<'_> {
     /// The name and type of the column's index.
     pub fn index(&self, node: &Node) -> Option<(String, Type)> {
         let id = node.control.bucket_here(self.bucket).ok()?.id;
-        let field = pointer::join(self.path.as_ref()?);
+        let field = pointer::join(self.path?);
         let state = node.control.state();
         state
             .schema(id)
@@ -136,18 +139,46 @@ impl Filter<'_> {
                 // An index knows only beginnings, in their exact case.
                 Ok(found) if self.after.is_none() && found.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_)) if self.after.is_none() => {}
-                found => return Ok((found?, Method::Index { name, of_type })),
+                found => {
+                    let sifted = self.sift(node, found?, self.query(name.clone(), of_type, limit)).await?;
+                    return Ok((sifted, Method::Index { name, of_type }));
+                }
             }
         }
-        let range = Range { prefix: Vec::new(), after: self.after.unwrap_or_default().to_vec(), way: Way::Forward };
-        let test = |key: &[u8], object: &Object| match &self.path {
+        let range =
+            Range { prefix: self.prefix.to_vec(), after: self.after.unwrap_or_default().to_vec(), way: Way::Forward };
+        let has_text = |key: &[u8], object: &Object| match self.path {
+            None if self.text.is_empty() => true,
             Some(path) => contains(object, path, self.text),
             None => {
                 contains(object, &[], self.text)
                     || String::from_utf8_lossy(key).to_lowercase().contains(&self.text.to_lowercase())
             }
         };
+        let test = |key: &[u8], object: &Object| has_text(key, object) && self.allows(object);
         let (found, read) = node.keys.scan(self.bucket, range, limit, test).await?;
         Ok((found, Method::Scan(read)))
+    }
+
+    fn allows(&self, object: &Object) -> bool {
+        self.conditions.iter().all(|condition| condition.holds(object))
+    }
+
+    /// Keeps the hits of an index that meet the further conditions, and reads on until the page is nearly full. Its last
+    /// few rows would each take many queries.
+    async fn sift(&self, node: &Node, mut found: Found, query: Query) -> Result<Found, NodeError> {
+        let until_ms = now_ms() + SIFTING_MS_MAX;
+        let mut kept = Vec::new();
+        loop {
+            found.rows.retain(|(_, object)| object.as_deref().is_some_and(|object| self.allows(object)));
+            kept.append(&mut found.rows);
+            let room = query.limit.saturating_sub(kept.len());
+            let bytes: u64 = kept.iter().map(|(listed, _)| listed.size).sum();
+            if found.next.is_none() || room <= query.limit / 4 || bytes >= PAGE_VALUE_BYTES || now_ms() >= until_ms {
+                found.rows = kept;
+                return Ok(found);
+            }
+            found = node.indexes.query(self.bucket, &Query { after: found.next, limit: room, ..query.clone() }).await?;
+        }
     }
 }

@@ -37,7 +37,7 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "data/queue.html")]
-struct QueuePage {
+pub(crate) struct QueuePage {
     page: Page,
     bucket: String,
     url: String,
@@ -103,17 +103,17 @@ impl QueuePage {
         })
     }
 
-    fn start_of(job: &JobView) -> String {
+    pub(crate) fn start_of(job: &JobView) -> String {
         data::shown_short(&job.body().unwrap_or_default())
     }
 
     /// On one line, because a command's error can have hundreds.
-    fn error_of(job: &JobView) -> String {
+    pub(crate) fn error_of(job: &JobView) -> String {
         let words: Vec<_> = job.error.as_deref().unwrap_or("None").split_whitespace().collect();
         words.join(" ").replace(char::is_control, "")
     }
 
-    fn state_of(job: &JobView) -> &'static str {
+    pub(crate) fn state_of(job: &JobView) -> &'static str {
         match job.cause.as_deref().or(job.state.as_deref()) {
             Some("ready") => "Ready",
             Some("running") => "Running",

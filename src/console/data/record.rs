@@ -19,6 +19,7 @@ use ringfort_runtime::error::NodeError;
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use crate::data::flow::Flow;
 use crate::data::keys::bytes_in_html;
 use crate::data::value::Notice;
 use crate::form::Form;
@@ -41,14 +42,16 @@ struct Record {
     bucket_url: String,
     key: String,
     key_url: String,
+    url: String,
     rows: Vec<Row>,
     /// Fields for which the page has no room.
     left_out: u64,
     notice: Option<Notice>,
     /// Makes a form that is sent twice count once.
     visit_id: u64,
-    /// What was refused.
+    /// What was refused, or is to be confirmed.
     typed: Form,
+    asks_to_remove: bool,
 }
 
 struct Row {
@@ -105,6 +108,14 @@ fn subject(uri: &Uri) -> Result<(String, Key, Query), Problem> {
 }
 
 impl Record {
+    /// The field that the form names, or all fields within it.
+    fn named_rows(&self) -> Vec<&Row> {
+        let Ok(path) = pointer::of_field(self.typed.text("field")) else { return Vec::new() };
+        let named = pointer::join(&path);
+        let is_within = |rest: &str| rest.is_empty() || rest.starts_with('/');
+        self.rows.iter().filter(|row| row.pointer.strip_prefix(&named).is_some_and(is_within)).collect()
+    }
+
     async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
         let value = node.keys.get(&bucket, key, ReadOptions::default()).await?;
         let mut rows = Vec::new();
@@ -128,19 +139,23 @@ impl Record {
             bucket_url: data::bucket_url(&bucket),
             key: data::shown_short(key.as_bytes()),
             key_url: data::key_url(&bucket, "key", key.as_bytes()),
+            url: data::key_url(&bucket, "fields", key.as_bytes()),
             bucket,
             left_out: (count - rows.len()) as u64,
             rows,
             notice: unavailable(value.as_ref()),
             visit_id: rng::nonzero_u64().unwrap_or_else(|_| time::wall_ms()),
             typed: Form::default(),
+            asks_to_remove: false,
         })
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (bucket, key, query) = subject(&uri)?;
-    if node.control.bucket_view(&bucket).await?.definition.kind != Kind::Map {
+    if node.control.bucket_view(&bucket).await?.definition.kind != Kind::Map
+        || Flow::of(&node, &bucket).mirror.is_some()
+    {
         return Ok(page::see_other(&data::key_url(&bucket, "key", key.as_bytes())));
     }
     let mut record = Record::of(&node, &visit, bucket, &key).await?;
@@ -177,6 +192,13 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
     let (parts, body) = request.into_parts();
     let (bucket, key, _) = subject(&parts.uri)?;
     let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
+    if form.text("do") == "ask" {
+        return page::render(&Record {
+            asks_to_remove: true,
+            typed: form,
+            ..Record::of(&node, &visit, bucket, &key).await?
+        });
+    }
     let once = ["visit", "field", "do", "value"].map(|name| form.text(name)).join("\0").into_bytes();
     let options =
         WriteOptions { idempotency: Some(once).filter(|_| !form.text("visit").is_empty()), ..WriteOptions::default() };

@@ -4,9 +4,12 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
+use futures_util::{StreamExt, stream};
 
 use crate::data::preview;
 use crate::data::preview::{Preview, View};
+use crate::data::survey::AT_ONCE;
+use crate::data::table::{Entry, Table};
 use crate::form::{Form, SMALL_BYTES_MAX};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
@@ -16,9 +19,11 @@ use ringfort_features::register::{Filter, IdView, RefusedView, Stored};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_kv::list::Listed;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::coding;
 use ringfort_runtime::error::NodeError;
@@ -28,10 +33,13 @@ pub const FREE: &str = "/data/{bucket}/free";
 pub const DISCARD: &str = "/data/{bucket}/discard";
 
 /// These four keep a page within 150 KiB, also with ids of 1 KiB.
-const LINKS_BYTES_MAX: usize = 16 * 1024;
+const TABLE_BYTES_MAX: usize = 56 * 1024;
 const REFUSED_LISTED: usize = 8;
 const REFUSED_COMPARED: usize = 5;
 const PREVIEWS_BYTES_MAX: usize = 24 * 1024;
+
+/// The list reads no larger state.
+const LISTED_STATE_BYTES_MAX: u64 = 64 * 1024;
 
 const DONE: &[(&str, &str)] = &[
     ("made", "The register is made."),
@@ -49,7 +57,9 @@ struct Ids {
     prefix: String,
     by: String,
     done: &'static str,
-    ids: Vec<(Link, IdView)>,
+    ids: Vec<IdView>,
+    /// The states of as many ids as the page has room for.
+    table: Table,
     first: Option<String>,
     next: Option<String>,
     refused: Vec<(Link, RefusedView)>,
@@ -101,19 +111,11 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let typed = String::from_utf8(prefix.clone()).unwrap_or_default();
     let first = (!after.is_empty()).then(|| here.clone());
     let filter = Filter { prefix, after, by: Some(by.clone()).filter(|by| !by.is_empty()), limit: PAGE_ROWS_MAX };
-    let (views, mut next) = node.registers.list(&bucket, filter).await?;
-    let mut ids = Vec::new();
-    let mut bytes = 0;
-    for view in views {
-        let id = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
-        let link = link(&bucket, &id);
-        bytes += link.url.len() + link.text.len();
-        ids.push((link, view));
-        if bytes > LINKS_BYTES_MAX {
-            next = Some(id);
-            break;
-        }
-    }
+    let (ids, next) = node.registers.list(&bucket, filter).await?;
+    let states = stream::iter(ids.clone()).map(|view| state_of(node, &bucket, view));
+    let states: Vec<_> = states.buffered(AT_ONCE).collect().await;
+    let table = Table::of(&bucket, &states, None, TABLE_BYTES_MAX);
+    let next = if table.rows.len() < ids.len() { table.rows.last().map(|row| row.listed.key.clone()) } else { next };
     let refused_after = query.text("refused")?.unwrap_or_default();
     let (refused, more) = node.registers.refused(&bucket, None, refused_after, REFUSED_LISTED).await?;
     let linked = |it: RefusedView| (link(&bucket, &bytes_of(it.id.as_deref(), it.id_b64.as_deref())), it);
@@ -128,8 +130,25 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
         url,
         by,
         ids,
+        table,
         first,
     })
+}
+
+/// One state that cannot be read must not hide the holders of all ids.
+async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
+    let key = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
+    let listed = Listed { key: key.clone(), size: view.size.unwrap_or(0), at_ms: 0 };
+    match view.size {
+        None => return Entry::of(listed, None),
+        Some(size) if size > LISTED_STATE_BYTES_MAX => return Entry::unread(listed, "too large for this list"),
+        Some(_) => {}
+    }
+    match async { node.registers.look_up(bucket, &Key::new(key)?).await }.await {
+        Ok((_, Some(state))) => Entry::of_body(listed, &state.content_type, &state.body.0),
+        Ok((_, None)) => Entry::of(listed, None),
+        Err(_) => Entry::unread(listed, "cannot be read now"),
+    }
 }
 
 /// `GET /data/{bucket}/key` of a register.

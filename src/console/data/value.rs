@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use ringfort_proto::kv::bucket::Kind;
 
 use crate::data::edit::Editor;
+use crate::data::flow::Flow;
 use crate::data::preview::{Preview, View};
 use crate::data::snippets::Snippets;
 use crate::data::{preview, register, snippets};
@@ -55,6 +56,8 @@ struct KeyPage {
     bucket: String,
     bucket_url: String,
     key: String,
+    flow: Flow,
+    may_write: bool,
     notice: Option<Notice>,
     /// How many values it has.
     count: usize,
@@ -150,7 +153,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
     let key = data::key_of(&query)?;
     let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?;
     let editor = match (query.number::<usize>("edit")?, &value) {
-        _ if !visit.caller.may(Need::Data) => None,
+        _ if !visit.caller.may(Need::Data) || Flow::of(&node, &bucket).mirror.is_some() => None,
         (Some(number), _) => {
             let editor = Editor::of(&bucket, &key, value.as_ref(), number);
             Some(if query.text("as")? == Some("text") { editor.as_text() } else { editor })
@@ -196,7 +199,10 @@ pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<
     let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
     let from = from.min(live.len().saturating_sub(1));
     let shown = live.iter().enumerate().skip(from).take(room);
+    let flow = Flow::of(node, bucket);
     let template = KeyPage {
+        may_write: visit.caller.may(Need::Data) && flow.mirror.is_none(),
+        flow,
         page: Page::new(node, visit, Section::Data, data::shown_short(key.as_bytes())),
         bucket_url: data::bucket_url(bucket),
         key: data::shown(key.as_bytes()),

@@ -75,6 +75,7 @@ const PAGES: &[(&str, &str)] = &[
     ("key-absent", "/data/shared/key?k=never-written"),
     ("presence", "/presence"),
     ("presence-none-found", "/presence?bucket=airports&prefix=nobody"),
+    ("queues", "/queues"),
     ("documents", "/documents"),
     ("document", "/documents/tariff?v=3"),
     ("routes", "/routes?path=/stations/EDDF"),

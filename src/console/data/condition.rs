@@ -1,0 +1,115 @@
+//! The further conditions of a search. A query uses one index, so these are tested on the values that it returns.
+
+use std::cmp::Ordering;
+
+use serde_json::value::RawValue;
+
+use crate::data::{self, find};
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_proto::kv::index::Type;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::pointer;
+
+/// The parameters of each condition.
+pub const PARAMETERS: [[&str; 3]; 2] = [["column2", "test2", "text2"], ["column3", "test3", "text3"]];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Test {
+    Contains,
+    Is,
+    IsNot,
+    AtLeast,
+    Below,
+}
+
+pub struct Condition {
+    /// Empty while it is not in use.
+    pub column: String,
+    pub test: Test,
+    pub text: String,
+    pub path: Vec<String>,
+    parameters: [&'static str; 3],
+}
+
+impl Test {
+    pub const ALL: [Self; 5] = [Self::Contains, Self::Is, Self::IsNot, Self::AtLeast, Self::Below];
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Contains => "contains",
+            Self::Is => "is",
+            Self::IsNot => "is not",
+            Self::AtLeast => "is at least",
+            Self::Below => "is below",
+        }
+    }
+}
+
+impl Condition {
+    /// One for each of [`PARAMETERS`].
+    pub fn all_of(query: &Query) -> Result<Vec<Self>, Problem> {
+        PARAMETERS.into_iter().map(|parameters| Self::of(query, parameters)).collect()
+    }
+
+    fn of(query: &Query, parameters: [&'static str; 3]) -> Result<Self, Problem> {
+        let [column, test, text] = parameters;
+        let column = query.text(column)?.unwrap_or_default();
+        let name = query.text(test)?.unwrap_or(Test::Contains.name());
+        let unknown = || Problem::bad_request("bad_parameter", format!("`{test}` is not a comparison of this page"));
+        Ok(Self {
+            column: column.to_owned(),
+            test: Test::ALL.into_iter().find(|it| it.name() == name).ok_or_else(unknown)?,
+            text: query.text(text)?.unwrap_or_default().trim().to_owned(),
+            path: pointer::of_field(column).map_err(|why| Problem::bad_request("bad_parameter", why))?,
+            parameters,
+        })
+    }
+
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        !self.column.is_empty()
+    }
+
+    /// As a further part of an address.
+    #[must_use]
+    pub fn in_query(&self) -> String {
+        let pairs = self.parameters.into_iter().zip([self.column.as_str(), self.test.name(), self.text.as_str()]);
+        let pairs = pairs.filter(|_| self.is_used());
+        pairs.flat_map(|(name, value)| [format!("&{name}="), data::escape(value.as_bytes())]).collect()
+    }
+
+    #[must_use]
+    pub fn holds(&self, object: &Object) -> bool {
+        match self.test {
+            _ if !self.is_used() => true,
+            Test::Contains => find::contains(object, &self.path, &self.text),
+            Test::Is => self.any(object, Ordering::is_eq),
+            Test::IsNot => !self.any(object, Ordering::is_eq),
+            Test::AtLeast => self.any(object, Ordering::is_ge),
+            Test::Below => self.any(object, Ordering::is_lt),
+        }
+    }
+
+    /// As in an index, any sibling and any element of a list may match.
+    fn any(&self, object: &Object, fits: fn(Ordering) -> bool) -> bool {
+        let now_ms = time::wall_ms();
+        let matches = |json: &str| self.compare(json).is_some_and(fits);
+        let mut fields = object.siblings.iter().filter_map(|it| pointer::find(&it.live(now_ms)?.1.0, &self.path));
+        fields.any(|json| match serde_json::from_str::<Vec<&RawValue>>(json) {
+            Ok(elements) => elements.iter().any(|element| matches(element.get())),
+            Err(_) => matches(json),
+        })
+    }
+
+    /// A typed number compares only with numbers.
+    fn compare(&self, json: &str) -> Option<Ordering> {
+        let stored = serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| json.to_owned());
+        match Type::Number.value(&self.text) {
+            Some(typed) => Some(Type::Number.value(&stored)?.cmp(&typed)),
+            None => Some(stored.cmp(&self.text)).filter(|order| json != "null" || order.is_eq()),
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Which sources fill a bucket, and where its changes go.
+
+use ringfort_node::Node;
+use ringfort_proto::log::sink::SITE;
+use ringfort_proto::sources::definition::Mode;
+
+pub struct Flow {
+    /// The source that alone writes it.
+    pub mirror: Option<String>,
+    /// Those that only add to it.
+    pub sources: Vec<String>,
+    pub sinks: Vec<String>,
+    pub goes_to_second_site: bool,
+}
+
+impl Flow {
+    #[must_use]
+    pub fn of(node: &Node, bucket: &str) -> Self {
+        let state = node.control.state();
+        let sources = |mode: Mode| {
+            let all = state.sections.sources.iter();
+            all.filter(move |(_, it)| it.definition.bucket == bucket && it.definition.mode == mode)
+                .map(|(name, _)| name.clone())
+        };
+        let sinks = state.sections.sinks.by_name.iter().filter(|(_, sink)| sink.feeds.contains_key(bucket));
+        let (site, sinks): (Vec<_>, Vec<_>) = sinks.map(|(name, _)| name.clone()).partition(|name| name == SITE);
+        let mirror = sources(Mode::Mirror).next();
+        Self { mirror, sources: sources(Mode::Add).collect(), sinks, goes_to_second_site: !site.is_empty() }
+    }
+
+    #[must_use]
+    pub fn sends_changes(&self) -> bool {
+        self.goes_to_second_site || !self.sinks.is_empty()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.mirror.is_none() && self.sources.is_empty() && !self.sends_changes()
+    }
+}

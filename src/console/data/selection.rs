@@ -1,0 +1,159 @@
+//! `/data/{bucket}/delete-keys`: deletes the selected keys of a page. The first request only shows them. The second
+//! deletes each that is still as it was shown, and names all others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use askama::Template;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use crate::data::edit;
+use crate::data::flow::Flow;
+use crate::data::survey::AT_ONCE;
+use crate::data::table::{Entry, Table};
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page, show};
+use ringfort_base::codec;
+use ringfort_base::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
+use ringfort_http::problem::Problem;
+use ringfort_kv::Keys;
+use ringfort_kv::requests::ReadOptions;
+use ringfort_node::Node;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+
+pub const PATH: &str = "/data/{bucket}/delete-keys";
+/// A page of the longest keys in base64, with their states.
+const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
+/// No delete begins later, so that the report arrives before a proxy gives up.
+const DELETING_MS_MAX: u64 = 15_000;
+
+#[derive(Template)]
+#[template(path = "data/selection.html")]
+struct Selection {
+    page: Page,
+    bucket: String,
+    url: String,
+    /// The parameters of the page on which the keys were selected.
+    back: String,
+    flow: Flow,
+    table: Table,
+    /// For each row, its key in base64, a dot, and its state.
+    seen: Vec<String>,
+    /// Selected keys that no longer have a value.
+    gone: u64,
+    deleted: u64,
+    failures: Vec<Failure>,
+}
+
+struct Failure {
+    key: Key,
+    problem: Problem,
+}
+
+impl Failure {
+    fn is_unknown(&self) -> bool {
+        self.problem.status == StatusCode::GATEWAY_TIMEOUT
+    }
+}
+
+pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let bucket = data::bucket_of(&parts.uri)?;
+    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
+    node.control.bucket_view(&bucket).await?;
+    node.control.view().check_writable(&bucket)?;
+    let selected = form.all("k").map(bytes_of).collect::<Result<BTreeSet<_>, _>>()?;
+    let confirmed = form.all("seen").map(key_and_state).collect::<Result<BTreeMap<_, _>, _>>()?;
+    if selected.len().max(confirmed.len()) > PAGE_ROWS_MAX {
+        let why = format!("select at most {PAGE_ROWS_MAX} keys; nothing was changed");
+        return Err(Problem::bad_request("bad_form", why).into());
+    }
+    let selection = Selection {
+        // A change of theme returns to `here`, and this address takes no GET.
+        page: Page { here: data::bucket_url(&bucket), ..Page::new(&node, &visit, Section::Data, "Delete keys") },
+        url: data::bucket_url(&bucket),
+        back: form.text("back").to_owned(),
+        flow: Flow::of(&node, &bucket),
+        bucket,
+        table: Table::default(),
+        seen: Vec::new(),
+        gone: 0,
+        deleted: 0,
+        failures: Vec::new(),
+    };
+    if confirmed.is_empty() {
+        selection.ask(&node, selected).await
+    } else {
+        selection.carry_out(&node, &visit, confirmed).await
+    }
+}
+
+fn damaged() -> Problem {
+    Problem::bad_request("bad_form", "the selection is damaged; nothing was changed")
+}
+
+fn bytes_of(base64: &str) -> Result<Vec<u8>, Problem> {
+    codec::from_base64url(base64).ok_or_else(damaged)
+}
+
+fn key_and_state(seen: &str) -> Result<(Vec<u8>, String), Problem> {
+    let (key, state) = seen.split_once('.').ok_or_else(damaged)?;
+    Ok((bytes_of(key)?, state.to_owned()))
+}
+
+impl Selection {
+    async fn ask(self, node: &Node, keys: BTreeSet<Vec<u8>>) -> Answer {
+        let bucket = self.bucket.as_str();
+        let read = |key: Vec<u8>| async move {
+            let key = Key::new(key)?;
+            let value = node.keys.get(bucket, &key, ReadOptions::default()).await?;
+            let seen = format!("{}.{}", codec::base64url(key.as_bytes()), Keys::state_of(value.as_ref()));
+            Ok::<_, NodeError>(value.and_then(|value| Entry::of_value(&key, &value)).map(|entry| (entry, seen)))
+        };
+        let all: Vec<_> = stream::iter(keys).map(read).buffered(AT_ONCE).try_collect().await?;
+        let gone = all.iter().filter(|it| it.is_none()).count() as u64;
+        let (entries, seen): (Vec<_>, Vec<_>) = all.into_iter().flatten().unzip();
+        // No key may be deleted unseen, and all fitted on the page before.
+        let table = Table::of(bucket, &entries, None, usize::MAX);
+        page::render(&Self { table, seen, gone, ..self })
+    }
+
+    async fn carry_out(self, node: &Node, visit: &Visit, confirmed: BTreeMap<Vec<u8>, String>) -> Answer {
+        let mut keys = Vec::new();
+        for (key, state) in confirmed {
+            keys.push((Key::new(key).map_err(NodeError::from)?, state));
+        }
+        let bucket = self.bucket.as_str();
+        let until_ms = now_ms() + DELETING_MS_MAX;
+        let delete = |(key, state): (Key, String)| async move {
+            if now_ms() >= until_ms {
+                let why = "it was not tried, because the others took too long";
+                return Some(Failure { key, problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why) });
+            }
+            let error = Box::pin(edit::delete_unchanged(node, visit, bucket, &key, state)).await.err()?;
+            let is_changed = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
+            let mut problem = Problem::from(error);
+            if is_changed {
+                problem.detail = "somebody changed it after you were asked".into();
+            }
+            Some(Failure { key, problem })
+        };
+        let outcomes: Vec<_> = stream::iter(keys).map(delete).buffered(AT_ONCE).collect().await;
+        let deleted = outcomes.iter().filter(|it| it.is_none()).count() as u64;
+        let failures: Vec<_> = outcomes.into_iter().flatten().collect();
+        match failures.iter().map(|it| it.problem.status).max() {
+            None => Ok(page::see_other(&format!("{}?{}&deleted={deleted}", self.url, self.back))),
+            Some(status) => page::render_as(status, &Self { deleted, failures, ..self }),
+        }
+    }
+
+    fn outcome(&self) -> String {
+        let all = show::plural(self.deleted + self.failures.len() as u64, "key", "keys");
+        format!("Deleted {} of {all}. The table says what became of the rest.", self.deleted)
+    }
+}

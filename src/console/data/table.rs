@@ -1,0 +1,248 @@
+//! Keys as a table whose columns are the fields of their values. A value's bytes decide whether it is JSON, because many
+//! programs send no content type or a wrong one.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use flate2::read::GzDecoder;
+
+use crate::data;
+use crate::data::fields::Members;
+use crate::data::find::Column;
+use crate::data::keys::bytes_in_html;
+use ringfort_base::{checksum, codec, time};
+use ringfort_kv::list::Listed;
+use ringfort_kv::requests::{ReadOptions, Value};
+use ringfort_node::Node;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Object, coding};
+use ringfort_runtime::error::NodeError;
+
+/// With more fields than this, the most common ones are shown.
+pub const COLUMNS_MAX: usize = 48;
+/// An inner object that is deeper or larger than this stays in one cell, so that it displaces no other fields.
+const DEPTH_MAX: usize = 3;
+const INNER_FIELDS_MAX: usize = 12;
+/// These bound the work for one value.
+const FIELDS_MAX: usize = 4 * COLUMNS_MAX;
+const UNPACKED_BYTES_MAX: u64 = 64 * 1024;
+const NAME_BYTES_MAX: usize = 256;
+/// Of a field or its name. A value without fields gets twice as many.
+const LETTERS_MAX: usize = 40;
+/// The markup of a row and of a cell.
+const ROW_BYTES: usize = 380;
+const CELL_BYTES: usize = 21;
+
+#[derive(Clone, Default)]
+pub struct Cell {
+    pub text: String,
+    /// It describes the value, and is not a part of it.
+    pub is_remark: bool,
+    is_number: bool,
+}
+
+/// What a table needs of one key.
+pub struct Entry {
+    pub listed: Listed,
+    siblings: usize,
+    /// By path, in their written order. A value that is no JSON object has the empty path.
+    fields: Vec<(Vec<String>, Cell)>,
+}
+
+#[derive(Default)]
+pub struct Table {
+    pub headings: Vec<Heading>,
+    pub rows: Vec<Row>,
+    /// Some fields have no column.
+    pub is_narrowed: bool,
+}
+
+pub struct Heading {
+    pub column: Column,
+    pub text: String,
+    pub has_numbers: bool,
+}
+
+pub struct Row {
+    pub listed: Listed,
+    pub url: String,
+    pub key: String,
+    /// The key in base64, because a form carries only text.
+    pub in_form: String,
+    pub at: String,
+    pub siblings: usize,
+    pub cells: Vec<Cell>,
+}
+
+impl Cell {
+    fn remark(text: &str) -> Self {
+        Self { text: text.to_owned(), is_remark: true, is_number: false }
+    }
+
+    fn of(json: &str, letters_max: usize) -> Self {
+        if json == "null" {
+            return Self::remark(json);
+        }
+        let whole = serde_json::from_str::<String>(json)
+            .unwrap_or_else(|_no_string| json.lines().map(str::trim).take(letters_max).collect::<Vec<_>>().join(" "));
+        let mut letters = whole.chars();
+        let mut text = String::new();
+        letters.by_ref().take(letters_max).for_each(|letter| data::push_seen(&mut text, letter));
+        text.extend(letters.next().map(|_| '…'));
+        Self { is_number: text.parse().is_ok_and(f64::is_finite), text, is_remark: false }
+    }
+}
+
+impl Entry {
+    /// Of several siblings it shows the latest.
+    #[must_use]
+    pub fn of(listed: Listed, object: Option<&Object>) -> Self {
+        let now_ms = time::wall_ms();
+        let live = || object.into_iter().flat_map(|object| object.live(now_ms));
+        let mut entry = Self { listed, siblings: live().count(), fields: Vec::new() };
+        if let Some(latest) = live().max_by_key(|sibling| sibling.at_ms())
+            && let Some((_, body)) = latest.live(now_ms)
+        {
+            entry.add_body(latest.coding(), &body.0);
+        }
+        entry
+    }
+
+    /// `stored_type` is a content type with its coding.
+    #[must_use]
+    pub fn of_body(listed: Listed, stored_type: &str, body: &[u8]) -> Self {
+        let mut entry = Self { listed, siblings: 1, fields: Vec::new() };
+        entry.add_body(coding::split(stored_type).1, body);
+        entry
+    }
+
+    /// With a remark in place of its value.
+    #[must_use]
+    pub fn unread(listed: Listed, why: &str) -> Self {
+        Self { listed, siblings: 1, fields: vec![(Vec::new(), Cell::remark(why))] }
+    }
+
+    /// `None` if the key is deleted or has expired.
+    #[must_use]
+    pub fn of_value(key: &Key, value: &Value) -> Option<Self> {
+        value.object.live(value.now_ms).next()?;
+        let (size, at_ms) = value.object.size_and_time(value.now_ms);
+        Some(Self::of(Listed { key: key.as_bytes().to_vec(), size, at_ms }, Some(&value.object)))
+    }
+
+    pub async fn read(node: &Node, bucket: &str, key: Vec<u8>) -> Result<Option<Self>, NodeError> {
+        let key = Key::new(key)?;
+        let value = node.keys.get(bucket, &key, ReadOptions::default()).await?;
+        Ok(value.and_then(|value| Self::of_value(&key, &value)))
+    }
+
+    fn add_body(&mut self, coding: &str, body: &[u8]) {
+        let mut unpacked = Vec::new();
+        let is_unpacked = coding.eq_ignore_ascii_case("gzip")
+            && GzDecoder::new(body).take(UNPACKED_BYTES_MAX).read_to_end(&mut unpacked).is_ok();
+        let remark = match std::str::from_utf8(if is_unpacked { &unpacked } else { body }) {
+            _ if !coding.is_empty() && !is_unpacked => "compressed",
+            Ok("") => "empty",
+            Ok(text) if !text.contains('\0') => return self.add(Vec::new(), text.trim_start_matches('\u{feff}')),
+            Ok(_) | Err(_) => "binary",
+        };
+        self.fields.push((Vec::new(), Cell::remark(remark)));
+    }
+
+    fn add(&mut self, path: Vec<String>, json: &str) {
+        let has_columns = |Members(members): &Members| {
+            !members.is_empty()
+                && (path.is_empty() || members.len() <= INNER_FIELDS_MAX)
+                && members.iter().all(|(name, _)| name.len() <= NAME_BYTES_MAX)
+        };
+        let object = (path.len() < DEPTH_MAX).then(|| serde_json::from_str::<Members>(json).ok()).flatten();
+        let Some(Members(members)) = object.filter(has_columns) else {
+            let cell = Cell::of(json, if path.is_empty() { 2 * LETTERS_MAX } else { LETTERS_MAX });
+            self.fields.push((path, cell));
+            return;
+        };
+        for (name, value) in members {
+            if self.fields.len() < FIELDS_MAX {
+                self.add([path.as_slice(), &[name]].concat(), value.get());
+            }
+        }
+    }
+
+    fn cell(&self, path: &[String]) -> Option<&Cell> {
+        self.fields.iter().rfind(|(own, _)| own == path).map(|(_, cell)| cell)
+    }
+}
+
+/// The columns of these entries in the order in which they appear, and whether some are left out. `wanted` never is.
+#[must_use]
+pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool) {
+    let mut seen = BTreeMap::<&[String], (usize, usize)>::new();
+    for (place, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {
+        seen.entry(path).or_insert((place, 0)).1 += 1;
+    }
+    let mut seen: Vec<_> = seen.into_iter().collect();
+    let is_narrowed = seen.len() > COLUMNS_MAX;
+    let must_stay = |path: &[String]| path.is_empty() || wanted.is_some_and(|wanted| wanted.path == path);
+    seen.sort_by_key(|(path, (place, count))| (!must_stay(path), Reverse(*count), *place));
+    seen.truncate(COLUMNS_MAX);
+    seen.sort_by_key(|(path, (place, _))| (!path.is_empty(), *place));
+    (seen.into_iter().map(|(path, _)| Column::of(path)).collect(), is_narrowed)
+}
+
+impl Table {
+    /// The first entries, as many as fit into `bytes_max` of HTML, and at least one.
+    #[must_use]
+    pub fn of(bucket: &str, entries: &[Entry], wanted: Option<&Column>, bytes_max: usize) -> Self {
+        let (columns, is_narrowed) = columns(entries, wanted);
+        let headings: Vec<_> = columns.into_iter().map(|column| Heading::of(column, entries)).collect();
+        let mut bytes: usize = headings.iter().map(|it| 2 * CELL_BYTES + bytes_in_html(&it.text)).sum();
+        let mut rows = Vec::new();
+        for entry in entries {
+            let row = Row::of(bucket, entry, &headings);
+            bytes += row.bytes();
+            if bytes > bytes_max && !rows.is_empty() {
+                break;
+            }
+            rows.push(row);
+        }
+        Self { headings, rows, is_narrowed }
+    }
+}
+
+impl Heading {
+    fn of(column: Column, entries: &[Entry]) -> Self {
+        let cells = || entries.iter().filter_map(|entry| entry.cell(&column.path));
+        let has_numbers = cells().any(|cell| cell.is_number)
+            && cells().all(|cell| cell.is_number || cell.is_remark || cell.text.is_empty());
+        let name = if column.path.is_empty() { "Value" } else { &column.name };
+        let text = if name.is_empty() { "\"\"".to_owned() } else { data::shown_within(name.as_bytes(), LETTERS_MAX) };
+        Self { column, text, has_numbers }
+    }
+}
+
+impl Row {
+    fn of(bucket: &str, entry: &Entry, headings: &[Heading]) -> Self {
+        let listed = entry.listed.clone();
+        Self {
+            url: data::key_url(bucket, "key", &listed.key),
+            key: data::shown_short(&listed.key),
+            in_form: codec::base64url(&listed.key),
+            at: time::rfc3339(listed.at_ms),
+            siblings: entry.siblings,
+            cells: headings.iter().map(|it| entry.cell(&it.column.path).cloned().unwrap_or_default()).collect(),
+            listed,
+        }
+    }
+
+    /// Lets its check box keep its state when the table is drawn again.
+    #[must_use]
+    pub fn id(&self) -> String {
+        codec::hex(&checksum::sha256(&[&self.listed.key])).chars().take(16).collect()
+    }
+
+    fn bytes(&self) -> usize {
+        let cells: usize = self.cells.iter().map(|cell| CELL_BYTES + bytes_in_html(&cell.text)).sum();
+        ROW_BYTES + self.url.len() + self.in_form.len() + 2 * bytes_in_html(&self.key) + cells
+    }
+}

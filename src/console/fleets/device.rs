@@ -1,0 +1,218 @@
+//! `/fleets/{name}/device`: one device with its presence, latest values, jobs and objects. A part that cannot be read
+//! says so, and the device can still be blocked.
+
+use askama::Template;
+use axum::extract::State;
+use axum::http::Uri;
+use futures_util::future::join_all;
+
+use super::devices::{Sighting, Standing};
+use crate::data::listing;
+use crate::data::preview::{self, Preview, View};
+use crate::data::queue::QueuePage;
+use crate::data::survey::{Among, Budget, Survey};
+use crate::data::table::{Entry, Table};
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page, show};
+use ringfort_apps::objects::view::ObjectView;
+use ringfort_features::fleets::manage::{DeviceView, PartView};
+use ringfort_features::queues::view::JobView;
+use ringfort_http::path;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::call::ObjectError;
+use ringfort_proto::app::turn::Refusal;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_runtime::error::NodeError;
+
+/// Values, jobs or departures of one part. A link leads to all.
+const ROWS_MAX: usize = 10;
+/// All parts share the first, and all objects the second, so that the page stays light.
+const TABLES_BYTES_MAX: usize = 48 * 1024;
+const STATES_BYTES_MAX: usize = 12 * 1024;
+
+#[derive(Template)]
+#[template(path = "fleets/device.html")]
+struct DevicePage {
+    page: Page,
+    device: DeviceView,
+    /// One for each part of `device`.
+    contents: Vec<Content>,
+    presence: Vec<Seen>,
+    objects: Vec<(ObjectView, Option<Preview>)>,
+    /// The patterns without an id, each with its page.
+    shared: Vec<(String, String)>,
+    /// What could not be read, apart from the parts.
+    errors: Vec<String>,
+    done: &'static str,
+}
+
+enum Content {
+    /// With the keys of the whole part in words.
+    Values {
+        table: Table,
+        total: String,
+        newest_of: Option<u64>,
+    },
+    Jobs {
+        jobs: Vec<JobView>,
+        count: u64,
+    },
+    /// The keys that the part has itself: files, ids of a register, or values that the visitor may not read.
+    Keys,
+    /// It has no keys, and its bucket serves presence.
+    OnlyPresence,
+    Failed(String),
+}
+
+/// One id of presence.
+struct Seen {
+    bucket: String,
+    id: String,
+    sighting: Sighting,
+    machines: String,
+    value: String,
+}
+
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let name = path::segment(uri.path(), 1)?;
+    let query = Query::parse(&uri, &["id", "done"])?;
+    let mut device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
+    // What the device reports comes before what it is told.
+    device.parts.sort_by_key(|part| (!part.write, part.read));
+    let mut contents = Vec::new();
+    for part in &device.parts {
+        let content = Box::pin(content(&node, &visit, part, device.parts.len())).await;
+        contents.push(content.unwrap_or_else(|error| Content::Failed(error.to_string())));
+    }
+    let mut shown = DevicePage {
+        page: Page::new(&node, &visit, Section::Access, format!("Device {}", device.id)),
+        device,
+        contents,
+        presence: Vec::new(),
+        objects: Vec::new(),
+        shared: shared(&node, &name)?,
+        errors: Vec::new(),
+        done: page::done_of(&query, super::DONE)?,
+    };
+    if let Err(error) = shown.add_presence(&node).await {
+        shown.errors.push(format!("its departures could not be read: {error}"));
+    }
+    if visit.caller.may(Need::Data) {
+        shown.add_objects(&node, &visit).await;
+    }
+    page::render(&shown)
+}
+
+fn shared(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> {
+    let state = node.control.state();
+    let patterns = state.fleet(fleet)?.definition.patterns().filter(|it| !it.has_id()).map(ToString::to_string);
+    let mut shared: Vec<_> = patterns.map(|pattern| (pattern.clone(), super::pattern_url(&pattern))).collect();
+    shared.sort();
+    shared.dedup();
+    Ok(shared)
+}
+
+async fn content(node: &Node, visit: &Visit, part: &PartView, part_count: usize) -> Result<Content, NodeError> {
+    if let Some(error) = &part.error {
+        return Ok(Content::Failed(error.clone()));
+    }
+    match node.control.bucket_here(&part.bucket)?.definition.kind {
+        Kind::Queue if visit.caller.may(Need::ReadData) => jobs(node, part).await,
+        _ if part.keys.is_empty() && part.is_one_key && node.presence.bucket_names().contains(&part.bucket) => {
+            Ok(Content::OnlyPresence)
+        }
+        _ if !visit.caller.may(Need::ReadData) => Ok(Content::Keys),
+        Kind::File | Kind::Register | Kind::Queue => Ok(Content::Keys),
+        Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => values(node, part, part_count).await,
+    }
+}
+
+async fn values(node: &Node, part: &PartView, part_count: usize) -> Result<Content, NodeError> {
+    let PartView { bucket, prefix, .. } = part;
+    let (entries, survey) = if part.is_one_key {
+        let entries = Vec::from_iter(Entry::read(node, bucket, prefix.clone().into_bytes()).await?);
+        let survey = Survey { count: entries.len() as u64, is_whole: true, ..Survey::default() };
+        (entries, survey)
+    } else {
+        let budget = Budget { ms: Budget::NEWEST.ms / part_count as u64, ..Budget::NEWEST };
+        let survey = Survey::of(node, bucket, Among::Prefix(prefix.as_bytes()), budget, None).await?;
+        (survey.entries(node, bucket, ROWS_MAX).await?, survey)
+    };
+    Ok(Content::Values {
+        table: Table::of(bucket, &entries, None, TABLES_BYTES_MAX / part_count),
+        total: listing::total(survey.count, survey.is_whole),
+        newest_of: (!survey.is_whole).then_some(survey.count),
+    })
+}
+
+/// The keys of a queue are its groups.
+async fn jobs(node: &Node, part: &PartView) -> Result<Content, NodeError> {
+    let queue = node.queues.named(&part.bucket).await?;
+    let mut jobs = Vec::new();
+    let mut count = 0;
+    for group in &part.keys {
+        let found = node.queues.jobs_of(&queue, &group.key).await?.jobs;
+        count += found.len() as u64;
+        jobs.extend(found);
+        jobs.truncate(ROWS_MAX);
+    }
+    Ok(Content::Jobs { jobs, count })
+}
+
+impl DevicePage {
+    async fn add_presence(&mut self, node: &Node) -> Result<(), NodeError> {
+        let buckets = node.presence.bucket_names();
+        for part in &self.device.parts {
+            if part.error.is_some() || !buckets.contains(&part.bucket) {
+                continue;
+            }
+            let mut departed = node.presence.departed(&part.bucket, &part.prefix).await?;
+            departed.retain(|it| !part.is_one_key || *it.id == *part.prefix);
+            departed.retain(|it| part.present.iter().all(|present| *present.id != *it.id));
+            self.presence.extend(part.present.iter().map(|it| Seen {
+                bucket: part.bucket.clone(),
+                id: it.id.clone(),
+                sighting: Sighting::of_present(it),
+                machines: it.machines.join(", "),
+                value: data::shown_short(it.shown().as_bytes()),
+            }));
+            self.presence.extend(departed.iter().take(ROWS_MAX).map(|it| Seen {
+                bucket: part.bucket.clone(),
+                id: it.id.to_string(),
+                sighting: Sighting::of_departure(it),
+                machines: String::new(),
+                value: String::new(),
+            }));
+        }
+        Ok(())
+    }
+
+    /// Nothing ties a class to a fleet, so it looks for the device's id in each.
+    async fn add_objects(&mut self, node: &Node, visit: &Visit) {
+        let classes = node.objects.classes();
+        let views =
+            join_all(classes.iter().map(|class| node.objects.view(&visit.caller, class, &self.device.id))).await;
+        let bytes_max = STATES_BYTES_MAX / views.iter().flatten().count().max(1);
+        for (class, view) in classes.iter().zip(views) {
+            match view {
+                Ok(view) => {
+                    let json = view.state.as_ref().map(|state| state.get().as_bytes());
+                    let state = json.map(|json| preview::of("application/json", json, View::Fitting, bytes_max));
+                    self.objects.push((view, state));
+                }
+                Err(NodeError::Object(ObjectError::Refused(Refusal::Absent))) => {}
+                Err(error) => self.errors.push(format!("its object of class {class} could not be read: {error}")),
+            }
+        }
+    }
+
+    fn standing(&self) -> Option<Standing> {
+        self.presence.iter().map(|it| it.sighting.standing).max()
+    }
+
+    fn has_failures(&self) -> bool {
+        !self.errors.is_empty() || self.device.parts.iter().any(|part| part.error.is_some())
+    }
+}
