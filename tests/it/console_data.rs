@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 
 use crate::support::{Node, Reply, call};
 
+mod tables;
+
 /// What any page with all it loads may weigh (issue: 150 KiB).
 const PAGE_BYTES_MAX: usize = 150 * 1024;
 

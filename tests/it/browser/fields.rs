@@ -50,6 +50,12 @@ async fn a_column_is_searched_and_indexed_and_a_record_is_edited_by_field() {
     let expected =
         json!({ "address": { "city": "Köln" }, "balance": 17, "name": "<b>Ann</b>", "tags": ["new"], "visits": 12 });
     assert_eq!(get(&owner, "kv/visitors/ann").await, expected);
+    browser.click("form:has([value='/tags']) button[value=ask]").await;
+    browser.shows("Remove the field tags?").await;
+    assert_eq!(get(&owner, "kv/visitors/ann").await, expected);
+    browser.click("#confirm").await;
+    browser.shows("Saved.").await;
+    assert_eq!(get(&owner, "kv/visitors/ann").await.get("tags"), None);
     browser.fill("#field", "/name/first").await;
     browser.click("#another button").await;
     browser.shows("holds no map").await;

@@ -50,6 +50,12 @@ async fn the_list_of_keys_follows_changes() {
         house.put(&format!("b/{key}"), "text/plain", "on").await;
         house.browser.shows(key).await;
     }
+    house.browser.click("#keys [type=checkbox]").await;
+    house.put("b/meter-0", "text/plain", "on").await;
+    house.browser.shows("meter-0").await;
     house.browser.shot("keys-followed").await;
+    house.browser.click("#delete").await;
+    house.browser.shows("Delete 1 key from b?").await;
+    house.browser.shows("meter-1").await;
     assert_eq!(house.browser.complaints().await, Vec::<String>::new());
 }
