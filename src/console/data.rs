@@ -29,7 +29,6 @@ pub mod listing;
 pub mod preview;
 pub mod promise;
 pub mod queue;
-pub mod queues;
 pub mod record;
 pub mod register;
 pub mod selection;

@@ -150,7 +150,6 @@ const ROUTES: &[Route] = &[
     Route::new("POST", data::KEEP, Need::Data, "Keep one of several values", || post(data::edit::keep)),
     Route::new("POST", data::DELETE, Need::Data, "Delete a key", || post(data::edit::delete)),
     Route::new("POST", data::selection::PATH, Need::Data, "Delete selected keys", || post(data::selection::delete)),
-    Route::new("GET", data::queues::PATH, Need::ReadData, "All queues", || get(data::queues::show)),
     Route::new("POST", data::files::UPLOAD, Need::Data, "Upload a file", || post(data::files::upload)).taking_a_file(),
     Route::new("POST", data::files::DELETE, Need::Data, "Delete a file", || post(data::files::delete)),
     Route::new("POST", data::queue::PUT, Need::Data, "Put a job", || post(data::queue::put)),

@@ -150,7 +150,7 @@ const MENU: [Entry; 7] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 37] = [
+const TABS: [Entry; 39] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -504,7 +504,8 @@ pub(super) fn heading(status: StatusCode) -> &'static str {
         StatusCode::UNAUTHORIZED => "Please sign in",
         StatusCode::FORBIDDEN => "You are not allowed to do this",
         StatusCode::NOT_FOUND => "Nothing is here",
-        StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => "Somebody else changed this first",
+        StatusCode::CONFLICT => "That is not possible as things are now",
+        StatusCode::PRECONDITION_FAILED => "Somebody else changed this first",
         StatusCode::TOO_MANY_REQUESTS => "Too many attempts",
         StatusCode::SERVICE_UNAVAILABLE => "This machine cannot answer just now",
         StatusCode::INSUFFICIENT_STORAGE => "The disk is full",

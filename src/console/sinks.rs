@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 
+use crate::chart::{Chart, Unit};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
@@ -21,6 +22,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
+use ringfort_proto::diagnostics::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::log::sink::{Document, PULL};
 use ringfort_runtime::caller::Caller;
@@ -32,6 +34,8 @@ pub const ACTION: &str = "/sinks/{name}/{action}";
 
 /// The longest URL and list of buckets, with every byte escaped.
 const FORM_BYTES_MAX: usize = 32 * 1024;
+const BACKLOG_SPAN_S: u64 = 6 * 3600;
+
 const PARKED_PAGE: usize = 20;
 /// Buckets with a box in the form. More would make the page heavy, so their names are typed.
 const BUCKETS_OFFERED: usize = 100;
@@ -137,13 +141,22 @@ struct List {
 struct One<'a> {
     sink: &'a SinkView,
     rights: Rights,
+    backlog: Chart,
+}
+
+impl<'a> One<'a> {
+    async fn of(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
+        let series = Series::new("changes", ("sink", &sink.name), WAITING, Measure::Level);
+        let points = node.trends.curve(&series, BACKLOG_SPAN_S).await;
+        Self { sink, rights, backlog: Chart::of_line("chart-backlog", "Waiting changes", Unit::Count, &points) }
+    }
 }
 
 /// The live part of the list, or of one sink.
 pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<String> {
     let Some(name) = name else { return List { sinks: node.sinks.views(rights.define).await, rights }.render().ok() };
     check_name(name).ok()?;
-    One { sink: &node.sinks.view(name, rights.define).await.ok()?, rights }.render().ok()
+    One::of(node, &node.sinks.view(name, rights.define).await.ok()?, rights).await.render().ok()
 }
 
 impl Detail {
@@ -181,7 +194,7 @@ impl Frame {
             let detail = Box::pin(Detail::of(node, &visit.caller, name, query)).await?;
             (page.title, page.live) = (format!("Sink {name}"), format!("/live?view=sinks&id={name}"));
             let fields = detail.sink.definition.clone();
-            let live = One { sink: &detail.sink, rights }.render().ok();
+            let live = One::of(node, &detail.sink, rights).await.render().ok();
             (Some(detail), fields, live)
         } else {
             (None, Document::default(), live(node, None, rights).await)

@@ -57,7 +57,8 @@ async fn outcomes_are_counted_without_the_texts_of_devices_and_survive_a_restart
     let mut node = Node::start(dir.path()).await;
     create(&node, "buckets/seats", json!({ "kind": "strong" })).await;
     create(&node, "buckets/online", json!({ "kind": "lww" })).await;
-    create(&node, "routes", json!([{ "path": "/fw/*", "to": format!("https://cdn.example/{PLANTED}/*") }])).await;
+    create(&node, "routes", json!({ "rules": [{ "path": "/fw/*", "to": format!("https://cdn.example/{PLANTED}") }] }))
+        .await;
     let token = node.token("kiosk", &["device:read", "device:write"]).await;
     let kiosk = client(&node.url().await, Some(&token));
     for (method, path, status) in [

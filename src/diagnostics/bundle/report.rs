@@ -41,7 +41,7 @@ struct Table {
 
 struct Chart {
     title: String,
-    span: String,
+    span: (String, String),
     path: String,
     top: String,
 }
@@ -260,7 +260,7 @@ fn charts(documents: &Documents) -> Vec<Chart> {
             if let (Some(first), Some(last), true) = (points.first(), points.last(), top > 0.0) {
                 charts.push(Chart {
                     title: format!("{}: {what}", text(machine, "/name")),
-                    span: format!("{} to {}", time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
+                    span: (time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
                     path: path(&points, top),
                     top: format!("{:.1}", top / unit),
                 });

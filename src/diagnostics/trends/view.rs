@@ -95,13 +95,13 @@ impl Trends {
         Ok(OutcomesView { changes, caveat: caveat.to_owned(), series, unanswered })
     }
 
-    /// The last `span_s` of a series for a chart, oldest first, with wall times.
-    pub async fn curve(&self, wanted: &Series, span_s: u64) -> (Vec<(u64, f64)>, Vec<Unanswered>) {
-        let (histories, unanswered) = self.gather(wanted.part()..wanted.part() + 1).await;
+    /// The last `span_s` of a series for a chart, oldest first, with wall times. Its page must name the silent machines.
+    pub async fn curve(&self, wanted: &Series, span_s: u64) -> Vec<(u64, f64)> {
+        let (histories, _unanswered) = self.gather(wanted.part()..wanted.part() + 1).await;
         let now_ms = time::wall_ms();
         let curve = Merged::of(&histories).curve_of(wanted);
         let points = curve.iter().rev().filter(|it| it.age_s < span_s);
-        (points.map(|it| (now_ms.saturating_sub(it.age_s * 1000), it.value)).collect(), unanswered)
+        points.map(|it| (now_ms.saturating_sub(it.age_s * 1000), it.value)).collect()
     }
 }
 

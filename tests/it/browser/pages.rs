@@ -83,7 +83,6 @@ const PAGES: &[(&str, &str)] = &[
     ("sink", "/sinks/erp"),
     ("sources", "/sources"),
     ("source", "/sources/feed"),
-    ("queues", "/queues"),
     ("tasks", "/tasks"),
     ("task", "/tasks/nightly"),
     ("convergence", "/convergence"),
