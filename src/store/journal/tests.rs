@@ -88,9 +88,9 @@ fn after_a_storm_a_lone_writer_soon_waits_for_nobody() {
     let mut writers = 64;
     let mut groups = 0;
     while writers > 1 {
-        writers = writer::still_writing(writers, 1);
+        writers = writer::threads::still_writing(writers, 1);
         groups += 1;
         assert!(groups < 100, "it waits for {writers} for ever");
     }
-    assert_eq!(writer::still_writing(8, 64), 64);
+    assert_eq!(writer::threads::still_writing(8, 64), 64);
 }

@@ -1,16 +1,14 @@
-//! The thread that owns a log and serves all writers. It gathers queued records into a group, writes it and syncs once.
-//! A second thread prepares the next segment.
-//!
-//! After a sync it raises `durable`, notifies the follower and sends the acks, in that order. So an acked write is
-//! always readable.
+//! The journal as its writers see it: a bounded queue of records, each with an ack. [`threads`] writes them.
+
+pub(super) mod threads;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
-use std::{io, panic, thread};
+use std::time::Duration;
+use std::{panic, thread};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -18,10 +16,9 @@ use tokio::sync::oneshot;
 use crate::disk::Disk;
 use crate::journal::log::{Log, Segment};
 use crate::journal::needed::Needed;
-use crate::journal::{JournalError, Position, format, log};
-use ringfort_base::limits::{GROUP_BYTES_MAX, MERGED_BYTES_MAX};
-use ringfort_base::time;
-use ringfort_proto::diagnostics::alarm::judge::{SYNC_BUCKETS, sync_bucket};
+use crate::journal::{JournalError, Position};
+use ringfort_base::limits::MERGED_BYTES_MAX;
+use ringfort_proto::diagnostics::alarm::judge::SYNC_BUCKETS;
 
 type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 
@@ -29,12 +26,6 @@ type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How long the journal must be idle before a mark is written after the last group.
 pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
-/// How long a group waits for the writers of the previous group to submit again. Measured: with 20 or more records in a
-/// group, the sync costs less per write than the request itself.
-const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
-
-/// The write rate at which a journal counts as busy.
-const BUSY_BYTES_PER_MS: u64 = 4096;
 
 /// The bytes of a record. The overlay, the cache and the index's memtable share them with the journal.
 pub type RecordBytes = byteview::ByteView;
@@ -175,23 +166,7 @@ impl<D: Disk> Journal<D> {
             stats: Stats::default(),
         });
         let record_bytes_max = log.record_bytes_max().min(MERGED_BYTES_MAX);
-        let (ask, asked) = mpsc::sync_channel(1);
-        let preparer = Arc::clone(&shared);
-        thread::Builder::new()
-            .name(format!("{name}-segments"))
-            .spawn(move || prepare_segments::<D>(&asked, &preparer))?;
-        let writer = Writer {
-            log,
-            shared: Arc::clone(&shared),
-            follower,
-            ask,
-            asked: 0,
-            unmarkable: false,
-            is_refusing: false,
-            writers: 0,
-            committed: 0,
-        };
-        let writer = thread::Builder::new().name(name.to_owned()).spawn(move || writer.run(on_poison))?;
+        let writer = threads::spawn(name, log, &shared, follower, on_poison)?;
         Ok(Self { record_bytes_max, shared, writer: Mutex::new(Some(writer)) })
     }
 
@@ -294,325 +269,4 @@ impl<D: Disk> Drop for Journal<D> {
         self.shared.lock().closed = true;
         self.shared.wake.notify_one();
     }
-}
-
-/// What to prepare: disk, tag, number, size.
-type Wanted<D> = (Arc<D>, u64, u64, u64);
-
-fn prepare_segments<D: Disk>(asked: &mpsc::Receiver<Wanted<D>>, shared: &Shared<D::File>) {
-    let mut last_bytes = (time::mono(), 0);
-    while let Ok((disk, tag, number, size)) = asked.recv() {
-        let (then, before) =
-            std::mem::replace(&mut last_bytes, (time::mono(), shared.stats.bytes.load(Ordering::Relaxed)));
-        let is_busy = (last_bytes.1 - before) / time::millis(then.elapsed()).max(1) >= BUSY_BYTES_PER_MS;
-        let piece = if is_busy { log::BUSY_FILL_PIECE_BYTES } else { log::FILL_PIECE_BYTES };
-        let prepared = log::prepare_in_pieces(&*disk, tag, number, size, piece)
-            // The writer retries when it needs the segment, and reports a failure to its clients.
-            .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))
-            .ok();
-        let mut queue = shared.lock();
-        queue.prepared = prepared;
-        queue.preparing = false;
-        drop(queue);
-        shared.wake.notify_one();
-    }
-}
-
-struct Writer<D: Disk, W: Follower> {
-    log: Log<D>,
-    shared: Arc<Shared<D::File>>,
-    follower: W,
-    ask: mpsc::SyncSender<Wanted<D>>,
-    /// The last segment asked for.
-    asked: u64,
-    /// The last mark found no space. Each attempt fills the disk, so the next one waits for another group.
-    unmarkable: bool,
-    is_refusing: bool,
-    /// The estimated number of concurrent writers.
-    writers: usize,
-    committed: Sequence,
-}
-
-enum Work<F> {
-    Group(Vec<Pending>),
-    Mark,
-    Prove(Position),
-    Room(Vec<(usize, oneshot::Sender<bool>)>),
-    Prepared(Segment<F>),
-    Close,
-}
-
-impl<D: Disk, W: Follower> Writer<D, W> {
-    /// A panic ends the process like a failed sync, so that no client waits for a dead writer.
-    fn run(self, on_poison: OnPoison) {
-        let shared = Arc::clone(&self.shared);
-        let ended = panic::catch_unwind(AssertUnwindSafe(|| self.work()));
-        let error = match ended {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error,
-            Err(_panic) => JournalError::Poisoned { source: io::Error::other("its thread panicked") },
-        };
-        drop(shared.abandon());
-        on_poison(&error);
-    }
-
-    fn work(mut self) -> Result<(), JournalError> {
-        loop {
-            self.ask_for_next();
-            match self.next_work() {
-                Work::Group(group) => self.commit(group)?,
-                Work::Mark => self.mark()?,
-                Work::Prove(position) => match self.prove(position) {
-                    Err(error @ (JournalError::Io { .. } | JournalError::NoSpace { .. })) => {
-                        tracing::warn!(%error, "old journal segments stay for now");
-                    }
-                    other => other?,
-                },
-                Work::Room(asked) => self.make_room(asked)?,
-                Work::Prepared(segment) => self.take_prepared(segment),
-                Work::Close => return self.close(),
-            }
-        }
-    }
-
-    fn take_prepared(&mut self, segment: Segment<D::File>) {
-        // The segment is stale if the writer had to create it itself.
-        if self.log.wants_next().is_some_and(|(_, _, number, _)| number == segment.number) {
-            self.log.give_next(segment);
-        }
-    }
-
-    fn ask_for_next(&mut self) {
-        if let Some(wanted) = self.log.wants_next()
-            && self.asked < wanted.2
-        {
-            let number = wanted.2;
-            let mut queue = self.shared.lock();
-            // If the preparer is busy, ask again on a later turn.
-            if !queue.preparing {
-                queue.preparing = self.ask.try_send(wanted).is_ok();
-                self.asked = number;
-            }
-        }
-    }
-
-    /// Waits for the segment being prepared if a group with this body needs it. Two threads that create the same file
-    /// would remove each other's.
-    fn await_next(&mut self, body_len: usize) {
-        if !self.log.fits(body_len)
-            && let Some(segment) = self.finish_preparing()
-        {
-            self.take_prepared(segment);
-        }
-    }
-
-    fn finish_preparing(&self) -> Option<Segment<D::File>> {
-        let mut queue = self.shared.lock();
-        while queue.preparing {
-            wait(&self.shared.wake, &mut queue, None);
-        }
-        queue.prepared.take()
-    }
-
-    /// Sleeps until there is work. A group waits briefly for most of the recent concurrent writers, so one sync serves
-    /// many. A lone writer does not wait.
-    fn next_work(&mut self) -> Work<D::File> {
-        let mut queue = self.shared.lock();
-        // The last quarter arrives while this group syncs.
-        let worthwhile = self.writers - self.writers / 4;
-        let mut gather_until: Option<Instant> = None;
-        loop {
-            if let Some(segment) = queue.prepared.take() {
-                return Work::Prepared(segment);
-            }
-            if let Some(position) = queue.proven.take() {
-                return Work::Prove(position);
-            }
-            if !queue.room.is_empty() {
-                return Work::Room(std::mem::take(&mut queue.room));
-            }
-            if !queue.waiting.is_empty() {
-                let until = *gather_until.get_or_insert_with(|| time::mono() + GROUP_GATHER_MAX);
-                let left = until.saturating_duration_since(time::mono());
-                if queue.closed || queue.waiting.len() >= worthwhile || left.is_zero() {
-                    return Work::Group(take_group(&mut queue));
-                }
-                queue.wanted = worthwhile;
-                wait(&self.shared.wake, &mut queue, Some(left));
-                queue.wanted = 1;
-                continue;
-            }
-            if queue.closed {
-                return Work::Close;
-            }
-            let idle = (self.log.wants_mark() && !self.unmarkable).then_some(JOURNAL_MARK_IDLE);
-            wait(&self.shared.wake, &mut queue, idle);
-            if idle.is_some()
-                && queue.waiting.is_empty()
-                && !queue.closed
-                && queue.proven.is_none()
-                && queue.room.is_empty()
-            {
-                return Work::Mark;
-            }
-        }
-    }
-
-    fn make_room(&mut self, asked: Vec<(usize, oneshot::Sender<bool>)>) -> Result<(), JournalError> {
-        let largest = asked.iter().map(|(len, _)| format::record_bytes(*len)).max().unwrap_or_default();
-        self.await_next(largest);
-        let made = match self.log.make_room(largest) {
-            Err(JournalError::NoSpace { .. }) => false,
-            made => made.map(|()| true)?,
-        };
-        for (_, tell) in asked {
-            let _gone = tell.send(made);
-        }
-        Ok(())
-    }
-
-    fn mark(&mut self) -> Result<(), JournalError> {
-        self.await_next(0);
-        match self.log.mark() {
-            // A mark is only a precaution. Writes report the full disk.
-            Err(JournalError::NoSpace { .. }) => {
-                self.unmarkable = true;
-                Ok(())
-            }
-            other => {
-                other?;
-                self.note_group();
-                Ok(())
-            }
-        }
-    }
-
-    fn prove(&mut self, position: Position) -> Result<(), JournalError> {
-        let unneeded = self.log.note_proven(position)?;
-        self.shared.needed.note(&self.log.needed());
-        self.log.purge(unneeded)
-    }
-
-    /// Must run before the group is acked.
-    fn note_group(&self) {
-        self.shared.needed.note(&self.log.needed());
-        self.shared.durable_group.store(self.log.position().group - 1, Ordering::Release);
-    }
-
-    fn commit(&mut self, group: Vec<Pending>) -> Result<(), JournalError> {
-        let started = time::mono();
-        self.shared.stats.began_ms.store(time::steady_ms().0.max(1), Ordering::Relaxed);
-        self.await_next(group.iter().map(|pending| format::record_bytes(pending.record.len())).sum());
-        let written = self.log.append(group.iter().map(|pending| &*pending.record));
-        let behind = match written {
-            Ok(behind) => behind,
-            Err(JournalError::NoSpace { source }) => {
-                if !std::mem::replace(&mut self.is_refusing, true) {
-                    tracing::warn!(%source, "no room in the journal: writes are refused");
-                }
-                self.shared.stats.began_ms.store(0, Ordering::Relaxed);
-                self.refuse(group);
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        };
-        self.is_refusing = false;
-        self.log.sync()?;
-        self.unmarkable = false;
-        self.count_writers(group.len());
-        self.committed += group.len() as u64;
-        let stats = &self.shared.stats;
-        stats.groups.fetch_add(1, Ordering::Relaxed);
-        stats.records.fetch_add(group.len() as u64, Ordering::Relaxed);
-        stats.busy_ns.fetch_add(nanos(started.elapsed()), Ordering::Relaxed);
-        stats.began_ms.store(0, Ordering::Relaxed);
-        if let Some(bucket) = stats.took.get(sync_bucket(time::millis(started.elapsed()))) {
-            bucket.fetch_add(1, Ordering::Relaxed);
-        }
-        let (records, acks): (Vec<_>, Vec<_>) = group.into_iter().map(|pending| (pending.record, pending.ack)).unzip();
-        stats.bytes.fetch_add(records.iter().map(|record| record.len() as u64).sum(), Ordering::Relaxed);
-        self.note_group();
-        self.shared.durable.store(self.committed, Ordering::Release);
-        self.follower.committed(records, self.committed, behind);
-        for ack in acks {
-            // The write is durable even if its client has gone.
-            let _gone = ack.send(Ok(()));
-        }
-        Ok(())
-    }
-
-    /// Estimates the concurrent writers from this group and the queue. The estimate decays slowly, so that a short
-    /// pause of some writers does not shrink the groups.
-    fn count_writers(&mut self, in_group: usize) {
-        let now = in_group + self.shared.lock().waiting.len();
-        self.writers = still_writing(self.writers, now);
-    }
-
-    /// Fails an unwritten group and everything submitted after it, because a later record may build on a refused one.
-    /// Ends when the queue is empty, at which point no refused record is visible.
-    fn refuse(&mut self, mut group: Vec<Pending>) {
-        let mut refused = Vec::new();
-        while !group.is_empty() {
-            self.committed += group.len() as u64;
-            let (records, acks): (Vec<_>, Vec<_>) =
-                group.into_iter().map(|pending| (pending.record, pending.ack)).unzip();
-            self.follower.refused(&records, self.committed);
-            refused.extend(acks);
-            group = take_group(&mut self.shared.lock());
-        }
-        // Send the errors last. Otherwise clients that retry at once could keep the loop above running forever.
-        for ack in refused {
-            let _gone = ack.send(Err(NotCommitted::NoSpace));
-        }
-    }
-
-    fn close(mut self) -> Result<(), JournalError> {
-        // The next open must not find a half-made segment.
-        drop(self.finish_preparing());
-        let proven = self.shared.lock().proven.take();
-        if let Some(position) = proven
-            && let Err(error) = self.prove(position)
-        {
-            tracing::warn!(%error, "the proven position could not be noted");
-        }
-        match self.log.close() {
-            Err(error @ JournalError::NoSpace { .. }) => {
-                tracing::warn!(%error, "the next start reads the journal as after a power cut");
-                Ok(())
-            }
-            closed => closed,
-        }
-    }
-}
-
-/// Decays by an eighth per group, and by at least one, so a lone writer eventually waits for nobody.
-pub(super) fn still_writing(before: usize, now: usize) -> usize {
-    now.max(before - before.div_ceil(8))
-}
-
-fn take_group<F>(queue: &mut Queue<F>) -> Vec<Pending> {
-    let mut group = Vec::with_capacity(queue.waiting.len());
-    let mut bytes = 0;
-    while let Some(pending) = queue.waiting.front() {
-        bytes += format::record_bytes(pending.record.len());
-        if bytes > GROUP_BYTES_MAX && !group.is_empty() {
-            break;
-        }
-        if let Some(pending) = queue.waiting.pop_front() {
-            queue.bytes -= pending.record.len();
-            group.push(pending);
-        }
-    }
-    group
-}
-
-fn wait<F>(wake: &Condvar, queue: &mut MutexGuard<'_, Queue<F>>, timeout: Option<Duration>) {
-    match timeout {
-        None => wake.wait(queue),
-        Some(timeout) => drop(wake.wait_for(queue, timeout)),
-    }
-}
-
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
