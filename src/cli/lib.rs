@@ -229,14 +229,8 @@ pub enum Command {
     /// All that is known of the cluster in one file, for your vendor's support
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
-    /// Refused requests, by code, token and bucket
-    Refused,
-    /// What clients get, and what has risen, fallen or stopped
-    Outcomes,
-    /// The slowest requests, the busiest keys, and the use of each limit
-    Requests,
-    /// The share of time in which all data could be read and written
-    Availability,
+    #[command(flatten)]
+    Monitoring(monitoring::MonitoringCommand),
     /// Mail to the operator
     #[command(subcommand)]
     Mail(bundle::MailCommand),

@@ -1,5 +1,6 @@
 //! `ringfort outcomes`, `requests`, `refused` and `availability`.
 
+use clap::Subcommand;
 use hyper::Method;
 
 use crate::client::Client;
@@ -15,7 +16,28 @@ use ringfort_diagnostics::trends::view::{OutcomesView, SeriesView};
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::outcomes::extremes::SlowRequest;
 
-pub async fn outcomes(client: &Client, as_json: bool) -> Done {
+#[derive(Subcommand, Debug)]
+pub enum MonitoringCommand {
+    /// Refused requests, by code, token and bucket
+    Refused,
+    /// What clients get, and what has risen, fallen or stopped
+    Outcomes,
+    /// The slowest requests, the busiest keys, and the use of each limit
+    Requests,
+    /// The share of time in which all data could be read and written
+    Availability,
+}
+
+pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) -> Done {
+    match command {
+        MonitoringCommand::Refused => refused(client, as_json).await,
+        MonitoringCommand::Outcomes => outcomes(client, as_json).await,
+        MonitoringCommand::Requests => requests(client, as_json).await,
+        MonitoringCommand::Availability => availability(client, as_json).await,
+    }
+}
+
+async fn outcomes(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/outcomes").await?, as_json, |view: OutcomesView| {
         for it in &view.changes {
             output::line(format_args!("Since about {}: {}", cell(&it.since), cell(&it.text)));
@@ -37,7 +59,7 @@ pub async fn outcomes(client: &Client, as_json: bool) -> Done {
     })
 }
 
-pub async fn requests(client: &Client, as_json: bool) -> Done {
+async fn requests(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/requests").await?, as_json, |view: LoadView| {
         let slow = |it: SlowRequest| {
             let [all, slot, body, work] = [it.time_us, it.admission_us, it.body_us, it.work_us].map(latency);
@@ -55,7 +77,7 @@ pub async fn requests(client: &Client, as_json: bool) -> Done {
     })
 }
 
-pub async fn refused(client: &Client, as_json: bool) -> Done {
+async fn refused(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/refused").await?, as_json, |view: RefusalsView| {
         let row = |it: RefusalView| {
             let token = it.token_in_words();
@@ -78,7 +100,7 @@ pub async fn refused(client: &Client, as_json: bool) -> Done {
     })
 }
 
-pub async fn availability(client: &Client, as_json: bool) -> Done {
+async fn availability(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/availability").await?, as_json, |view: AvailabilityView| {
         let AvailabilityView { percent, since, .. } = view;
         output::line(format_args!("All data could be read and written {percent} % of the time since {since}."));

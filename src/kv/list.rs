@@ -105,17 +105,6 @@ impl Keys {
         self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
     }
 
-    /// [`Self::list`] with the value of each key that has a single short one.
-    pub async fn list_values(
-        &self,
-        bucket: &str,
-        range: Range,
-        limit: usize,
-    ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
-        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
-        self.list_bucket(bucket, range, limit, Depth::Whole).await
-    }
-
     /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches `step` objects at
     /// first, and more in later rounds.
     pub async fn visit_objects(
