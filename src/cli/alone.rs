@@ -39,9 +39,6 @@ pub(crate) mod tail;
 const ASK_EVERY: Duration = Duration::from_millis(300);
 /// A node answers within this time also during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a slow reader may take for the last output of the command.
-const OUTPUT_PATIENCE: Duration = Duration::from_secs(30);
-
 /// These ask for the end; the others are only passed on.
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 const OTHER_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
@@ -105,10 +102,20 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
             }
             Causes { .. } => (if status.success() { Outcome::Ok } else { Outcome::Failed }, status.to_string()),
         };
-        tail.drain(TASK_POLL).await;
+        // A slow reader must not keep the turn from the next machine.
+        let _still_copying = timeout(Duration::from_secs(1), tail.drain()).await;
+        let loss = tail.loss().filter(|_| outcome == Outcome::Ok);
+        let (outcome, note) = loss.map_or((outcome, note), |loss| (Outcome::Failed, loss));
         task.report(turn, outcome, &tail.append_to(&note)).await;
-        tail.drain(OUTPUT_PATIENCE).await;
         if causes.was_signalled || !causes.lost_turn {
+            let loss = tokio::select! {
+                biased;
+                () = tail.drain() => tail.loss(),
+                _ = signals.next() => Some("a signal came before all output of the command was read".to_owned()),
+            };
+            if let Some(loss) = loss.filter(|_| status.success()) {
+                return Err(Failure::new(Exit::Io, loss));
+            }
             let code = status.code().or_else(|| Some(128 + status.signal()?));
             return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX));
         }
