@@ -288,7 +288,9 @@ async fn prepare(
     let url = &first.url;
     let local = first.local();
     let known = match before {
-        Some(before) if is_valid(url, &before.admin_token).await? => Some((before.admin_token, before.device_token)),
+        Some(before) if patiently(|| is_valid(url, &before.admin_token)).await? => {
+            Some((before.admin_token, before.device_token))
+        }
         Some(_) | None => None,
     };
     let (admin_token, device_token) = match known {
@@ -343,13 +345,17 @@ async fn is_valid(url: &str, token: &str) -> Result<bool, Failure> {
 
 /// Sends a change. On a busy machine the nodes may not answer their leader in time, so this asks again.
 async fn order(local: &Client, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
+    patiently(|| local.tell(method.clone(), path, document)).await
+}
+
+async fn patiently<T, F: Future<Output = Result<T, Failure>>>(request: impl Fn() -> F) -> Result<T, Failure> {
     for _ in 0..10 {
-        match local.tell(method.clone(), path, document).await {
+        match request().await {
             Err(failure) if failure.exit == Exit::TryAgain => tokio::time::sleep(Duration::from_secs(1)).await,
             done => return done,
         }
     }
-    local.tell(method, path, document).await
+    request().await
 }
 
 /// A token of this name, replacing one whose secret is lost.
