@@ -31,7 +31,6 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::judge::{Faults, HeldBack, RefusedThreads, Stall};
-use ringfort_proto::diagnostics::alarm::merge_shared;
 use ringfort_proto::diagnostics::alarm::{Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::old_quotes;
@@ -172,16 +171,20 @@ impl Alarms {
     /// the worst come first.
     #[must_use]
     pub fn list(&self) -> Vec<Alarm> {
+        self.merged(self.of_each_node())
+    }
+
+    /// Like [`Self::list`], but it asks the peers for their causes, and so can tell different ones apart.
+    pub async fn list_with_causes(&self) -> Vec<Alarm> {
+        self.merged(self.with_causes(self.of_each_node()).await)
+    }
+
+    pub(crate) fn of_each_node(&self) -> Vec<Alarm> {
         let mut alarms = self.alarms_seen();
         let known: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
         alarms.extend(self.gossiped_alarms().into_iter().filter(|alarm| !known.contains(&alarm.key())));
         self.note_alike(&mut alarms);
-        let mut alarms = merge_shared(fold(alarms));
-        for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
-            alarm.cause += &self.also_on(&alarm.also_on);
-            alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
-        }
-        alarms
+        fold(alarms)
     }
 
     /// The alarms that this node detects itself.

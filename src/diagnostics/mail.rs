@@ -210,18 +210,25 @@ impl Mailer {
         told: &mut BTreeSet<Key>,
         ledger: &mut Ledger,
     ) -> Result<(), NodeError> {
-        let alarms = self.alarms.list();
-        told.retain(|key| alarms.iter().any(|alarm| alarm.key_of_cause() == *key));
+        let alarms = self.alarms.of_each_node();
+        told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
         if !self.writes_mail() {
             // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.
             let old_ms = time::wall_ms().saturating_sub(time::millis(MAIL_HANDOVER));
-            told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key_of_cause));
+            told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key));
             return Ok(());
         }
         // A mail about this machine's own mail failure would arrive only after the failure is over.
         let own = Key { code: Code::MailFailing, subject: Subject::Node(self.cluster.who.node) };
-        let new = alarms.into_iter().filter(|alarm| !told.contains(&alarm.key_of_cause()) && alarm.key() != own);
-        let new = self.alarms.with_causes(new.collect()).await;
+        let alarms: Vec<Alarm> = alarms.into_iter().filter(|alarm| alarm.key() != own).collect();
+        if alarms.iter().all(|alarm| told.contains(&alarm.key())) {
+            return Ok(());
+        }
+        let (old, mut new): (Vec<_>, Vec<_>) =
+            self.alarms.with_causes(alarms).await.into_iter().partition(|it| told.contains(&it.key()));
+        told.extend(new.extract_if(.., |alarm| old.iter().any(|it| it.has_cause_of(alarm))).map(|alarm| alarm.key()));
+        let keys: Vec<Key> = new.iter().map(Alarm::key).collect();
+        let new = self.alarms.merged(new);
         let Some(first) = new.first() else { return Ok(()) };
         let about = first
             .node
@@ -229,7 +236,7 @@ impl Mailer {
             .unwrap_or_else(|| "the cluster".to_owned());
         let subject = format!("Ringfort: {about} {}", first.code.says());
         if self.mail_within_limit(options, ledger, &subject, findings(&new)).await? {
-            told.extend(new.iter().map(Alarm::key_of_cause));
+            told.extend(keys);
         }
         Ok(())
     }
@@ -286,7 +293,7 @@ impl Mailer {
         if !self.writes_mail() {
             return Ok(());
         }
-        let alarms = self.alarms.with_causes(self.alarms.list()).await;
+        let alarms = self.alarms.list_with_causes().await;
         let names = self.control.node_names();
         let there = self.cluster.reached().into_iter().filter_map(|node| names.get(&node).cloned()).collect::<Vec<_>>();
         let subject = match alarms.len() {

@@ -7,7 +7,7 @@ use ringfort_proto::diagnostics::alarm::code::Code;
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::alarm::Alarm;
-use ringfort_proto::diagnostics::alarm::AlarmDocument;
+use ringfort_proto::diagnostics::alarm::{AlarmDocument, is_same_cause, merge_shared};
 use ringfort_proto::diagnostics::mentions;
 
 /// The fewest machines for which a shared cause is suggested. Two may fail alike by chance.
@@ -31,11 +31,24 @@ impl Alarms {
         }
     }
 
+    pub(crate) fn merged(&self, folded: Vec<Alarm>) -> Vec<Alarm> {
+        let mut alarms = merge_shared(folded);
+        for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
+            alarm.cause += &self.also_on(&alarm.also_on);
+            alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
+        }
+        alarms
+    }
+
     /// A sentence to append to the cause of a merged alarm.
-    pub(super) fn also_on(&self, nodes: &[NodeId]) -> String {
+    fn also_on(&self, nodes: &[NodeId]) -> String {
         let names = self.control.node_names();
         let names: Vec<&str> = nodes.iter().filter_map(|node| names.get(node)).map(String::as_str).collect();
-        if names.is_empty() { String::new() } else { format!(" Also raised on {}.", names.join(", ")) }
+        if names.is_empty() {
+            String::new()
+        } else {
+            format!(" This alarm is also raised on {}; the details are of one machine.", names.join(", "))
+        }
     }
 
     /// Makes one alarm of those with the same shared code, unless each names a sink, token or bucket that the other does not.
@@ -49,7 +62,8 @@ impl Alarms {
             let is_same = |known: &&mut ReportedAlarm| {
                 known.alarm.code == told.alarm.code
                     && is_shared(&known.alarm)
-                    && (covers(known, &told) || covers(&told, known))
+                    && Code::named(&told.alarm.code)
+                        .is_some_and(|code| is_same_cause(code, &known.alarm.cause, &told.alarm.cause))
             };
             let Some(known) = all.alarms.iter_mut().find(is_same).filter(|_| is_shared(&told.alarm)) else {
                 all.alarms.push(told);

@@ -8,6 +8,7 @@ use futures_util::future;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
+use ringfort_proto::diagnostics::alarm::BY_GOSSIP;
 use ringfort_proto::diagnostics::alarm::code::CodeSet;
 use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -42,7 +43,7 @@ impl Alarms {
                 let Some(alarm) = alarms.iter_mut().find(is_it) else { continue };
                 (alarm.cause, alarm.to_do) = (told.cause, told.to_do);
                 old_quotes::remove(&mut alarm.cause);
-                alarm.cause += &self.also_on(&alarm.also_on);
+
                 alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
                 alarm.since_ms = time::parse_rfc3339(&told.since).unwrap_or(alarm.since_ms);
             }
@@ -64,7 +65,7 @@ impl Alarms {
                 let key = Key { code, subject: Subject::Node(node) };
                 let since_ms = before.get(&key).copied().unwrap_or(now_ms);
                 heard.insert(key, since_ms);
-                let cause = format!("Node {node} ({name}) {}, as it says itself.", code.says());
+                let cause = format!("Node {node} ({name}) {}{BY_GOSSIP}", code.says());
                 let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
                 let finding = Finding::new(code, key.subject, cause, to_do);
                 told.push(Alarm { said_by: Some(node), ..Alarm::new(finding, since_ms) });

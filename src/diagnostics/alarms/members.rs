@@ -125,9 +125,7 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
             "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is not mounted. Do \
              not remove {name}."
         ),
-        Some(Kind::Here) => {
-            "Look at this machine first: at its addresses, and with `ss -tan` at who uses its ports.".to_owned()
-        }
+        Some(Kind::Here) => "Look at this machine first: at its addresses, and at who uses its ports.".to_owned(),
         Some(Kind::NoSuchName) => "Look at DNS, or give machines addresses that are no names.".to_owned(),
     }
 }

@@ -65,16 +65,19 @@ fn to_do(code: &str, fault: Fault) -> &'static str {
             "Look which program there opens connections and does not end them."
         }
         ("tls_handshake", _) => {
-            "Look whether these devices trust the authority that `ringfort ca` prints, or the certificate that is configured, and ask for \
+            "Look whether these devices trust the cluster's authority, or the certificate that is configured, and ask for \
              a name that it has."
         }
         ("no_such_bucket", _) => {
-            "Give these devices the name of a bucket that is there (`ringfort bucket list`). If it was there, `ringfort timeline` says who \
+            "Give these devices the name of a bucket that is there. If it was there, the timeline says who \
              removed it."
         }
-        (_, Fault::Ours) => "Look at the other alarms, then in `ringfort logs --level warn`.",
+        ("not_found" | "no_route" | "no_app", _) => {
+            "If what they ask for was removed, create it again. Otherwise correct the devices."
+        }
+        (_, Fault::Ours) => "Look at the other alarms, then at the warnings in the log.",
         (_, Fault::Theirs) => {
-            "Look at what these devices send: their configuration or their release is wrong. The answer that they get names the mistake."
+            "Compare what these devices send with the definitions and limits here. The answer that they get names the mistake."
         }
     }
 }

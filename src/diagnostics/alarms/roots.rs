@@ -17,8 +17,9 @@ pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
         ),
         false => (
             "was removed or renamed",
-            "Do not stop Ringfort here. If the directory was renamed, rename it back. If it was deleted, run `ringfort \
-             leave` here and wait until the data is copied; do not stop any other machine until then.",
+            "Do not stop Ringfort here. If the directory was renamed, rename it back. If it was deleted, let this \
+             machine leave the cluster and wait until the data is copied; do not stop any other machine until then. \
+             The command is `ringfort leave`.",
         ),
     };
     let cause = format!(
@@ -49,8 +50,8 @@ impl Alarms {
                  and stop no other one meanwhile: it fetches from them what it lost."
             }
             false => {
-                "If it is gone, save what is stored with `ringfort export` before this node is stopped: no other one has it, \
-                 and its next start goes on without that file only after `ringfort doctor --accept-loss`."
+                "If it is gone, export what is stored before this node is stopped: no other one has it. The command is \
+                 `ringfort export`, and its next start goes on without that file only after `ringfort doctor --accept-loss`."
             }
         };
         let cause = match health.taken? {

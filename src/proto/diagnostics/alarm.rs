@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::diagnostics::alarm::code::{CODES, Code, Severity};
+use crate::diagnostics::mentions;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
@@ -20,6 +21,9 @@ pub mod rejections;
 pub mod remedy;
 #[cfg(test)]
 mod tests;
+
+/// Ends the cause of an alarm of which gossip has told only the code.
+pub const BY_GOSSIP: &str = ", as it says itself.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
@@ -234,12 +238,22 @@ impl Alarm {
         Key { code: self.code, subject: self.subject }
     }
 
-    /// Like [`Self::key`], but the same whichever node stands for a shared alarm. It keeps mail from repeating it.
+    /// Like [`Self::key`], but the same whichever node stands for a shared alarm. It keeps traps from repeating it.
     #[must_use]
     pub fn key_of_cause(&self) -> Key {
         let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
         // No node has the number 0.
         if is_merged { Key { code: self.code, subject: Subject::Node(NodeId(0)) } } else { self.key() }
+    }
+
+    #[must_use]
+    pub fn has_cause_of(&self, other: &Self) -> bool {
+        self.key_of_cause() == other.key_of_cause()
+            && (self.is_only_a_code() || other.is_only_a_code() || is_same_cause(self.code, &self.cause, &other.cause))
+    }
+
+    fn is_only_a_code(&self) -> bool {
+        self.cause.ends_with(BY_GOSSIP)
     }
 
     /// The start in RFC 3339 form.
@@ -260,16 +274,32 @@ impl Alarm {
     }
 }
 
-/// Keeps one of the shared alarms that several nodes raise, preferably the one that this node knows in detail.
+/// Whether two nodes' texts for one shared code describe the same cause.
+#[must_use]
+pub fn is_same_cause(code: Code, one: &str, other: &str) -> bool {
+    let letters = |text: &str| -> String {
+        text.split_once("): ").map_or(text, |(_, rest)| rest).matches(char::is_alphabetic).collect()
+    };
+    // These name no sink, token or bucket.
+    if matches!(
+        code,
+        Code::BackupFailed | Code::CertificateEnds | Code::MailFailing | Code::SyslogFailing | Code::SignOnFailing
+    ) {
+        return letters(one) == letters(other);
+    }
+    mentions::covers(one, other) || mentions::covers(other, one)
+}
+
+/// Keeps one of the alarms that several nodes raise for one cause: the one that says most.
 #[must_use]
 pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
     let mut merged: Vec<Alarm> = Vec::new();
     for mut alarm in folded {
-        let Some(known) = merged.iter_mut().find(|known| known.key_of_cause() == alarm.key_of_cause()) else {
+        let Some(known) = merged.iter_mut().find(|known| known.has_cause_of(&alarm)) else {
             merged.push(alarm);
             continue;
         };
-        if alarm.said_by.is_none() {
+        if known.is_only_a_code() || !mentions::covers(&known.cause, &alarm.cause) {
             std::mem::swap(known, &mut alarm);
         }
         known.since_ms = known.since_ms.min(alarm.since_ms);

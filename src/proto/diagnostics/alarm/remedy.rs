@@ -5,7 +5,7 @@ use crate::diagnostics::mentions;
 use ringfort_base::id::NodeId;
 
 /// How a command begins in the text of an alarm.
-const COMMANDS: [&str; 4] = ["`ringfort ", "`systemctl ", "`journalctl ", "`ss "];
+const COMMANDS: [&str; 3] = ["`ringfort ", "`systemctl ", "`journalctl "];
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Remedy {
@@ -40,9 +40,7 @@ fn row(code: Code) -> ((&'static str, &'static str), &'static str, &'static str)
         Code::NoQuorum | Code::NoControl | Code::QuorumAtRisk => {
             (MACHINE, "", "If they have new addresses or will never come back, follow the manual.")
         }
-        Code::FilesGone => {
-            (MACHINE, "", "If it is gone, export each bucket before this machine stops, because no other has the data.")
-        }
+        Code::FilesGone => (MACHINE, "", "The manual has the steps."),
         Code::Twin
         | Code::Recovering
         | Code::DiskFull
@@ -85,18 +83,18 @@ fn row(code: Code) -> ((&'static str, &'static str), &'static str, &'static str)
         Code::AccessRefused => {
             (("/settings/tokens", "Access › Tokens"), "", "The audit shows who changed tokens and fleets.")
         }
-        Code::RequestsRefused => {
-            (REFUSED, "", "Correct what these devices send, or the bucket, limit or certificate that they need.")
-        }
+        Code::RequestsRefused => (REFUSED, "", "The table of refusals has each reason."),
         Code::TaskFailing => (("/tasks", "Jobs › Tasks"), "task", "Read the program's answer in the task's ledger."),
         Code::SourceFailed => (
             ("/sources", "Jobs › Sources"),
             "source",
             "Correct the file or the source. If a mirror holds back a correct file, approve it.",
         ),
-        Code::SinkBehind | Code::LogFull => {
-            (SINKS, "sink", "Start the receiver, correct its address, or resume the sink.")
-        }
+        Code::SinkBehind | Code::LogFull => (
+            SINKS,
+            "sink",
+            "Check the receiver, and the sink's address, secret and authorization. Resume the sink if it is paused.",
+        ),
         Code::SinkParked => (SINKS, "sink", "Read why the changes are parked."),
         Code::SiteFailing | Code::SiteClockSkew => {
             (SITE, "", "Read the link's last error. If the other site is gone for good, remove the link.")

@@ -278,3 +278,14 @@ fn of_very_many_addresses_only_some_are_kept_and_it_is_said_so() {
     assert!(many.not_all && (64..=2 * 64).contains(&many.addresses), "{many:?}");
     assert_eq!(many.unknown + many.not_enough, 3_000);
 }
+
+#[test]
+fn machines_share_an_alarm_only_for_the_same_cause() {
+    let raised = |(node, sink): (u64, &str)| {
+        let finding =
+            Finding::new(Code::SinkBehind, Subject::Node(NodeId(node)), format!("Changes for sink `{sink}` wait."), "");
+        super::Alarm::new(finding, 0)
+    };
+    let merged = super::merge_shared([(1, "erp"), (2, "crm"), (3, "erp")].map(raised).into());
+    assert_eq!(Vec::from_iter(merged.into_iter().map(|alarm| alarm.also_on)), [vec![NodeId(3)], vec![]]);
+}
