@@ -213,12 +213,28 @@ async fn upload(
         }
     };
     let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(write_problem)?;
+    note_if_by_operator(&node, &caller, "uploads a file", &parts.uri).await;
     Ok(([(header::ETAG, version.etag())], Json(FileView::of(&file, version))).into_response())
 }
 
-async fn remove(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Result<StatusCode, Problem> {
+/// Firmware is changed by hand, and belongs in the timeline. The files of programs and devices are too many for that.
+async fn note_if_by_operator(node: &Node, caller: &Caller, does: &str, uri: &Uri) {
+    if caller.may(Need::Operate)
+        && let Ok((bucket, key)) = path::bucket_and_id(uri.path())
+    {
+        node.control.note_by_hand(caller, does, &bucket, &key).await;
+    }
+}
+
+async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<StatusCode, Problem> {
     parameter::parse(&uri, &[])?;
     node.files.delete(&file_of(&node, &uri).await?, precondition(&headers)?).await.map_err(write_problem)?;
+    note_if_by_operator(&node, &caller, "deletes a file", &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

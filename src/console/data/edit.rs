@@ -396,8 +396,13 @@ async fn store(
     let options = WriteOptions { context, ttl_ms, ..WriteOptions::default() };
     let bucket = &subject.bucket;
     let key = subject.key.clone();
+    let deletes = matches!(action, Action::Delete);
     node.keys.put_unchanged(bucket, key, action, base.state.clone(), options).await?;
-    node.control.note_edit(&visit.caller, bucket, &subject.key).await;
+    if deletes {
+        node.control.note_by_hand(&visit.caller, "deletes a value", bucket, &subject.key).await;
+    } else {
+        node.control.note_edit(&visit.caller, bucket, &subject.key).await;
+    }
     Ok(())
 }
 

@@ -46,6 +46,6 @@ async fn a_file_is_uploaded_listed_downloaded_and_deleted() {
     browser.click("tbody button").await;
     browser.shows("The file is deleted.").await;
     assert!(!browser.text().await.contains("zähler"));
-    assert_eq!(call(&owner, "GET", "/v1/audit", &[], "").await.text().matches("by hand").count(), 2);
+    assert_eq!(call(&owner, "GET", "/v1/audit", &[], "").await.text().matches("by hand").count(), 5);
     inspector.done("files");
 }

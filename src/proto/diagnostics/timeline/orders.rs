@@ -118,6 +118,9 @@ pub fn takes_away(told: &str) -> bool {
     let sets_ttl = words.split_once("ttl from ").is_some_and(|(_, rest)| !rest.contains(" to none"));
     // The report has its own finding for a removed machine.
     (words.starts_with("removes ") && !words.starts_with("removes node"))
-        || ["changes user", "changes fleet", "blocks "].iter().any(|start| words.starts_with(start))
+        || ["changes user", "changes fleet", "blocks ", "deletes ", "drops dead", "drops parked"]
+            .iter()
+            .any(|start| words.starts_with(start))
+        || (told.starts_with("source `") && !words.contains(" 0 removed"))
         || (words.starts_with("changes bucket") && sets_ttl)
 }
