@@ -23,10 +23,10 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, schema};
 use ringfort_features::fleets;
-use ringfort_http::outcomes;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
+use ringfort_http::{activity, outcomes};
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
 use ringfort_proto::access::audit::Via;
@@ -267,9 +267,9 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, ro
         Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await,
     };
     let activity = match op.op {
-        Kind::Get => outcomes::READS,
-        Kind::Put | Kind::Patch => outcomes::WRITES,
-        Kind::Delete => outcomes::DELETES,
+        Kind::Get => activity::READS,
+        Kind::Put | Kind::Patch => activity::WRITES,
+        Kind::Delete => activity::DELETES,
     };
     let result = match &done {
         Ok(Answer::Several { .. }) => "siblings",

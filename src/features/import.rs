@@ -277,7 +277,7 @@ impl Import {
         let name = report.bucket.clone();
         let existing = options.existing;
         if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
-            match survey.sample.compare(&imports.keys, &name).await {
+            match survey.sample.compare(&imports.keys, &name, &bucket.columns).await {
                 Ok(columns) => report.columns = columns,
                 Err(error) => report.notes.push(format!("the columns were not compared with the stored ones: {error}")),
             }

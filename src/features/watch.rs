@@ -13,6 +13,7 @@ use ringfort_kv::Keys;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::outcomes::{Measure, PRESENT, Series};
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::watch::audience::Audience;
 use ringfort_runtime::admission::share::{Part, Pool, Share};
@@ -153,7 +154,13 @@ impl Subsystem for Watches {
                 clients.audience.clients() + clients.waiters.values().map(watch::Sender::receiver_count).sum::<usize>();
             Some((Series::new("watchers", ("bucket", name), PRESENT, Measure::Level), count as u64))
         };
-        self.control.state().visible_buckets().filter_map(level).collect()
+        // The watchers of a queue are its idle workers.
+        self.control
+            .state()
+            .visible_buckets()
+            .filter(|(_, it)| it.definition.kind != Kind::Queue)
+            .filter_map(level)
+            .collect()
     }
 
     fn gauges(&self) -> Vec<Gauge> {

@@ -10,79 +10,19 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use http_body_util::BodyExt;
 
+use crate::activity::{APP_CALLS, Activity, DOWNLOADS, READS, ROUTED, TURNS};
 use crate::path;
 use crate::problem::ProblemNote;
 use crate::refusals::Asked;
-use crate::route::Route;
 use ringfort_admin::access::refusals::table::Shown;
 use ringfort_base::time;
 use ringfort_features::fleets;
 use ringfort_node::Node;
-use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::outcomes::{BROKE_OFF, EMPTY, NOTHING_NEW, OK, Series};
+use ringfort_proto::diagnostics::refusals::TokenState;
 use ringfort_proto::documents::routes;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::outcomes::extremes::{self, SlowRequest};
-
-const APP_CALLS: &str = "calls of the app";
-const DOWNLOADS: &str = "downloads";
-const ROUTED: &str = "redirects and reads";
-const TURNS: &str = "requests for a run";
-pub const READS: &str = "reads";
-pub const WRITES: &str = "writes";
-pub const DELETES: &str = "deletes";
-
-/// A method or any, the beginning of a route's path, its activity, and what the third segment names. The first match counts.
-const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
-    ("GET", "/v1/kv/{bucket}/", READS, "bucket"),
-    ("DELETE", "/v1/kv/", DELETES, "bucket"),
-    ("GET", "/v1/kv/", "lists", "bucket"),
-    ("", "/v1/kv/", WRITES, "bucket"),
-    ("", "/v1/batch", "batches", ""),
-    ("", "/v1/changes/", "new streams of changes", "bucket"),
-    ("GET", "/v1/cache/", "cache lookups", "bucket"),
-    ("PUT", "/v1/cache/", "cache fills", "bucket"),
-    ("", "/v1/cache/", "cache drops", "bucket"),
-    ("GET", "/v1/files/{bucket}/", DOWNLOADS, "bucket"),
-    ("GET", "/v1/files/", "lists", "bucket"),
-    ("PUT", "/v1/files/", "uploads", "bucket"),
-    ("", "/v1/files/", DELETES, "bucket"),
-    ("PUT", "/v1/presence/", "renewals of presence", "bucket"),
-    ("DELETE", "/v1/presence/", "sign-offs", "bucket"),
-    ("", "/v1/presence/", "presence lookups", "bucket"),
-    ("POST", "/v1/queue/{queue}/take", "takes of jobs", "queue"),
-    ("POST", "/v1/queue/{queue}/dead", "orders for jobs", "queue"),
-    ("POST", "/v1/queue/{queue}/cancel", "orders for jobs", "queue"),
-    ("POST", "/v1/queue/{queue}/", "reports of workers", "queue"),
-    ("POST", "/v1/queue/", "puts of jobs", "queue"),
-    ("POST", "/v1/register/", "takes of ids", "register"),
-    ("PUT", "/v1/register/", "saves", "register"),
-    ("DELETE", "/v1/register/", "releases of ids", "register"),
-    ("", "/v1/register/", "lookups", "register"),
-    ("GET", "/v1/documents/{name}", "fetches", "document"),
-    ("", "/v1/documents/{name}", "changes", "document"),
-    ("", "/d/", ROUTED, "document"),
-    ("", "/v1/sinks/{name}/next", "pulls", "sink"),
-    ("", "/v1/sinks/{name}/done", "confirmations", "sink"),
-    ("", "/v1/tasks/{name}/take", TURNS, "task"),
-    ("", "/v1/tasks/{name}/", "reports on runs", "task"),
-    ("", "/v1/programs/", "heartbeats of programs", ""),
-    ("", "/v1/buckets/{name}/import", "imports", "bucket"),
-    ("", "/v1/buckets/{name}/export", "exports", "bucket"),
-    ("", "/v1/app/call", "calls of objects", ""),
-    ("", "/app/", APP_CALLS, ""),
-    ("", "/v1/", "other requests for data", ""),
-];
-
-/// What the requests of a route count as.
-#[derive(Debug, Clone, Copy)]
-pub struct Activity {
-    name: &'static str,
-    kind: &'static str,
-    /// Where the object's name begins in a path.
-    object_at: Option<usize>,
-    has_key: bool,
-}
 
 /// What a handler knows about its answer beyond the status. It is an extension of the response.
 #[derive(Debug, Clone, Default)]
@@ -106,15 +46,6 @@ pub(super) struct Counting<'r> {
 }
 
 impl Activity {
-    /// `None` for the console, and for requests that manage the cluster.
-    pub(super) fn of(route: &Route) -> Option<Self> {
-        let is_for_data = crate::route::is_for_devices(route.need) || matches!(route.need, Need::Data | Need::ReadData);
-        let fits = |method: &str, path| (method.is_empty() || method == route.method) && route.path.starts_with(path);
-        let (.., name, kind) = *ACTIVITIES.iter().find(|(method, path, ..)| is_for_data && fits(method, *path))?;
-        let object_at = route.path.find('{').filter(|_| !kind.is_empty() && name != ROUTED);
-        Some(Self { name, kind, object_at, has_key: route.path.ends_with("key}") || route.path.ends_with("id}") })
-    }
-
     fn outcome<'r>(&self, asked: &'r Asked, result: &'static str) -> Outcome<'r> {
         let object = match self.object_at.and_then(|at| asked.uri.path().get(at..)) {
             Some(rest) => rest.bytes().position(|byte| byte == b'/').and_then(|end| rest.get(..end)).unwrap_or(rest),
@@ -193,7 +124,12 @@ impl<'r> Counting<'r> {
         let refused_token;
         if status != StatusCode::OK || self.waits || !response.extensions().is_empty() {
             self.refine(&mut outcome, response, &status);
-            refused_token = node.refusals.identify(&asked.shown).1;
+            let state;
+            (state, refused_token) = node.refusals.identify(&asked.shown);
+            // Strangers get one series, or they could fill the table. The table of refusals has the details.
+            if status == StatusCode::UNAUTHORIZED && matches!(state, TokenState::None | TokenState::Unknown) {
+                return node.outcomes.add(&Outcome::new("requests", ("", ""), "no_token"), 1);
+            }
             outcome.token = refused_token.as_deref().unwrap_or_default();
         }
         let took = if self.waits && activity.name == APP_CALLS { self.started.elapsed() } else { took };

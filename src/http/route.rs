@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
 use futures_util::future::BoxFuture;
 
-use crate::outcomes::Activity;
+use crate::activity::Activity;
 use crate::path;
 use crate::problem::Problem;
 use crate::reach::Touches;
@@ -161,7 +161,11 @@ impl Table {
     pub(crate) fn of(sets: &[RouteSet]) -> Self {
         let rows = |set: &RouteSet| {
             let refuse = set.refuse;
-            set.rows.iter().map(move |route| Row { route, refuse, activity: Activity::of(route) })
+            set.rows.iter().map(move |route| Row {
+                route,
+                refuse,
+                activity: Activity::of(route.method, route.path, route.need),
+            })
         };
         let under = sets.iter().map(|set| (set.under, set.refuse));
         let rows: Arc<[Row]> = sets.iter().flat_map(rows).collect();

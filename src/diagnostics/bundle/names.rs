@@ -65,10 +65,28 @@ impl Names {
             .cloned();
         let tokens = state.tokens.values().map(|token| token.name.clone()).chain(state.sections.fleets.keys().cloned());
         let mut known: Vec<String> = members.chain(others).chain(tokens).collect();
+        known.extend(
+            state
+                .sections
+                .schemas
+                .values()
+                .flat_map(|schema| &schema.strong)
+                .map(|field| field.trim_start_matches('/').to_owned()),
+        );
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
         for entry in state.audit_chain(Chain::All).entries() {
             let quoted = NAMED.iter().filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
             known.extend(quoted.map(|(name, _)| name.to_owned()));
+            // The servers of sinks, sources, tasks and the app.
+            let is_of_host = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-');
+            known.extend(
+                entry
+                    .what
+                    .split("://")
+                    .skip(1)
+                    .filter_map(|rest| rest.split(|c| !is_of_host(c)).next())
+                    .map(str::to_owned),
+            );
         }
         known.retain(|name| name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err());
         known.sort_unstable();

@@ -214,7 +214,7 @@ impl Subsystem for DocumentService {
                 views.iter().flat_map(|it| it.staged.iter().map(|version| row(&it.name, version))).collect();
             let table = self.current_table().await;
             let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
-            // A rule for one device has its id in the path, so only the first segment is shown.
+            // A table may have a rule for each device, so rules are added up by their first segment.
             let mut routes = BTreeMap::<_, usize>::new();
             for rule in rules {
                 let start = rule

@@ -45,7 +45,12 @@ impl Sample {
     }
 
     /// Describes the changed columns, if there are any.
-    pub(super) async fn compare(&self, keys: &Keys, bucket: &str) -> Result<Option<String>, NodeError> {
+    pub(super) async fn compare(
+        &self,
+        keys: &Keys,
+        bucket: &str,
+        known: &[String],
+    ) -> Result<Option<String>, NodeError> {
         let stored =
             future::try_join_all(self.0.values().map(|(key, _)| keys.get(bucket, key, ReadOptions::default()))).await?;
         let (old, new): (Vec<Row>, Vec<Row>) = stored
@@ -57,7 +62,7 @@ impl Sample {
                 Some((parse(&body.0)?, new.clone()))
             })
             .unzip();
-        Ok(differences(&old, &new))
+        Ok(differences(&old, &new, known))
     }
 }
 
@@ -83,7 +88,8 @@ fn kind_of(cell: &Value) -> &'static str {
     }
 }
 
-fn differences(old: &[Row], new: &[Row]) -> Option<String> {
+/// `known` are the columns of earlier files. A device may have chosen the name of any other stored field.
+fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
     let is_most = |count: usize| count >= ROWS_MIN && count * 10 >= old.len() * 8;
     let [before, after] = [old, new].map(|rows| {
         let mut kinds = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
@@ -99,7 +105,8 @@ fn differences(old: &[Row], new: &[Row]) -> Option<String> {
     let mut told = Vec::new();
     for (name, had) in before.iter().filter(|(_, kinds)| is_most(kinds.values().sum())) {
         match after.get(name) {
-            None => told.push(format!("{} is gone", shown(name))),
+            None if known.iter().any(|column| column == name) => told.push(format!("{} is gone", shown(name))),
+            None => told.push("a field is gone".to_owned()),
             Some(has)
                 if is_most(has.iter().filter(|(kind, _)| !had.contains_key(*kind)).map(|(_, count)| count).sum()) =>
             {
@@ -124,7 +131,7 @@ mod tests {
 
     fn told(old: &str, new: &str) -> Option<String> {
         let [old, new] = [old, new].map(|row| vec![parse(row.as_bytes()).unwrap(); 10]);
-        differences(&old, &new)
+        differences(&old, &new, &["city".to_owned()])
     }
 
     #[test]
@@ -135,5 +142,6 @@ mod tests {
                         “zip” holds nothing instead of numbers, “town” is new";
         assert_eq!(told(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(), expected);
         assert_eq!(told(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(), "all columns have other names");
+        assert_eq!(told(r#"{"id":"1","of a device":1}"#, r#"{"id":"1"}"#).unwrap(), "a field is gone");
     }
 }
