@@ -41,7 +41,12 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/outcomes").await?, as_json, |view: OutcomesView| {
         for it in &view.changes {
             output::line(format_args!("Since about {}: {}", cell(&it.since), cell(&it.text)));
-            it.beside.iter().chain(&it.linked).for_each(|text| output::line(format_args!("  {}", cell(text))));
+            it.beside
+                .iter()
+                .chain(&it.linked)
+                .chain([&it.to_do])
+                .filter(|text| !text.is_empty())
+                .for_each(|text| output::line(format_args!("  {}", cell(text))));
             it.shortly_before.iter().for_each(|text| output::line(format_args!("  Shortly before, {}", cell(text))));
         }
         match (view.changes.is_empty(), view.caveat.as_str()) {
@@ -65,7 +70,7 @@ async fn requests(client: &Client, as_json: bool) -> Done {
             let [all, slot, body, work] = [it.time_us, it.admission_us, it.body_us, it.work_us].map(latency);
             [all, slot, body, work, it.at, it.machine, it.series.subject(), it.series.result]
         };
-        let head = ["TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "ONE OF", "RESULT"];
+        let head = ["TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "KIND", "RESULT"];
         print_table(view.slowest, head, slow, "no recent request took 10 ms");
         output::line(format_args!(""));
         let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];

@@ -208,7 +208,9 @@ impl One {
             self.is_text = text.is_some();
             let text = text.unwrap_or_default();
             if self.is_routes {
-                self.rules.all = Table::parse(text.as_bytes()).map_err(|why| Reason::Invalid.because(why))?.rules;
+                let table = Table::parse(text.as_bytes()).map_err(|why| Reason::Invalid.because(why))?;
+                self.rules.missing = documents.missing_buckets(&table);
+                self.rules.all = table.rules;
             }
             self.editor = Editor {
                 has_crlf: text.contains("\r\n"),

@@ -56,6 +56,8 @@ struct View {
     at: String,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
+    /// Lasting changes of what clients get.
+    changes: Vec<String>,
     availability: AvailabilityView,
     /// An update that has begun and is not finished.
     update: Option<RolloutView>,
@@ -167,9 +169,14 @@ async fn view(node: &Node, range: Range) -> View {
     let mut alarms = node.alarms.list();
     let availability = node.availability.recent_view().await;
     if alarms.iter().any(|alarm| alarm.code.is_of_use() || alarm.code.is_shared()) {
-        alarms = node.alarms.with_causes(alarms).await;
+        alarms = node.alarms.list_with_causes().await;
     }
     let alarms = alarms::of(&alarms, &names);
+    let changes = node.trends.headlines().await;
+    let mut verdict = verdict(node, &alarms);
+    if !changes.is_empty() {
+        verdict.sentence = verdict.sentence.replace("All is well", "No alarm is raised");
+    }
     let slots = Slots::of(&activity, range, time::wall_ms());
     let survives = node.ring.survives();
     let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
@@ -180,7 +187,8 @@ async fn view(node: &Node, range: Range) -> View {
     tiles.truncate(TILES_MAX);
     View {
         at: time::rfc3339(time::wall_ms()),
-        verdict: verdict(node, &alarms),
+        verdict,
+        changes,
         alarms,
         availability,
         update: node.updates.view().update.filter(|update| !update.is_preview && update.state != "finished"),

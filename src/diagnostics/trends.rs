@@ -1,13 +1,14 @@
 //! Keeps this machine's history of outcomes, and compares those of all machines when somebody asks. The history is saved in
 //! `blackbox/outcomes`. An unreadable file only means that the comparison starts anew.
 
+mod advice;
 pub mod load;
 pub mod view;
 
 use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future;
 use parking_lot::Mutex;
@@ -51,6 +52,8 @@ pub struct Trends {
     history: Mutex<History>,
     /// One comparison at a time, because each holds the histories of all machines.
     comparing: tokio::sync::Mutex<()>,
+    /// When the last comparison began, and the sentences of its changes.
+    headlines: Mutex<(Option<Instant>, Vec<String>)>,
 }
 
 impl Trends {
@@ -66,6 +69,7 @@ impl Trends {
             path: runtime.disk.dir().join(blackbox::DIR).join("outcomes"),
             history: Mutex::default(),
             comparing: tokio::sync::Mutex::default(),
+            headlines: Mutex::default(),
         }
     }
 

@@ -73,6 +73,7 @@ async fn outcomes_are_counted_without_the_texts_of_devices_and_survive_a_restart
         assert_eq!(reply.status, status, "{path}: {reply:?}");
     }
     assert!(call(&kiosk, "PUT", &format!("/v1/presence/online/{PLANTED}?ttl=5m"), &[], "").await.status < 300);
+    assert_eq!(call(&client(&node.url().await, None), "GET", "/v1/kv/seats/k", &[], "").await.status, 401);
     let waiting = begin(&node, &token, "GET /v1/kv/online/none?wait=60s", 0).await;
     has_all(&node, "/metrics", &["ringfort_long_polls 1"]).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -82,10 +83,11 @@ async fn outcomes_are_counted_without_the_texts_of_devices_and_survive_a_restart
         "Writes in bucket `seats` by token `kiosk` that fail their condition",
         "Lists in bucket `seats` by token `kiosk` that come back empty",
         "Fetches of a document that does not exist by token `kiosk`",
-        "that are redirected (target “https://cdn.example”)",
-        "Requests by token `kiosk` that are answered with `no_such_path`",
+        "that get redirected (target “https://cdn.example”)",
+        "Requests by token `kiosk` that get the answer `no_such_path`",
         "Devices in bucket `online` that are present",
-        "Waits for a change in bucket `online` by token `kiosk` that the client or a proxy breaks off",
+        "Requests that have no token of this cluster",
+        "Waits for a change in bucket `online` by token `kiosk` that get broken off",
     ];
     has_all(&node, "/v1/outcomes", &expected).await;
     let counted = r#"ringfort_outcomes_total{activity="writes",object="seats",token="kiosk",result="ok",detail=""} 1"#;
@@ -152,7 +154,11 @@ async fn the_report_has_reasons_staged_versions_and_changed_columns() {
         let file = format!("{header}\na,{PLANTED}\nb,{PLANTED}\nc,{PLANTED}\n");
         assert_eq!(call(&owner, "POST", "/v1/buckets/prices/import?format=csv", &[], file).await.status, 200);
     }
+    create(&node, "buckets/firmware", json!({ "kind": "file" })).await;
+    create(&node, &format!("files/firmware/{PLANTED}"), json!(1)).await;
+    assert_eq!(call(&owner, "DELETE", &format!("/v1/files/firmware/{PLANTED}"), &[], "").await.status, 204);
     let expected = [
+        "deletes a file in bucket `firmware`",
         "Version 1 of document `tariff` is staged for",
         "the staged version 1 of document `hours` came into force",
         "changed the columns of bucket `prices`: “price” is gone, “cost” is new.",
@@ -181,6 +187,11 @@ async fn the_last_output_of_a_program_is_only_for_those_with_data() {
         let reply = call(&observer, "GET", path, &[], "").await;
         assert!(reply.status == 200 && !reply.text().contains(PLANTED), "{path}");
     }
+    let mut dump = support::command(dir.path(), &["alone", "dump", "--", "echo", "rows"]);
+    dump.env("RINGFORT_URL", node.url().await).env("RINGFORT_TOKEN", node.token("dump", &["data"]).await);
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    assert_eq!(dump.stdout(full).output().unwrap().status.code(), Some(74));
+    assert_eq!(get(&node, "/v1/tasks/dump").await["last"]["outcome"], "failed");
     says(&node, "tasks", &["ended with exit status 3"]).await;
     assert_not_in_bundle(&node, json!({}), &[PLANTED]).await;
 }
@@ -212,5 +223,5 @@ async fn a_receiver_that_takes_nothing_is_one_alarm_that_leads_to_its_sink() {
     assert_eq!(overview.text().matches(r#"<a href="/sinks/erp">Open"#).count(), 1);
     assert!(!overview.text().contains("ringfort sink"));
     has_all(first, "/metrics", &[r#"{code="sink_behind",severity="warning"} 1"#, "ringfort_members_up 3"]).await;
-    has_all(first, "/v1/outcomes", &["Writes in bucket `orders`", "Changes of sink `erp` that wait"]).await;
+    has_all(first, "/v1/outcomes", &["Successful writes in bucket `orders`", "Changes of sink `erp` that wait"]).await;
 }

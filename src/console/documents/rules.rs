@@ -1,5 +1,7 @@
 //! The rules of a routing table as rows, and the form that adds, changes or removes one of them.
 
+use std::collections::BTreeSet;
+
 use askama::filters::{Html, Safe, escape};
 
 use crate::form::Form;
@@ -14,6 +16,8 @@ const ROWS_MAX: usize = 50;
 #[derive(Default)]
 pub struct Rules {
     pub all: Vec<Rule>,
+    /// The buckets that rules name, and that do not exist.
+    pub missing: BTreeSet<String>,
     /// Only rules that contain this are shown.
     pub find: String,
     pub form: RuleForm,
@@ -29,6 +33,10 @@ pub struct RuleForm {
 }
 
 impl Rules {
+    pub fn lacks(&self, bucket: &str) -> bool {
+        self.missing.contains(bucket)
+    }
+
     /// Each with its number from 1.
     pub fn found(&self) -> impl Iterator<Item = (usize, &Rule)> {
         (1..).zip(&self.all).filter(|(_, rule)| rule.path.contains(&self.find) || rule.to.contains(&self.find))

@@ -9,8 +9,9 @@ use ringfort_proto::diagnostics::timeline::orders;
 use serde_json::Value;
 
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
+use crate::timeline::suspects;
 use ringfort_base::flight::cut;
-use ringfort_proto::diagnostics::alarm::code::CODES;
+use ringfort_proto::diagnostics::alarm::code::{CODES, Code};
 
 mod changes;
 mod network;
@@ -70,7 +71,9 @@ impl Findings {
         let mut earlier = of_crashes(documents);
         earlier.extend(of_losses(documents));
         earlier.sort_by(|one, other| other.since.cmp(&one.since));
-        let removals = entries(documents, "ordered").filter(|entry| orders::takes_away(&text(entry, "/text")));
+        let changes =
+            list(documents, "timeline", "/entries").iter().rev().filter(|it| suspects::is_change(&text(it, "/kind")));
+        let removals = changes.filter(|entry| orders::takes_away(&text(entry, "/text")));
         let trends = changes::trends(documents, &mut now);
         Self {
             now,
@@ -116,7 +119,10 @@ fn of_alarms(documents: &Documents) -> Vec<Finding> {
     let mut lossy = network::of_loss(documents);
     let mut groups: Vec<Vec<&Value>> = Vec::new();
     for root in alarms.iter().copied().filter(|alarm| parent(&alarms, alarm).is_none()) {
-        let is_alike = |other: &&Value| other.get("code") == root.get("code") && own(other).and(own(root)).is_some();
+        // Shared alarms that are still apart have different causes.
+        let is_shared = Code::named(&text(root, "/code")).is_some_and(Code::is_shared);
+        let is_alike =
+            |other: &&Value| !is_shared && other.get("code") == root.get("code") && own(other).and(own(root)).is_some();
         match groups.iter_mut().find(|group| group.iter().any(is_alike)) {
             Some(group) => group.push(root),
             None => groups.push(vec![root]),

@@ -10,7 +10,7 @@ use ringfort_proto::diagnostics::timeline::orders;
 const DEFINITION_ACTS_MS: u64 = 3_600_000;
 /// New content takes effect at once.
 const CONTENT_ACTS_MS: u64 = 20_000;
-const SHORTLY_MS: u64 = 60_000;
+const SHORTLY_MS: u64 = 30_000;
 const SHOWN_MAX: usize = 3;
 
 #[derive(Debug, Default)]
@@ -38,8 +38,13 @@ impl Suspects {
                     && !told.contains(" by hand");
             let acts_ms = if is_of_definition { DEFINITION_ACTS_MS } else { CONTENT_ACTS_MS };
             match orders::link(told, problem, code).filter(|_| earlier_ms <= acts_ms) {
-                Some(kind) => found.linked.push(format!("It began after a change of the same {kind}, at {at}: {told}")),
-                None if earlier_ms <= SHORTLY_MS => found.shortly_before.push(format!("{at}: {told}")),
+                Some(kind) => {
+                    let when = if earlier_ms > 0 { "after" } else { "at about the time of" };
+                    found.linked.push(format!("It began {when} a change of the same {kind}, at {at}: {told}"));
+                }
+                None if earlier_ms <= SHORTLY_MS && at_ms < began_ms.start().midpoint(*began_ms.end()) => {
+                    found.shortly_before.push(format!("{at}: {told}"))
+                }
                 None => {}
             }
         }

@@ -1,17 +1,20 @@
 //! The outcomes of the whole cluster and their lasting changes, as the API, the console and bundles show them.
 
 use std::borrow::Borrow;
+use std::sync::Arc;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Trends;
-use crate::timeline::Filter;
+use super::{Trends, advice};
 use crate::timeline::suspects::{self, Suspects};
+use crate::timeline::{EntryView, Filter};
 use ringfort_base::{schema, time};
-use ringfort_proto::diagnostics::outcomes::history::{Merged, PARTS, Point, mean};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::outcomes::history::{Merged, PARTS, Point, STEP_S, mean};
 use ringfort_proto::diagnostics::outcomes::trends::{self, Trend};
-use ringfort_proto::diagnostics::outcomes::{Measure, Series};
+use ringfort_proto::diagnostics::outcomes::{Measure, OK, Series, WAITING};
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -19,6 +22,10 @@ use ringfort_runtime::worker;
 /// Findings, and sentences beside each. The table has all series.
 const FINDINGS_MAX: usize = 20;
 const BESIDE_MAX: usize = 8;
+const MEANWHILE_MAX: usize = 3;
+
+const HEADLINES_KEPT: Duration = Duration::from_secs(30);
+const HEADLINES_WAIT: Duration = Duration::from_millis(200);
 
 const DAY_S: u64 = 86_400;
 
@@ -45,6 +52,10 @@ pub struct LastingChange {
     pub since: String,
     /// What else changed at about that time for the same object or caller.
     pub beside: Vec<String>,
+    /// What else happens to its object now.
+    pub meanwhile: Vec<String>,
+    /// What to look at first; may be empty.
+    pub to_do: String,
     /// Entries of the timeline that changed something which it names.
     pub linked: Vec<String>,
     /// Entries that are only near in time.
@@ -73,26 +84,55 @@ impl Trends {
         let now_ms = time::wall_ms();
         let compare = move || {
             let merged = Merged::of(&histories);
-            let series = merged.curves().map(|(series, curve)| SeriesView::of(series, &curve, now_ms)).collect();
+            let series: Vec<_> =
+                merged.curves().map(|(series, curve)| SeriesView::of(series, &curve, now_ms)).collect();
             Ok((trends::find(&merged), series, merged.known_s()))
         };
-        let (groups, series, known_s) = worker::block("comparing outcomes", compare).await?;
+        let (mut groups, series, known_s) = worker::block("comparing outcomes", compare).await?;
         let oldest_s = groups.iter().flatten().map(|trend| trend.age_s + trend.blur_s).max();
-        let mut changes = Vec::new();
+        let mut changes: Vec<LastingChange> = Vec::new();
         if let Some(oldest_s) = oldest_s {
             let filter = Filter { since_ms: now_ms.saturating_sub((oldest_s + DAY_S) * 1000), ..Filter::default() };
-            let entries = self.timeline.view(&filter).await.entries.into_iter().rev();
+            let entries = self.timeline.view(&filter).await.entries;
+            groups.iter_mut().for_each(|group| group.retain(|trend| !is_of_lost_machine(trend, &entries, now_ms)));
+            let entries = entries.into_iter().rev();
             let told: Vec<_> = entries.filter(|it| suspects::is_change(&it.kind)).map(|it| (it.at, it.text)).collect();
-            changes
-                .extend(groups.iter().take(FINDINGS_MAX).filter_map(|group| LastingChange::of(group, &told, now_ms)));
+            changes.extend(
+                groups.iter().take(FINDINGS_MAX).filter_map(|group| LastingChange::of(group, &series, &told, now_ms)),
+            );
         }
+        // An entry that explains one finding is no news beside the others.
+        let linked: Vec<String> = changes.iter().flat_map(|it| it.linked.clone()).collect();
+        changes
+            .iter_mut()
+            .for_each(|it| it.shortly_before.retain(|near| !linked.iter().any(|told| told.ends_with(near))));
         let caveat = match known_s {
             _ if !unanswered.is_empty() => "What the machines that do not answer have counted.",
+            _ if series.iter().any(|it| it.series == Series::overflow() && it.last_hour > 0.0) => {
+                "What the series hold that find no room in the table."
+            }
             ..DAY_S => "Whether it is so every day at this time. The counts cover less than a day.",
             _ if known_s < 7 * DAY_S => "Whether it is so every week. The counts cover less than a week.",
             _ => "",
         };
+        *self.headlines.lock() = (Some(time::mono()), changes.iter().map(|it| it.text.clone()).collect());
         Ok(OutcomesView { changes, caveat: caveat.to_owned(), series, unanswered })
+    }
+
+    /// The sentences of the lasting changes for a live page, which must not wait for a silent machine.
+    pub async fn headlines(self: &Arc<Self>) -> Vec<String> {
+        let is_due = {
+            let (began, _) = &mut *self.headlines.lock();
+            let is_due = began.is_none_or(|began| began.elapsed() > HEADLINES_KEPT);
+            *began = if is_due { Some(time::mono()) } else { *began };
+            is_due
+        };
+        if is_due {
+            let this = self.clone();
+            let comparing = worker::spawn("comparing outcomes", async move { drop(this.view().await) });
+            let _the_next_look_has_it = tokio::time::timeout(HEADLINES_WAIT, comparing).await;
+        }
+        self.headlines.lock().1.clone()
     }
 
     /// The last `span_s` of a series for a chart, oldest first, with wall times. Its page must name the silent machines.
@@ -105,19 +145,72 @@ impl Trends {
     }
 }
 
+/// The clients of a lost machine move to the others, and its history is lost with it. That looks like a rise.
+fn is_of_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
+    let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
+    let losses = entries
+        .iter()
+        .filter(|it| matches!(it.kind.as_str(), "member_down" | "member_gone" | "member_leaving" | "member_drained"));
+    let mut times = losses.filter_map(|it| time::parse_rfc3339(&it.at));
+    trend.change == "rose"
+        && trend.series.result != WAITING
+        && times.any(|at_ms| at_ms.abs_diff(since_ms) <= (trend.blur_s + 60) * 1000)
+}
+
 impl LastingChange {
-    fn of(group: &[Trend], told: &[(String, String)], now_ms: u64) -> Option<Self> {
+    /// The console's page of its object.
+    #[must_use]
+    pub fn path(&self) -> Option<String> {
+        match (self.series.kind.as_str(), self.series.object.as_str()) {
+            (_, "") => None,
+            ("document", "routes") => Some("/routes".to_owned()),
+            ("sink", name) if name == ringfort_proto::log::sink::SITE => Some("/site".to_owned()),
+            (kind @ ("document" | "sink" | "source" | "task"), name) => Some(format!("/{kind}s/{name}")),
+            (_, name) => Some(format!("/data/{name}")),
+        }
+    }
+
+    fn of(group: &[Trend], all: &[SeriesView], told: &[(String, String)], now_ms: u64) -> Option<Self> {
         let (first, others) = group.split_first()?;
         let since_ms = now_ms.saturating_sub(first.age_s * 1000);
         let began_ms = since_ms.saturating_sub(first.blur_s * 1000)..=since_ms + first.blur_s * 1000;
         let texts: String = group.iter().map(|trend| format!("{} ", trend.text)).collect();
-        let Suspects { linked, shortly_before } = Suspects::of(told, &texts, None, &began_ms);
+        let code = ["unauthorized", "forbidden"].contains(&first.series.result.as_str()).then_some(Code::AccessRefused);
+        let Suspects { linked, shortly_before } = Suspects::of(told, &texts, code, &began_ms);
+        // The timeline does not have the writes of programs.
+        let is_last_delete = |it: &&SeriesView| {
+            let at_start =
+                time::parse_rfc3339(&it.last).is_some_and(|ms| ms.abs_diff(since_ms) <= (first.blur_s + STEP_S) * 1000);
+            at_start
+                && (it.series.activity.as_str(), it.series.result.as_str(), &it.series.object)
+                    == ("deletes", OK, &first.series.object)
+        };
+        let deletes =
+            all.iter().filter(is_last_delete).filter(|it| group.iter().all(|trend| trend.series != it.series));
+        let deletes = deletes.map(|it| format!("{} came just then, and none since.", it.text));
+        let mut meanwhile: Vec<_> =
+            all.iter().filter(|it| it.last_minute > 0.0 && !it.series.object.is_empty()).collect();
+        meanwhile.retain(|it| {
+            it.series.object == first.series.object && group.iter().all(|trend| trend.series != it.series)
+        });
+        meanwhile.sort_by(|one, other| other.last_minute.total_cmp(&one.last_minute));
         Some(Self {
+            meanwhile: meanwhile
+                .iter()
+                .take(MEANWHILE_MAX)
+                .map(|it| format!("{}: {}", it.text, it.in_words(it.last_minute)))
+                .collect(),
+            to_do: if linked.is_empty() {
+                advice::of(first, all)
+            } else {
+                "Check whether that change was meant to have this effect."
+            }
+            .to_owned(),
             series: first.series.clone(),
             change: first.change.to_owned(),
             text: first.text.clone(),
             since: time::rfc3339(since_ms / 1000 * 1000),
-            beside: others.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).collect(),
+            beside: others.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).chain(deletes).collect(),
             linked,
             shortly_before,
         })

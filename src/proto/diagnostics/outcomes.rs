@@ -60,6 +60,7 @@ enum Meaning {
     Failed,
     /// What it asked for is not there, which may be ordinary.
     Missed,
+    Backlog,
     Present,
     Served,
     /// Only a rise matters.
@@ -83,38 +84,43 @@ impl Series {
     /// The meaning of its result, and the words that follow the activity.
     fn reading(&self) -> (Meaning, Option<&'static str>) {
         let (meaning, words) = match self.result.as_str() {
-            OK if self.measure == Measure::Count => (Meaning::Served, "that succeed"),
-            "not_modified" => (Meaning::Served, "that find no newer version"),
-            "redirected" => (Meaning::Served, "that are redirected"),
-            "stored" => (Meaning::Served, "that are new or changed"),
-            PRESENT => (Meaning::Present, "that are present"),
-            WAITING => (Meaning::Load, "that wait"),
-            "delayed" => (Meaning::Load, "that are delayed"),
-            "removed" => (Meaning::Load, "that are removed"),
-            "opened" => (Meaning::Load, "that are opened"),
-            "open" => (Meaning::Load, "that are open"),
-            NOTHING_NEW => (Meaning::Load, "that find nothing new"),
-            "uncounted" => (Meaning::Idle, "that the table has no room for"),
-            "first" => (Meaning::Idle, "that are their first"),
-            "free" => (Meaning::Load, "that nobody held"),
-            "unchanged" => (Meaning::Idle, "that are unchanged"),
-            "no_such_key" => (Meaning::Missed, "that find no such key"),
-            EMPTY => (Meaning::Missed, "that come back empty"),
-            "cache_miss" => (Meaning::Missed, "that find no cached result"),
-            "no_version" => (Meaning::Missed, "that find no version in force"),
+            // Tools and waiting copies of a program ask as often as they like.
+            OK if self.activity == "other requests for data" => (Meaning::Idle, "succeed"),
+            NOTHING_NEW if self.kind == "task" => (Meaning::Idle, "find nothing new"),
+            OK if self.activity == "sign-offs" => (Meaning::Load, "succeed"),
+            OK => (Meaning::Served, "succeed"),
+            "not_modified" => (Meaning::Served, "send a current ETag (304)"),
+            "redirected" => (Meaning::Served, "get redirected"),
+            "stored" => (Meaning::Served, "are new or changed"),
+            PRESENT => (Meaning::Present, "are present"),
+            WAITING => (Meaning::Backlog, "wait"),
+            "delayed" => (Meaning::Load, "are delayed"),
+            "removed" => (Meaning::Load, "are removed"),
+            "opened" => (Meaning::Load, "are opened"),
+            "open" => (Meaning::Load, "are open"),
+            NOTHING_NEW => (Meaning::Load, "find nothing new"),
+            "uncounted" => (Meaning::Idle, "find no room in the table"),
+            "no_token" => (Meaning::Idle, "have no token of this cluster"),
+            "first" => (Meaning::Idle, "are first tries"),
+            "free" => (Meaning::Load, "were free"),
+            "unchanged" => (Meaning::Idle, "are unchanged"),
+            "no_such_key" => (Meaning::Missed, "find no such key"),
+            EMPTY => (Meaning::Missed, "come back empty"),
+            "cache_miss" => (Meaning::Missed, "find no cached result"),
+            "no_version" => (Meaning::Missed, "find no version in force"),
             "not_present" | "no_state" | "held" | "still_computing" => return (Meaning::Missed, None),
-            "condition_failed" => (Meaning::Failed, "that fail their condition (412)"),
-            "siblings" => (Meaning::Failed, "that find conflicting values (300)"),
-            BROKE_OFF => (Meaning::Failed, "that the client or a proxy breaks off"),
-            "no_room" => (Meaning::Failed, "that are closed for lack of room"),
-            "failed" => (Meaning::Failed, "that fail"),
-            "status" if self.detail == "404" => (Meaning::Missed, "that are answered with status"),
-            "status" => (Meaning::Failed, "that are answered with status"),
-            "unfinished" => (Meaning::Failed, "that end before their last byte"),
-            "rejected" => (Meaning::Failed, "that are rejected"),
-            "repeated" => (Meaning::Failed, "that repeat a try which failed or outlasted its lease"),
-            "duplicate" => (Meaning::Missed, "that are dropped as duplicates of an idempotency key"),
-            "taken_over" => (Meaning::Failed, "that are taken from a silent holder"),
+            "condition_failed" => (Meaning::Failed, "fail their condition (412)"),
+            "siblings" => (Meaning::Failed, "find conflicting values (300)"),
+            BROKE_OFF => (Meaning::Failed, "get broken off by the client or a proxy"),
+            "no_room" => (Meaning::Failed, "get closed for lack of room"),
+            "failed" => (Meaning::Failed, "fail"),
+            "status" if self.detail == "404" => (Meaning::Missed, "get the status"),
+            "status" => (Meaning::Failed, "get the status"),
+            "unfinished" => (Meaning::Failed, "end before their last byte"),
+            "rejected" => (Meaning::Failed, "get rejected"),
+            "repeated" => (Meaning::Failed, "repeat a try which failed or outlasted its lease"),
+            "duplicate" => (Meaning::Missed, "are dropped as duplicates of an idempotency key"),
+            "taken_over" => (Meaning::Failed, "are taken from a silent holder"),
             _ => return (Meaning::Failed, None),
         };
         (meaning, Some(words))
@@ -127,7 +133,12 @@ impl Series {
     /// The activity with its object and caller, such as "Reads of bucket `a` by token `b`".
     #[must_use]
     pub fn subject(&self) -> String {
-        let (first, rest) = self.activity.split_at_checked(1).unwrap_or_default();
+        let subject = self.lowercase_subject();
+        let (first, rest) = subject.split_at_checked(1).unwrap_or_default();
+        first.to_uppercase() + rest
+    }
+
+    fn lowercase_subject(&self) -> String {
         let object = match (self.kind.as_str(), self.object.as_str()) {
             ("", _) => String::new(),
             (kind, "") => format!(" of a {kind} that does not exist"),
@@ -136,15 +147,22 @@ impl Series {
         };
         let caller =
             if self.token.is_empty() { String::new() } else { format!(" by {}", mentions::caller(&self.token)) };
-        format!("{}{rest}{object}{caller}", first.to_uppercase())
+        format!("{}{object}{caller}", self.activity)
     }
 
     /// The [`Self::subject`] with the result.
     #[must_use]
     pub fn in_words(&self) -> String {
-        let result =
-            self.reading().1.map_or_else(|| format!("that are answered with `{}`", self.result), str::to_owned);
-        format!("{} {result} {}", self.subject(), self.detail).trim_end().to_owned()
+        if self.result == OK {
+            return format!("Successful {} {}", self.lowercase_subject(), self.detail).trim_end().to_owned();
+        }
+        format!("{} that {}", self.subject(), self.predicate())
+    }
+
+    /// The result as a verb phrase, such as "find no such key".
+    fn predicate(&self) -> String {
+        let result = self.reading().1.map_or_else(|| format!("get the answer `{}`", self.result), str::to_owned);
+        format!("{result} {}", self.detail).trim_end().to_owned()
     }
 
     /// Whether both are results of the same requests.

@@ -52,10 +52,10 @@ def judge(problem, text):
         if found := re.search(phrase, text, re.MULTILINE):
             yield f"the first section wrongly says: {found[0]}"
     # Alarms are not judged, because a busy host raises true ones.
-    for headline in re.findall(r"^# (.* (?:began:|rose from|fell from|stopped\.) .*)", text, re.MULTILINE):
+    for headline in re.findall(r"^# (.* (?:now|rose from|fell from|stopped\.) .*)", text, re.MULTILINE):
         if not re.search(problem.about, headline):
             yield f"a finding has nothing to do with the problem: {headline}"
-    causes = re.findall(r".*after a change of.*", text)
+    causes = re.findall(r".* a change of the same .*", text)
     if problem.blames and not causes:
         yield f"the first section does not give /{problem.blames}/ as the cause"
     for cause in causes:

@@ -52,25 +52,28 @@ pub(super) fn trends(documents: &Documents, alarms: &mut [Finding]) -> Vec<Findi
         let is_about_it = |alarm: &&mut Finding| {
             mentions::of(&cause).last().is_some_and(|it| mentions::of(&alarm.cause).any(|named| named == it))
         };
-        let is_refusal = cause.contains(" answered with `") || text(change, "/kind") == "sink";
+        let is_refusal = cause.contains(" get the answer `") || text(change, "/kind") == "sink";
         if let Some(alarm) = alarms.iter_mut().find(is_about_it).filter(|_| is_refusal) {
             alarm.beside.extend([cause].into_iter().chain(texts("/beside")));
             continue;
         }
         let mut evidence = texts("/linked");
         evidence.extend(hot_key(documents, change));
+        evidence.extend(texts("/meanwhile").into_iter().map(|it| format!("Meanwhile: {it}")));
         found.push(Finding {
             cause,
             since: text(change, "/since"),
             evidence,
             unknown: if text(change, "/change") == "floods" { String::new() } else { caveat.clone() },
-            to_do: to_do(change).to_owned(),
+            to_do: text(change, "/to_do"),
             beside: texts("/beside"),
             shortly_before: texts("/shortly_before"),
             follow: Vec::new(),
         });
     }
-    found.extend(of_columns(documents));
+    let is_told = |it: &Finding| found.iter().flat_map(|known| &known.evidence).any(|told| told.contains(&it.since));
+    let of_columns: Vec<_> = of_columns(documents).into_iter().filter(|it| !is_told(it)).collect();
+    found.extend(of_columns);
     found
 }
 
@@ -78,7 +81,11 @@ pub(super) fn trends(documents: &Documents, alarms: &mut [Finding]) -> Vec<Findi
 fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
     let keys = list(documents, "requests", "/busiest").iter().filter(|it| it.get("bucket") == change.get("object"));
     let requests = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
-    let first = keys.clone().next().filter(|_| !["fell", "stopped"].contains(&text(change, "/change").as_str()))?;
+    // Keys are counted whatever their result, so the busiest may not be the one that is missing.
+    let result = text(change, "/result");
+    let is_of_load = ["condition_failed", "siblings"].contains(&result.as_str())
+        || (result == "ok" && text(change, "/change") == "rose");
+    let first = keys.clone().next().filter(|_| is_of_load)?;
     let is_hot = requests(first) >= 500 && requests(first) * 2 > keys.map(requests).sum::<u64>();
     is_hot.then(|| {
         format!(
@@ -87,21 +94,6 @@ fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
             text(first, "/hash")
         )
     })
-}
-
-fn to_do(change: &Value) -> &'static str {
-    match text(change, "/result").as_str() {
-        "condition_failed" => "Ask whether several clients compete for one key, or one keeps an old ETag.",
-        "broke_off" | "unfinished" => {
-            "Compare the timeouts of the client and of any proxy with the time that it asks to wait."
-        }
-        "no_room" => "Raise the limit that it names, or spread the clients over more machines.",
-        "repeated" => "Ask whether the workers fail, or need longer than their lease.",
-        "siblings" => "Ask whether the writers send the context of what they have read.",
-        "cache_miss" => "Ask whether the results are stored, how long they live, and how often their sources change.",
-        "no_such_key" | "empty" => "Compare what the clients ask for with the keys and fields that are stored.",
-        _ => "",
-    }
 }
 
 /// An import that changes the columns breaks readers without any error. Only the latest of each bucket counts.

@@ -19,7 +19,7 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
         "Slowest requests",
         "requests",
         "/slowest",
-        "When=/at|Machine=/machine|One of=/activity|In=/object|Token=/token|Result=/result|Took, µs=/time_us|\
+        "When=/at|Machine=/machine|Kind=/activity|In=/object|Token=/token|Result=/result|Took, µs=/time_us|\
          Waited for a slot=/admission_us|For its body=/body_us|Work=/work_us",
     ),
     (

@@ -93,9 +93,12 @@ impl Slots {
 }
 
 impl History {
-    /// Records one step. After a clock was set back, the history goes on without a gap.
+    /// Records one step. After a clock was set back, or ahead by more than the history holds, the history goes on without a gap.
     pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
-        let from = std::mem::replace(&mut self.step, step).min(step.saturating_sub(1));
+        let [.., (steps, slots)] = TIERS;
+        let last = std::mem::replace(&mut self.step, step);
+        let from =
+            if (1..steps * slots as u64).contains(&step.saturating_sub(last)) { last } else { step.saturating_sub(1) };
         self.ran.advance(from, step);
         self.ran.add(1);
         self.series.retain_mut(|(_, _, slots)| {

@@ -15,6 +15,10 @@ const LEEWAY_S: u64 = HOUR_S + FIVE_MINUTES_S;
 const FALL: f64 = 0.6;
 const RISE: f64 = 3.0;
 
+/// Five standard deviations, squared, because hundreds of series are tested at many splits.
+const G_MIN: f64 = 25.0;
+const G_OF_TIMERS_MIN: f64 = 12.0;
+
 /// Points before a shift that it is compared with.
 const BEFORE_MAX: usize = 30;
 
@@ -56,7 +60,7 @@ pub(super) struct Shift {
     pub(super) age_s: u64,
     pub(super) blur_s: u64,
     /// The time that `before` covers.
-    before_s: u64,
+    pub(super) before_s: u64,
 }
 
 pub(super) struct Past<'m> {
@@ -108,12 +112,35 @@ impl Past<'_> {
                 blur_s: last.age_s.saturating_sub(first.began_s()) + last.span_s,
                 before_s: before.len() as u64 * last.span_s,
             };
-            let variance = before.iter().map(|it| (it.value - shift.before).powi(2)).sum::<f64>() / before.len() as f64;
-            let stands_out = (shift.now - shift.before).abs() > 4.0 * variance.sqrt();
-            let is_shift = stands_out && self.is_large(&shift) && after.iter().all(|it| way.parts(usual, it.value));
-            // Without the point that may be half changed, so that a stop is not taken for a fall.
-            is_shift.then(|| Shift { now: mean(after.iter().take(at - 1)), ..shift })
+            let is_shift = self.is_large(&shift)
+                && self.stands_out(&shift, before)
+                && after.iter().all(|it| way.parts(usual, it.value));
+            // Without the first points, which may be half changed, so that a stop is not taken for a fall.
+            is_shift.then(|| Shift { now: mean(after.iter().take(at - 1 - at / 4)), ..shift })
         })
+    }
+
+    /// Whether the shift is beyond the noise of the points before it.
+    fn stands_out(&self, shift: &Shift, before: &[Point]) -> bool {
+        let points = before.len() as f64;
+        let variance = before.iter().map(|it| (it.value - shift.before).powi(2)).sum::<f64>() / (points - 1.0);
+        let is_beyond = |variance: f64| shift.now == 0.0 || (shift.now - shift.before).powi(2) > 16.0 * variance;
+        if self.measure != Measure::Count {
+            return is_beyond(variance);
+        }
+        // The G-test compares two rates of independent events. Clients on a timer vary far less than those.
+        let sides =
+            [(shift.before, shift.before_s), (shift.now, shift.age_s)].map(|(rate, s)| (rate, (s / STEP_S) as f64));
+        let [(_, steps_before), (_, steps_after)] = sides;
+        let pooled = sides.iter().map(|(rate, steps)| rate * steps).sum::<f64>() / (steps_before + steps_after);
+        let g: f64 = sides
+            .iter()
+            .filter(|(rate, _)| *rate > 0.0)
+            .map(|(rate, steps)| 2.0 * rate * steps * (rate / pooled).ln())
+            .sum();
+        let by_chance = shift.before * points / steps_before;
+        let is_on_a_timer = variance <= by_chance / 8.0 && (before.len() >= 5 || shift.before == 0.0);
+        g >= if is_on_a_timer { G_OF_TIMERS_MIN } else { G_MIN } && is_beyond(variance - by_chance)
     }
 
     fn is_large(&self, shift: &Shift) -> bool {
@@ -156,6 +183,7 @@ impl Past<'_> {
         let was_so_on = |day| shift.recurs_in(&minutes, day, FIVE_MINUTES_S) || shift.recurs_in(&hours, day, slot_s);
         shift.has_precedent(&self.points(0, 3))
             || shift.has_precedent(&minutes)
+            || shift.is_a_return(&hours)
             || (1..=14).filter(|day| day * DAY_S > shift.age_s + LEEWAY_S).any(was_so_on)
     }
 
@@ -212,6 +240,12 @@ impl Shift {
         let needed_s = (self.age_s / 2).min(self.before_s);
         let count = usize::try_from(needed_s.div_ceil(span_s)).unwrap_or(usize::MAX).max(1);
         earlier.windows(count).any(|window| self.progress(mean(window)) >= 0.6 * visible(self.age_s, span_s))
+    }
+
+    /// Whether the series is back where it has been most of the time, as after an outage or a burst.
+    fn is_a_return(&self, hours: &[Point]) -> bool {
+        let earlier = hours.iter().filter(|it| it.age_s >= self.age_s);
+        2 * earlier.clone().filter(|it| (it.value - self.now).abs() < 0.25 * self.now).count() > earlier.count()
     }
 
     /// Whether the series made the same move at these times, `day` days ago.

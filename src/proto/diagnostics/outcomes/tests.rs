@@ -57,7 +57,7 @@ fn half_of_the_devices_fall_silent() {
     assert_eq!((groups.len(), groups[0][0].age_s), (1, 140));
     let expected = [
         "Devices in bucket `b` that are present fell from 12 to 6.",
-        "Reads in bucket `b` by fleet `m` that succeed fell from 360 to 180 a minute.",
+        "Successful reads in bucket `b` by fleet `m` fell from 360 to 180 a minute.",
     ];
     assert_eq!(texts(&parts), expected);
     assert_eq!(found(14, site), [""; 0], "it has not lasted yet");
@@ -73,8 +73,7 @@ fn devices_that_move_to_another_machine_are_no_finding() {
 #[test]
 fn a_flood_needs_no_past_and_a_few_failures_are_none() {
     let site = |failed| move |_| vec![(reads(OK), 25), (reads("condition_failed"), failed)];
-    let flood =
-        "Reads in bucket `b` by fleet `m` that fail their condition (412) keep coming: 450 a minute, 75 % of all.";
+    let flood = "Reads in bucket `b` by fleet `m` fail their condition (412): 450 a minute, 75 % of all.";
     assert_eq!(found(12, site(75)), [flood]);
     assert_eq!(found(100, site(5)), [""; 0]);
 }
@@ -83,8 +82,8 @@ fn a_flood_needs_no_past_and_a_few_failures_are_none() {
 fn a_result_that_replaces_another_is_told_with_it_until_it_is_mended() {
     let site = |step| vec![(reads(if (HOUR..HOUR + 20 * MINUTE).contains(&step) { "no_such_key" } else { OK }), 50)];
     let expected = [
-        "Reads in bucket `b` by fleet `m` that find no such key began: 300 a minute.",
-        "Reads in bucket `b` by fleet `m` that succeed stopped. There were 300 a minute.",
+        "Reads in bucket `b` by fleet `m` now find no such key: 300 a minute.",
+        "Successful reads in bucket `b` by fleet `m` have stopped. There were 300 a minute.",
     ];
     assert_eq!(found(HOUR + 15, site), expected);
     for minutes in [21, 23, 30, 45, 90, 200] {
@@ -93,10 +92,19 @@ fn a_result_that_replaces_another_is_told_with_it_until_it_is_mended() {
 }
 
 #[test]
+fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_no_findings() {
+    for next in [Series { token: "new".to_owned(), ..reads(OK) }, reads("not_modified")] {
+        assert_eq!(found(60, |step| vec![(if step < 30 { reads(OK) } else { next.clone() }, 50)]), [""; 0]);
+    }
+    let outage = |step| vec![(reads(OK), if (DAY..DAY + 5 * HOUR).contains(&step) { 0 } else { 100 })];
+    assert_eq!(found(DAY + 7 * HOUR, outage), [""; 0]);
+}
+
+#[test]
 fn a_growing_backlog_is_a_finding() {
     let jobs = Series::new("jobs", ("queue", "q"), WAITING, Measure::ClusterLevel);
     let told = found(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
-    assert_eq!(told, ["Jobs in queue `q` that wait rose from 0 to 80 on average."]);
+    assert_eq!(told, ["Jobs in queue `q` that wait rose from 0 to 140."]);
 }
 
 #[test]
@@ -156,6 +164,20 @@ fn devices_that_come_and_go_are_no_finding() {
 }
 
 #[test]
+fn chance_in_small_counts_is_no_finding_and_the_end_of_bursts_is_one() {
+    for seed in 0..300 {
+        let mut history = [History::default()];
+        for step in 0..15 * MINUTE {
+            let count = (0..40).filter(|client| roll([seed, step, *client], 10 + seed % 10 * 10) == 0).count();
+            history[0].add(DAY + step, [(reads(OK), count as u64)]);
+            assert_eq!(texts(&history), [""; 0], "seed {seed}, step {step}");
+        }
+    }
+    let told = found(22, |step| vec![(reads(OK), if step < 7 { 4 + step % 2 * 16 } else { 0 })]);
+    assert!(told[0].contains("have stopped"));
+}
+
+#[test]
 fn the_time_that_no_machine_ran_is_not_silence() {
     let mut history = [history(HOUR, |_| vec![(reads(OK), 50)])];
     // The clock is a year ahead for the second of these starts.
@@ -165,6 +187,7 @@ fn the_time_that_no_machine_ran_is_not_silence() {
             assert_eq!(texts(&history), [""; 0]);
         }
     }
+    assert!(Merged::of(&history).known_s() > 3 * 3600);
 }
 
 #[test]

@@ -61,14 +61,15 @@ fn of_series(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
     let meaning = series.meaning();
     let past = |life_s| Past { merged, means, measure: series.measure, life_s };
     // A backlog was zero before its first entry, while requests that nobody sent had no results.
-    let in_use_s = if series.result == super::WAITING { merged.known_s() } else { shift::life_s(merged, &all) };
+    let in_use_s = if meaning == Meaning::Backlog { merged.known_s() } else { shift::life_s(merged, &all) };
     let own_s = shift::life_s(merged, means);
     let rise = || past(in_use_s).shift(Way::Up);
     let fall = || past(own_s).shift(Way::Down);
     let shift = match meaning {
         Meaning::Failed | Meaning::Missed | Meaning::Load => rise(),
         Meaning::Served if is_one_of_many => rise().filter(|shift| shift.before > 0.0),
-        Meaning::Served => fall().or_else(rise),
+        Meaning::Served => fall().filter(|shift| !is_replaced(merged, series, shift)).or_else(rise),
+        Meaning::Backlog => rise().map(|shift| Shift { now: mean(merged.points(means, 0, 1).first()), ..shift }),
         Meaning::Present => fall(),
         Meaning::Idle => None,
     };
@@ -76,6 +77,22 @@ fn of_series(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
         Some(shift) => Some(Trend::of(series, &shift, own_s)),
         None => flood(merged, series, means, &all),
     }
+}
+
+/// Whether the same clients are still served, with a new token or from their own cache.
+fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
+    let may_replace = |it: &Series| {
+        it.has_object_of(series)
+            && it.detail == series.detail
+            && (it.result == series.result || it.result == "not_modified")
+    };
+    merged.series.iter().filter(|(it, _)| may_replace(it)).any(|(_, means)| {
+        let curve = merged.curve(means);
+        let now = mean(curve.iter().filter(|it| it.age_s < fall.age_s));
+        let before =
+            mean(curve.iter().filter(|it| (fall.age_s..fall.age_s + fall.blur_s + fall.before_s).contains(&it.age_s)));
+        now > 2.0 * before && now - before > 0.6 * (fall.before - fall.now)
+    })
 }
 
 /// Finds what no single caller shows: many of them fall silent, or a new one sends more than all others.
@@ -89,7 +106,10 @@ fn of_all_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
     let trend = |(series, all): (Series, Vec<&Means>)| {
         let means = &Means::sum(all);
         let past = Past { merged, means, measure: series.measure, life_s: shift::life_s(merged, means) };
-        let shift = past.shift(Way::Down).or_else(|| past.shift(Way::Up))?;
+        let shift = past
+            .shift(Way::Down)
+            .filter(|shift| !is_replaced(merged, &series, shift))
+            .or_else(|| past.shift(Way::Up))?;
         let mut trend = Trend::of(&series, &shift, past.life_s);
         let callers = merged.series.iter().filter(|(it, _)| of_anyone(it) == series && !it.token.is_empty());
         let is_most = |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
@@ -107,7 +127,9 @@ fn flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option
         Meaning::Failed => (0.45, FAILURES_MIN),
         // Polling for something that is seldom there is a habit after a day.
         Meaning::Missed if shift::life_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
-        Meaning::Missed | Meaning::Present | Meaning::Served | Meaning::Load | Meaning::Idle => return None,
+        Meaning::Missed | Meaning::Backlog | Meaning::Present | Meaning::Served | Meaning::Load | Meaning::Idle => {
+            return None;
+        }
     };
     let run = |(tier, together)| -> Vec<(Point, Point)> {
         let pairs = merged.points(means, tier, together).into_iter().zip(merged.points(all, tier, together));
@@ -128,7 +150,7 @@ fn flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option
     } else {
         format!(", {percent:.0} % of all")
     };
-    let text = format!("{} keep coming: {rate}{unit}{share}.", series.in_words());
+    let text = format!("{} {}: {rate}{unit}{share}.", series.subject(), series.predicate());
     Some(Trend { series: series.clone(), change: "floods", text, age_s: first.began_s(), blur_s: first.span_s })
 }
 
@@ -138,14 +160,17 @@ impl Trend {
         let (before, unit) = in_unit(series.measure, shift.before, larger);
         let (now, _) = in_unit(series.measure, shift.now, larger);
         let is_count = series.measure == Measure::Count;
-        let (change, words) = match shift.way {
-            Way::Down if shift.now == 0.0 && is_count => ("stopped", format!("stopped. There were {before}{unit}")),
-            Way::Down => ("fell", format!("fell from {before} to {now}{unit}")),
-            Way::Up if life_s <= shift.age_s + shift.blur_s && is_count => ("began", format!("began: {now}{unit}")),
-            Way::Up if is_count => ("rose", format!("rose from {before} to {now}{unit}")),
-            Way::Up => ("rose", format!("rose from {before} to {now} on average")),
+        let what = series.in_words();
+        let (change, text) = match shift.way {
+            Way::Down if shift.now == 0.0 && is_count => {
+                ("stopped", format!("{what} have stopped. There were {before}{unit}."))
+            }
+            Way::Down => ("fell", format!("{what} fell from {before} to {now}{unit}.")),
+            Way::Up if life_s <= shift.age_s + shift.blur_s && is_count => {
+                ("began", format!("{} now {}: {now}{unit}.", series.subject(), series.predicate()))
+            }
+            Way::Up => ("rose", format!("{what} rose from {before} to {now}{unit}.")),
         };
-        let text = format!("{} {words}.", series.in_words());
         Self { series: series.clone(), change, text, age_s: shift.age_s, blur_s: shift.blur_s }
     }
 
@@ -155,7 +180,8 @@ impl Trend {
 
     fn goes_with(&self, other: &Self) -> bool {
         self.age_s.abs_diff(other.age_s) <= TOGETHER_S.max(self.blur_s).max(other.blur_s)
-            && mentions::shared(&self.text, &other.text).next().is_some()
+            && (mentions::shared(&self.text, &other.text).next().is_some()
+                || [self, other].iter().all(|it| it.text.contains(" app ")))
     }
 }
 
