@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::cluster::free_ports;
 use crate::support::{BINARY, Ended, ended, eventually, python, spawn_logged};
 
+mod lockers;
 mod long;
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples");

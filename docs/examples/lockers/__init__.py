@@ -1,0 +1,43 @@
+"""Simulated parcel lockers and their head office. README.md says how the app serves them."""
+
+import json
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import ringfort
+
+LOCKERS = ["harbour", "hills", "market"]
+# A job that a dying machine has handed out comes again after this time.
+LEASE_S = 5
+
+T = TypeVar("T")
+
+
+def connect(name: str) -> ringfort.Client:
+    return ringfort.Client(os.environ["RINGFORT_URL"].split(","), Path(f"{name}.token").read_text().strip())
+
+
+def note(book: str, entry: object) -> None:
+    with Path(f"{book}.ndjson").open("a") as file:
+        file.write(json.dumps(entry) + "\n")
+
+
+def notes(book: str) -> list[Any]:
+    """Leaves out a line that is still being written."""
+    path = Path(f"{book}.ndjson")
+    return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+def until(what: str, look: Callable[[], T | None]) -> T:
+    """Repeats `look` until it gives something true, also through an outage."""
+    deadline = time.monotonic() + 120
+    while time.monotonic() < deadline:
+        with suppress(ringfort.Unavailable, ringfort.UnknownOutcome):
+            if found := look():
+                return found
+        time.sleep(0.2)
+    raise TimeoutError(f"waited in vain for {what}")

@@ -1,0 +1,57 @@
+"""One locker. Its files stand for its doors, its screen and its flash memory."""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import ringfort
+
+from . import LEASE_S, connect, note, notes
+
+
+class Locker:
+    def __init__(self, name: str) -> None:
+        self.name, self.db = name, connect(name)
+        self.firmware: ringfort.FileInfo | None = None
+        self.reported = 0
+
+    def obey(self, job: ringfort.Job) -> None:
+        # `work` starts no expired job. But one can come twice, and only the locker knows whether the door has moved.
+        if job.value not in notes(f"{self.name}.opened"):
+            note(f"{self.name}.opened", job.value)
+
+    def report(self) -> None:
+        # Not in `obey`, because the app must hear of an opened door even after its command has expired.
+        for command in notes(f"{self.name}.opened")[self.reported :]:
+            if self.db.call_app("POST", "/app/opened", {"number": command["number"]}).status != 204:
+                return
+            self.reported += 1
+
+    def beat(self) -> None:
+        self.db.call_app("POST", "/app/beat", {"firmware": self.firmware.sha256 if self.firmware else ""})
+        config, hours = self.db.get("config", self.name), self.db.document("hours")
+        greeting = config.value["greeting"] if config else "Welcome"
+        times = "{opens} to {closes}".format(**hours.value) if hours else "Closed"
+        Path(f"{self.name}.screen").write_text(f"{greeting}\n{times}\n")
+
+    def update(self) -> None:
+        if self.db.wait_for_file("firmware", "locker.img", self.firmware.etag if self.firmware else None):
+            self.firmware = self.db.download_file("firmware", "locker.img", f"{self.name}.img")
+
+
+def repeat(step: Callable[[], None], pause: float) -> None:
+    while True:
+        try:
+            step()
+        except ringfort.Error as error:
+            logging.getLogger(__name__).warning("%s failed: %s", step.__name__, error)
+        time.sleep(pause)
+
+
+def main(name: str) -> None:
+    locker = Locker(name)
+    for step, pause in (locker.report, 0.2), (locker.beat, 1), (locker.update, 1):
+        threading.Thread(target=repeat, args=(step, pause), daemon=True).start()
+    locker.db.queue("commands").work(locker.obey, group=name, lease=LEASE_S)
