@@ -1,6 +1,7 @@
 """Simulated parcel lockers and their head office. README.md says how the app serves them."""
 
 import json
+import logging
 import os
 import time
 from collections.abc import Callable
@@ -11,8 +12,6 @@ from typing import Any, TypeVar
 import ringfort
 
 LOCKERS = ["harbour", "hills", "market"]
-# A job that a dying machine has handed out comes again after this time.
-LEASE_S = 5
 
 T = TypeVar("T")
 
@@ -30,6 +29,15 @@ def notes(book: str) -> list[Any]:
     """Leaves out a line that is still being written."""
     path = Path(f"{book}.ndjson")
     return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+def repeat(step: Callable[[], None], pause: float) -> None:
+    while True:
+        try:
+            step()
+        except ringfort.Error as error:
+            logging.getLogger(__name__).warning("trying again after: %s", error)
+        time.sleep(pause)
 
 
 def until(what: str, look: Callable[[], T | None]) -> T:

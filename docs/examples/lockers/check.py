@@ -72,6 +72,15 @@ def fill_and_kill(db: ringfort.Client, node: int) -> list[str]:
     return parcels
 
 
+def pile_up_events(db: ringfort.Client) -> None:
+    """As on a bad line: each pair of calls makes the events `silent` and `online`."""
+    for _ in range(150):
+        until("the timer", lambda: db.request("POST", "/v1/app/wake", {"class": "Locker", "id": "hills"}))
+        until("a beat", lambda: db.call_object("Locker", "hills", "beat", "") is None)
+    assert state(db, "hills")["events"] >= 300
+    passed("a locker makes 300 events while the head office is away")
+
+
 def check_commands(db: ringfort.Client, parcels: list[str]) -> None:
     for parcel in parcels:
         wait_for_event("harbour", "deposited", parcel)
@@ -126,11 +135,11 @@ def play(stack: ExitStack, dev: Any) -> None:
     # The locker waits for a command, so this one expires in its socket's buffer.
     os.kill(lockers["market"], signal.SIGSTOP)
     order(db, "market", "deposit", "late", seconds=2)
+    pile_up_events(db)
     until("the upload", lambda: db.put_file("firmware", "locker.img", firmware))
     victim = random.choice(dev["nodes"])
     print(f"{victim['name']} will be killed", flush=True)
     parcels = fill_and_kill(db, victim["pid"])
-    # Only now, so that it meets a backlog.
     start(stack, "office")
     check_frozen(db, ringfort.Client(dev["endpoints"], dev["admin_token"]), lockers["market"])
     check_commands(db, parcels)

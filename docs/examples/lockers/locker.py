@@ -1,14 +1,14 @@
 """One locker. Its files stand for its doors, its screen and its flash memory."""
 
-import logging
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import ringfort
 
-from . import LEASE_S, connect, note, notes
+from . import connect, note, notes, repeat
+
+# A job that a dying machine has handed out comes again after this time.
+LEASE_S = 5
 
 
 class Locker:
@@ -39,15 +39,6 @@ class Locker:
     def update(self) -> None:
         if self.db.wait_for_file("firmware", "locker.img", self.firmware.etag if self.firmware else None):
             self.firmware = self.db.download_file("firmware", "locker.img", f"{self.name}.img")
-
-
-def repeat(step: Callable[[], None], pause: float) -> None:
-    while True:
-        try:
-            step()
-        except ringfort.Error as error:
-            logging.getLogger(__name__).warning("%s failed: %s", step.__name__, error)
-        time.sleep(pause)
 
 
 def main(name: str) -> None:

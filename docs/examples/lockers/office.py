@@ -11,7 +11,7 @@ from typing import Any
 
 import ringfort
 
-from . import LEASE_S, connect, note, notes, until
+from . import connect, note, notes, repeat, until
 
 
 def order(db: ringfort.Client, locker: str, purpose: str, parcel: str, seconds: int = 120) -> Any:
@@ -23,10 +23,21 @@ def wait_for_event(locker: str, what: str, parcel: str | None = None) -> None:
     until(f"{locker}: {what} {parcel or ''}", lambda: any((it["what"], it.get("parcel")) == (what, parcel) for it in notes(f"{locker}.events")))
 
 
-def book(job: ringfort.Job) -> None:
-    # Events come in order, so only the last one can come again.
-    if [job.value] != notes(f"{job.group}.events")[-1:]:
-        note(f"{job.group}.events", job.value)
+def catch_up(db: ringfort.Client, locker: str) -> None:
+    """Asks for the number after the last one in the book, so no event is skipped or booked twice."""
+    booked = len(notes(f"{locker}.events"))
+    while event := db.get("events", f"{locker}/{booked + 1:09}"):
+        note(f"{locker}.events", event.value)
+        booked += 1
+
+
+def follow(db: ringfort.Client) -> None:
+    for change in db.watch("events"):
+        if change.kind == "put":
+            catch_up(db, str(change.key).partition("/")[0])
+        elif change.kind == "reset":
+            for locker in db.scan("lockers"):
+                catch_up(db, str(locker.key))
 
 
 class Reminders(BaseHTTPRequestHandler):
@@ -45,4 +56,5 @@ class Reminders(BaseHTTPRequestHandler):
 def main() -> None:
     host, _, port = os.environ["LOCKERS_OFFICE"].rpartition(":")
     threading.Thread(target=ThreadingHTTPServer((host, int(port)), Reminders).serve_forever, daemon=True).start()
-    connect("office").queue("events").work(book, lease=LEASE_S)
+    db = connect("office")
+    repeat(lambda: follow(db), 1)

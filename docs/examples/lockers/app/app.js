@@ -88,12 +88,12 @@ function open(me, what, seconds) {
 }
 
 /**
- * The group keeps a locker's events in order. A dead job would leave a gap, hence the many tries.
+ * Numbered keys give the order. A queue's group would fill up while the head office is away.
  * @type {(me: Me, what: string, details?: object) => number}
  */
 function tell(me, what, details) {
   const number = ++me.state.events;
-  me.enqueue("events", { locker: me.id, number, at: me.now, what, ...details }, { group: me.id, tries: 1000 });
+  me.put("events", `${me.id}/${String(number).padStart(9, "0")}`, { number, at: me.now, what, ...details });
   return number;
 }
 
