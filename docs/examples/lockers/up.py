@@ -6,13 +6,12 @@ import os
 import subprocess
 import sys
 import time
-import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from . import LOCKERS, connect
+from . import LOCKERS, connect, notes
 from .office import order, wait_for_event
 
 
@@ -55,10 +54,12 @@ def send_parcels(count: int | None) -> None:
         for name in LOCKERS:
             start(stack, "locker", name)
         db, locker = connect("office"), LOCKERS[0]
-        for _ in itertools.islice(itertools.count(), count):
-            parcel = uuid.uuid4().hex[:8]
+        # Goes on with the parcel that an earlier run has left inside.
+        first = 1 + sum(it["what"] == "collected" for it in notes(f"{locker}.events"))
+        for number in itertools.islice(itertools.count(first), count):
+            parcel = str(number)
             for purpose, pause in ("deposit", 8), ("collect", 1):
-                while refusal := order(db, locker, purpose, parcel).get("refused"):
+                while (refusal := order(db, locker, purpose, parcel).get("refused")) not in (None, "inside"):
                     print(f"{locker}: parcel {parcel} is refused: {refusal}", flush=True)
                     time.sleep(10)
                 wait_for_event(locker, f"{purpose}ed", parcel)
