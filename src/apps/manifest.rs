@@ -104,6 +104,7 @@ pub(crate) struct ObjectClass {
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Queue {
     to: Option<String>,
+    dead: Option<String>,
     at_once: Option<usize>,
     timeout: Option<String>,
 }
@@ -121,6 +122,11 @@ impl Queue {
         units::parse_duration_ms(self.timeout.as_deref().unwrap_or("5m"))
             .ok()
             .filter(|ms| (1000..=86_400_000).contains(ms))
+    }
+
+    /// The export that gets the dead jobs.
+    pub(crate) fn worker_for_dead(&self) -> Option<Worker> {
+        Some(Worker { export: export_of(self.dead.as_ref()?)?.to_owned(), at_once: 4, timeout_ms: 30_000 })
     }
 
     pub(crate) fn worker(&self) -> Option<Worker> {
@@ -208,7 +214,7 @@ impl Manifest {
     }
 
     pub(crate) fn worker_exports(&self) -> impl Iterator<Item = &str> {
-        self.queues.values().filter_map(|queue| export_of(queue.to.as_ref()?))
+        self.queues.values().flat_map(|queue| [&queue.to, &queue.dead]).filter_map(|to| export_of(to.as_ref()?))
     }
 
     pub(crate) fn takes_jobs(&self, bucket: &str) -> bool {
@@ -277,6 +283,7 @@ impl Manifest {
                 (check_bucket_name(name).is_err(), NAME_RULE),
                 (kind != Kind::Queue, "a bucket of another kind has this name"),
                 (queue.to.as_ref().is_some_and(|to| export_of(to).is_none()), "to: write app:EXPORT"),
+                (queue.dead.as_ref().is_some_and(|to| export_of(to).is_none()), "dead: write app:EXPORT"),
                 (queue.to.is_none() && (queue.at_once.is_some() || queue.timeout.is_some()), "missing field `to`"),
                 (queue.at_once.is_some_and(|it| !(1..=64).contains(&it)), "at_once: give 1 to 64"),
                 (workers > 256, "at_once: all queues together have at most 256"),

@@ -1,5 +1,7 @@
 //! Takes the jobs of the app's queues, and gives each to its export. Every node has `at_once` workers for each such queue.
 
+mod dead;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,8 +74,17 @@ impl Workers {
     pub async fn run(self: Arc<Self>) {
         let mut switched = self.host.current.subscribe();
         let mut started = BTreeMap::<_, JoinHandle<()>>::new();
+        let mut for_dead = BTreeMap::<_, JoinHandle<()>>::new();
         loop {
             for (name, queue) in self.host.package().iter().flat_map(|package| &package.manifest.queues) {
+                if queue.worker_for_dead().is_some() {
+                    let this = Arc::clone(&self);
+                    let name = name.clone();
+                    let entry = for_dead.entry(name.clone());
+                    entry.or_insert_with(|| {
+                        worker::keep("dead jobs", move || Arc::clone(&this).hand_over_dead(name.clone()))
+                    });
+                }
                 for place in 0..queue.worker().map_or(0, |it| it.at_once) {
                     let this = Arc::clone(&self);
                     let name = name.clone();
@@ -139,7 +150,7 @@ impl Workers {
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
         let latest_start = wish.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
         let report = tokio::select! {
-            outcome = self.call(name, &job, latest_start) => outcome.err().unwrap_or(Report::Done),
+            outcome = self.call(|| self.worker_of(name), &job, latest_start) => outcome.err().unwrap_or(Report::Done),
             () = self.keep_lease(&queue, &receipt) => failure("the machine could not extend the lease"),
             () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => failure("the machine stopped"),
         };
@@ -172,11 +183,16 @@ impl Workers {
     }
 
     /// Dropping the future ends the call.
-    async fn call(&self, name: &str, job: &JobView, latest_start: std::time::Instant) -> Result<(), Report> {
+    async fn call(
+        &self,
+        worker: impl Fn() -> Option<Worker>,
+        job: &JobView,
+        latest_start: std::time::Instant,
+    ) -> Result<(), Report> {
         // A job of a new version must not meet the old export.
         self.host.wait_until_running().await.map_err(report_of)?;
         let Worker { export, timeout_ms, .. } =
-            self.worker_of(name).filter(|_| time::mono() < latest_start).ok_or(Report::Release)?;
+            worker().filter(|_| time::mono() < latest_start).ok_or(Report::Release)?;
         let job = serde_json::to_string(job).map_err(|error| failure(error.to_string()))?;
         // Other jobs can hold the process up, so it checks this again.
         let start_by = time::system_ms() + time::millis(latest_start.saturating_duration_since(time::mono()));

@@ -7,7 +7,7 @@ pub mod orders;
 pub mod take;
 pub mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -65,6 +65,8 @@ pub struct Queues {
     all: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
     /// The last count of each queue in the whole cluster.
     counted: Mutex<BTreeMap<String, Counts>>,
+    /// The queues whose dead jobs the app handles in time. They raise no alarm.
+    handled: Mutex<BTreeSet<String>>,
     puts: AtomicU64,
     takes: AtomicU64,
     failures: AtomicU64,
@@ -131,6 +133,7 @@ impl Queues {
             indexes,
             all: Mutex::default(),
             counted: Mutex::default(),
+            handled: Mutex::default(),
             puts: AtomicU64::new(0),
             takes: AtomicU64::new(0),
             failures: AtomicU64::new(0),
@@ -259,6 +262,12 @@ impl Queues {
             (ends && reply.is_a_change()).into(),
         );
         Ok(())
+    }
+
+    pub fn set_dead_are_handled(&self, name: &str, are_handled: bool) {
+        let mut handled = self.handled.lock();
+        handled.remove(name);
+        handled.extend(are_handled.then(|| name.to_owned()));
     }
 
     fn note_outcome(&self, queue: &Queue, activity: &'static str, result: &'static str, count: u64) {

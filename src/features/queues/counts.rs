@@ -199,7 +199,8 @@ impl Subsystem for Queues {
         let mut unattended = Vec::new();
         for (name, it) in counted.iter() {
             let jobs = if it.dead == 1 { "job" } else { "jobs" };
-            dead.extend((it.dead > 0).then(|| format!("Queue `{name}` has {} dead {jobs}.", it.dead)));
+            let has_dead = it.dead > 0 && !self.handled.lock().contains(name);
+            dead.extend(has_dead.then(|| format!("Queue `{name}` has {} dead {jobs}.", it.dead)));
             dead.extend((it.unreadable > 0).then(|| format!("Queue `{name}` has values that are no jobs.")));
             if it.running == 0 && is_long_ago(it.oldest_ms) && is_long_ago(it.asked_ms) {
                 unattended.push(format!("Jobs wait in queue `{name}`, and no worker has asked for one in 10 minutes."));
@@ -209,7 +210,7 @@ impl Subsystem for Queues {
             (
                 Code::JobsDead,
                 dead,
-                "See why on the queue's page or with `ringfort queue dead NAME`. Then retry or drop them.",
+                "See why on the queue's page or with `ringfort queue dead NAME`. Then drop them, or retry those that are still wanted.",
             ),
             (
                 Code::QueueUnattended,

@@ -101,3 +101,27 @@ async fn a_job_that_waits_for_a_busy_process_does_not_start_after_its_ttl() {
     let log = get(&owner, "/v1/app/logs").await;
     assert!(log.text().contains("began in time") && !log.text().contains("began late"), "{}", log.text());
 }
+
+#[tokio::test]
+async fn dead_jobs_reach_their_export_and_stay_only_if_it_fails() {
+    let code = "export async function giveUp({ group, cause }, ctx) {
+          await ctx.put('told', group, cause);
+          if (group === 'bad') throw new Error('not now');
+        }
+        export default { fetch() {} };";
+    let (vendor, _node, owner) = start("buckets.told = {}\nqueues.q = { dead = 'app:giveUp' }", code).await;
+    put(&owner, "group=failing&tries=1", "1").await;
+    report(&owner, "fail", &take(&owner, "").await, json!({ "error": "jammed" })).await;
+    until(&owner, "/v1/kv/told/failing", "failed", true).await;
+    for group in ["late", "bad"] {
+        put(&owner, &format!("group={group}&ttl=1s"), "1").await;
+        until(&owner, &format!("/v1/kv/told/{group}"), "expired", true).await;
+    }
+    for (group, stays) in [("failing", false), ("late", false), ("bad", true)] {
+        until(&owner, "/v1/queue/q/dead", &format!(r#""group":"{group}""#), stays).await;
+    }
+    until(&owner, "/metrics", "ringfort_jobs_dead 1", true).await;
+    assert!(!get(&owner, "/v1/alarms").await.text().contains("jobs_dead"));
+    apply(&owner, vendor.pack_setup("2", "queues.q = {}")).await;
+    until(&owner, "/v1/alarms", "jobs_dead", true).await;
+}

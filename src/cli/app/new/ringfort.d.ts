@@ -86,6 +86,9 @@ declare namespace Ringfort {
     tries: number;
     /** RFC 3339, if the job has a TTL. */
     expires_at?: string;
+    /** Only for the export that a queue names as `dead`, like the last `error` of a worker. */
+    cause?: "expired" | "failed" | "abandoned";
+    error?: string;
     value: Value;
   }
 
