@@ -1,6 +1,8 @@
 //! What reads bytes from outside or from disk, as functions of bytes alone: for the fuzzers in `tests/fuzz` and for the
 //! replay of their seeds in `tests/it/corpus.rs`. Each panics where something does not hold.
 
+pub mod apps;
+
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use ringfort_features::fleets::keys;
 use ringfort_features::watch::subscription::EventId;
@@ -50,7 +52,9 @@ use ringfort_store::partition::record as object_record;
 pub type Target = fn(&[u8]);
 
 /// All of them by name: the name of the fuzzer and of its directory of seeds.
-pub const TARGETS: [(&str, Target); 17] = [
+pub const TARGETS: [(&str, Target); 19] = [
+    ("apps", apps::apps),
+    ("rows", apps::rows),
     ("codecs", codecs),
     ("config", config),
     ("control", control),
