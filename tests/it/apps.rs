@@ -71,7 +71,7 @@ impl Vendor {
         self.pack_with(&["--key", "vendor.key"])
     }
 
-    fn pack_with(&self, words: &[&str]) -> Vec<u8> {
+    pub fn pack_with(&self, words: &[&str]) -> Vec<u8> {
         let packed = self.run(&[&["app", "pack", "-o", "package"], words].concat());
         assert_eq!(packed.code, 0, "{packed:?}");
         fs::read(self.path("package")).unwrap()

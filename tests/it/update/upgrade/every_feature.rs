@@ -7,6 +7,7 @@ use ringfort::proto::site::invite;
 use serde_json::{Value, json};
 
 use super::{AS_OLD, OWN, finish_and_raise, old};
+use crate::apps::{Vendor, apply};
 use crate::maps::{drain, patch};
 use crate::register::Held;
 use crate::support::{Node, Reply, call, eventually};
@@ -151,6 +152,7 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
         eventually(when, async || (drain(&office, "queue", &mut table).await["ann"] == sum).then_some(())).await;
     };
     all_works("before the update").await;
+    let writers = site.write();
     site.update(OWN).await;
     all_works("after the update").await;
     let unfinished = (409, "update_not_finished".to_owned());
@@ -166,12 +168,38 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     site.update(OWN).await;
     finish_and_raise(&site).await;
     all_works("at level 2").await;
+    runs_an_app(&site).await;
+    all_works("beside an app").await;
+    assert_eq!(site.none_is_lost(writers).await, Vec::<String>::new());
     done(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await;
-    done(&plant, "PUT", "buckets/counts", json!({ "kind": "map" })).await;
-    let refused = link(&office, &plant, &["counts"]).await;
+    new_links_need_the_new_release(&office, &plant).await;
+}
+
+async fn new_links_need_the_new_release(office: &Client, plant: &Client) {
+    done(plant, "PUT", "buckets/counts", json!({ "kind": "map" })).await;
+    let refused = link(office, plant, &["counts"]).await;
     assert!(refused.text().contains("update it to release 0.4.0"), "{refused:?}");
-    done(&plant, "PUT", "buckets/prices", json!({})).await;
-    let refused = link(&plant, &office, &["prices"]).await;
+    done(plant, "PUT", "buckets/prices", json!({})).await;
+    let refused = link(plant, office, &["prices"]).await;
     assert!(refused.text().contains("update the calling site"), "{refused:?}");
-    assert_eq!(link(&office, &plant, &["quotes"]).await.status, 201);
+    assert_eq!(link(office, plant, &["quotes"]).await.status, 201);
+}
+
+/// An object counts its calls through each machine, and the app works on its jobs.
+async fn runs_an_app(site: &Site) {
+    let vendor = Vendor::new();
+    let code = "export const Tally = { initial: 0, add(me) { me.enqueue('work', ++me.state); return me.state; } };
+        export const note = ({ value }, ctx) => ctx.put('noted', String(value), value);
+        export default { fetch() {} };";
+    vendor.write("app.js", code);
+    vendor.pack_setup("1", "buckets.noted = {}\nobjects.Tally.bucket = 'tallies'\nqueues.work.to = 'app:note'");
+    let owner = site.nodes[0].owner();
+    // The machines' own files name the key of releases, which would override that of this vendor.
+    done(&owner, "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
+    apply(&owner, vendor.pack_with(&["--unsigned"])).await;
+    for (count, node) in (1..).zip(&site.nodes) {
+        done(&node.owner(), "POST", "app/call", json!({ "class": "Tally", "id": "a", "method": "add" })).await;
+        let is_noted = async || ask(&owner, "GET", &format!("kv/noted/{count}"), Value::Null).await.status == 200;
+        eventually("the job", async || is_noted().await.then_some(())).await;
+    }
 }
