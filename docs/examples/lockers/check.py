@@ -97,6 +97,7 @@ def check_frozen(db: ringfort.Client, admin: ringfort.Client, locker: int) -> No
     wait_for_event("market", "silent")
     until("the alarm", lambda: "A locker has stopped reporting" in admin.request("GET", "/v1/alarms").text)
     wait_for_event("market", "unanswered", "late")
+    until("the removal of the dead command", lambda: not list(admin.queue("commands").dead()))
     os.kill(locker, signal.SIGCONT)
     # Commands keep their order, so after this one the expired one cannot come any more.
     order(db, "market", "deposit", "in-time")

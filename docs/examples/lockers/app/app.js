@@ -82,8 +82,6 @@ function open(me, what, seconds) {
   const command = me.state.doors[what.door]?.command ?? { ...what, number: tell(me, "ordered", what) };
   me.state.doors[what.door] = { parcel: what.parcel, inside: what.purpose === "collect", command };
   me.enqueue("commands", command, { group: me.id, ttl: `${seconds}s`, tries: 100 });
-  // A queue does not tell the sender that a job has expired.
-  me.enqueue("deadlines", { locker: me.id, number: command.number }, { delay: `${seconds}s` });
   return command;
 }
 
@@ -97,9 +95,13 @@ function tell(me, what, details) {
   return number;
 }
 
-/** @type {(job: Ringfort.Job<{ locker: string, number: number }>, ctx: Ringfort.Context) => Promise<void>} */
-export async function giveUp({ id, value }, ctx) {
-  await ctx.call("Locker", value.locker, "overdue", value.number, { once: id });
+/**
+ * Gets each command that has expired.
+ * @type {(job: Ringfort.Job<Command | null>, ctx: Ringfort.Context) => Promise<void>}
+ */
+export async function giveUp({ id, group, value }, ctx) {
+  // A locker can put anything into its own group.
+  if (group && value?.number) await ctx.call("Locker", group, "overdue", value.number, { once: id });
 }
 
 /**
