@@ -4,7 +4,7 @@ use ringfort_proto::access::scope::Need;
 
 pub(super) const APP_CALLS: &str = "calls of the app";
 pub(super) const DOWNLOADS: &str = "downloads";
-pub(super) const ROUTED: &str = "redirects and reads";
+pub(super) const ROUTED: &str = "routed requests";
 pub(super) const TURNS: &str = "requests for a run";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";

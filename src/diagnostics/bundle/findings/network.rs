@@ -144,11 +144,19 @@ pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
     let pairs = bad.iter().map(|link| link.pair()).collect::<BTreeSet<_>>();
     let ends = [(first.from, &first.from_name), (first.to.node, &first.to.name)];
     let common = ends.into_iter().find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
+    let members = list(documents, "members", "/members").iter();
+    let loads = members
+        .filter_map(|it| Some((text(it, "/name"), number(it, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?)));
+    let busy: Vec<String> = loads.map(|(name, load)| format!("{name} ({load} %)")).collect();
+    // Among busy machines, a few late pings may all end at one by chance.
+    let is_by_chance = busy.len() > 1 && bad.iter().all(|link| link.to.pings_late * 10 < link.to.pings);
+    let common = common.filter(|_| !is_by_chance);
     let mut finding = match common {
         Some((node, name)) => of_common(documents, node, name, links.iter().any(|link| !link.touches(node))),
         None => Finding {
             cause: match pairs.len() {
                 1 => format!("Packets between {} and {} are lost or late.", first.from_name, first.to.name),
+                _ if is_by_chance => "A few packets are lost or late.".to_owned(),
                 count => format!("Packets are lost or late on {count} links that have no machine in common."),
             },
             unknown: "Whether the network drops them, or the machines are too busy to answer.".to_owned(),
@@ -159,13 +167,10 @@ pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
     finding.evidence.extend(bad.iter().map(|Link { from_name, to, .. }| {
         format!("{from_name} to {}: {} of the last {} pings were late.", to.name, to.pings_late, to.pings)
     }));
-    let members = list(documents, "members", "/members").iter();
-    let loads = members
-        .filter_map(|it| Some((text(it, "/name"), number(it, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?)));
-    let busy: Vec<String> = loads.map(|(name, load)| format!("{name} ({load} %)")).collect();
     if !busy.is_empty() && common.is_none() {
         finding.cause += &format!(" The processors of {} are fully used, which delays their answers.", busy.join(", "));
         "Whether the network drops packets as well.".clone_into(&mut finding.unknown);
+        "Look first at what uses those processors.".clone_into(&mut finding.to_do);
     }
     Some(Lossy { finding, ends: pairs.into_iter().flat_map(<[u64; 2]>::from).collect() })
 }

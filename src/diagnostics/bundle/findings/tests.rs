@@ -84,3 +84,16 @@ fn damage_is_found_in_the_lines_of_each_module_that_opens_files() {
         assert_eq!(Findings::of(&[("log", json!({ "lines": [line] }))].into()).earlier.len(), count, "{target}");
     }
 }
+
+#[test]
+fn a_few_late_pings_among_busy_machines_blame_no_cable() {
+    let machine = |from: u64| {
+        let peer = json!({ "node": 1, "name": "n1", "pings": 120, "pings_late": 5 });
+        json!({ "node": from, "name": format!("n{from}"), "peers": [peer] })
+    };
+    let members = ["n1", "n2", "n3"].map(|name| json!({ "name": name, "figures": { "load": 100 } }));
+    let documents =
+        [("machines", json!({ "machines": [machine(2), machine(3)] })), ("members", json!({ "members": members }))];
+    let found = Findings::of(&documents.into()).to_string();
+    assert!(found.contains("are fully used") && !found.contains("cable"), "{found}");
+}
