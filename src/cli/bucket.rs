@@ -49,16 +49,16 @@ pub struct DefinitionArguments {
     /// How many machines keep a copy of each value
     #[arg(long)]
     n: Option<u8>,
-    /// How many of these copies must answer a read; always a majority for `strong`, `register` and `file`
+    /// How many of these copies must answer a read; always a majority for `strong`, `register`, `file` and `queue`
     #[arg(long)]
     r: Option<u8>,
-    /// How many of these copies must be on disk before a write is confirmed; always a majority for `strong`, `register` and `file`
+    /// How many of these copies must be on disk before a write is confirmed; always a majority for `strong`, `register`, `file` and `queue`
     #[arg(long)]
     w: Option<u8>,
-    /// Time to live of values, such as 30d; `none` for ever. Not for `strong`, `register` and `file`
+    /// Time to live of values, such as 30d; `none` for ever. Not for `strong`, `register`, `file` and `queue`
     #[arg(long)]
     ttl: Option<String>,
-    /// losable, normal or critical
+    /// A label without an effect: losable, normal or critical
     #[arg(long)]
     class: Option<String>,
     /// Make a field of a `map` bucket strong: exact, but only where a majority is. Repeat it for more; it cannot change later

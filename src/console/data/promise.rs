@@ -13,8 +13,6 @@ pub struct Promise {
     pub writers: &'static str,
     /// What a network split does, if the bucket needs a majority.
     pub split: Option<&'static str>,
-    /// What is dropped first.
-    pub class: &'static str,
     /// How long a value lives.
     pub life: String,
     /// What it survives, in a phrase.
@@ -26,7 +24,7 @@ pub struct Promise {
 /// Puts a definition into words.
 #[must_use]
 pub fn of(definition: &Definition) -> Promise {
-    let Definition { kind, n, r, w, ttl_ms, class } = *definition;
+    let Definition { kind, n, r, w, ttl_ms, .. } = *definition;
     let weak = definition.is_weak();
     Promise {
         ack: match (n, w) {
@@ -53,11 +51,6 @@ pub fn of(definition: &Definition) -> Promise {
         split: kind.is_strong().then_some(
             "In a network split, only the side with most of a key's copies answers. The other side refuses reads and writes.",
         ),
-        class: match class {
-            Class::Losable => "Under overload, requests for this data are refused first.",
-            Class::Normal => "Under overload, requests for losable buckets are refused before these, and those for critical buckets after.",
-            Class::Critical => "Under overload, requests for this data are refused last.",
-        },
         life: match life(ttl_ms) {
             None if kind == Kind::Register => "An id and its last state stay until the register is removed.".to_owned(),
             None if kind == Kind::File => "A file stays until it is deleted. It cannot have a time to live.".to_owned(),
