@@ -163,7 +163,8 @@ async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<S
     left.iter().all(is_down).then(|| left.join(", "))
 }
 
-fn show(UpdateView { release, update, .. }: UpdateView) {
+fn show(UpdateView { release, update, level, .. }: UpdateView) {
+    output::note(format_args!("the format level is {level}"));
     let Some(update) = update else {
         return output::line(format_args!("This machine runs release {release}. There was no update yet."));
     };

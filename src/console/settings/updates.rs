@@ -15,6 +15,7 @@ use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::format::Level;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::Channel;
 
@@ -106,4 +107,8 @@ fn words(machine: &MachineView) -> (&'static str, &'static str) {
 /// About how long, in minutes.
 fn minutes(seconds: &u64) -> u64 {
     seconds.div_ceil(60).max(1)
+}
+
+fn can_raise(view: &UpdateView) -> bool {
+    view.level < Level::NEWEST.0 && view.update.as_ref().is_none_or(|update| update.state == "finished")
 }

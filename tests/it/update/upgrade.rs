@@ -19,6 +19,9 @@ fn old() -> String {
 async fn finish_and_raise(site: &Site) {
     assert_eq!(site.order("raise").await.problem(), (409, "update_not_finished".to_owned()));
     assert_eq!(site.order("finish").await.json()["level"], 1);
+    assert!(
+        call(&site.nodes[0].owner(), "GET", "/settings/updates", &[], "").await.text().contains(r#"value="raise""#)
+    );
     eventually("the level", async || (site.order("raise").await.json()["level"] == 2).then_some(())).await;
 }
 
