@@ -98,6 +98,8 @@ fn open_import(import: &ImportArguments) -> Result<ImportFile, Failure> {
 struct Before {
     admin_token: String,
     device_token: String,
+    #[serde(default)]
+    endpoints: Vec<String>,
 }
 
 /// As many as one machine should be asked for.
@@ -128,7 +130,7 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let before = put_aside(dir).map_err(failed)?;
     let nothing = |Failure { exit, message }| Failure::new(exit, format!("{message}; nothing was started"));
     let files = arguments.import.iter().map(open_import).collect::<Result<_, _>>().map_err(nothing)?;
-    has_ports(&nodes).map_err(nothing)?;
+    has_old_ports(before.as_ref(), &nodes).and_then(|()| has_ports(&nodes)).map_err(nothing)?;
     arguments.app.as_deref().map_or(Ok(()), app::check_directory).map_err(nothing)?;
     let mut signals = [
         unix::signal(SignalKind::interrupt()).map_err(failed)?,
@@ -158,6 +160,17 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
 fn count(arguments: &DevArguments) -> u8 {
     let is_there = |number: &u8| !DevNode::of(arguments, *number).is_new();
     arguments.nodes.unwrap_or_else(|| (1..=NODES_MOST).take_while(is_there).last().unwrap_or(1))
+}
+
+/// Nodes that all move at once do not find each other again.
+fn has_old_ports(before: Option<&Before>, nodes: &[DevNode]) -> Done {
+    match (before.map(|it| it.endpoints.as_slice()), nodes) {
+        (Some([old, _, ..]), [first, ..]) if *old != first.url => Err(Failure::new(
+            Exit::Usage,
+            format!("this cluster was made at {old}; give that --port, or another --data"),
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Says that a port for devices is taken before any node starts. One among nodes may be free again in a moment: a node tries
