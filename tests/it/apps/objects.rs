@@ -227,3 +227,18 @@ async fn a_foreign_value_a_lost_bucket_or_a_lost_wake_harms_nothing_else() {
     let out = run_manual(&format!("```sh\n{script}\n```"), &node).await;
     assert!(out.contains(r#""value":"\ud800""#) && out.contains("A pipe leaks"), "{out}");
 }
+
+#[tokio::test]
+async fn the_app_of_the_readme_counts_reports() {
+    let example = include_str!("../../../docs/examples/sensors/app.js");
+    let shown = include_str!("../../../README.md").split("```").find_map(|block| block.strip_prefix("js\n")).unwrap();
+    assert!(example.lines().filter(|line| !line.is_empty() && !line.starts_with("/**")).eq(shown.lines()));
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    vendor.write("app.js", shown);
+    vendor.write("app.toml", include_str!("../../../docs/examples/sensors/app.toml"));
+    apply(&node.owner(), vendor.pack_with(&["--key", "vendor.key"])).await;
+    for count in ["1", "2"] {
+        assert_eq!(call(&node.owner(), "POST", "/app/", &[], "").await.text(), count);
+    }
+}

@@ -1,0 +1,15 @@
+/** @typedef {(me: Ringfort.Me<{ reports: number }>) => unknown} Method */
+
+/** @type {{ initial: object, report: Method, wake: Method }} */
+export const Sensor = {
+  initial: { reports: 0 },
+  report(me) {
+    me.wakeAt = me.now + 60_000; // this timer survives the loss of a machine
+    me.alarm("silent", false);
+    return ++me.state.reports; // on two machines' disks before the answer
+  },
+  wake: (me) => me.alarm("silent", true),
+};
+
+/** @type {Ringfort.App} */
+export default { fetch: async (_request, ctx) => Response.json(await ctx.call("Sensor", ctx.device?.id ?? "guest", "report")) };
