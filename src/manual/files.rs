@@ -29,9 +29,10 @@ struct Reference;
 struct Internals;
 
 /// Pages outside the four folders.
-static OTHER_PAGES: [(&str, &str); 5] = [
+static OTHER_PAGES: [(&str, &str); 6] = [
     ("docs/README.md", include_str!("../../docs/README.md")),
     ("docs/examples/metering/README.md", include_str!("../../docs/examples/metering/README.md")),
+    ("docs/examples/lockers/README.md", include_str!("../../docs/examples/lockers/README.md")),
     ("clients/python/README.md", include_str!("../../clients/python/README.md")),
     ("clients/js/README.md", include_str!("../../clients/js/README.md")),
     ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
@@ -39,7 +40,7 @@ static OTHER_PAGES: [(&str, &str); 5] = [
 
 /// The examples that pages link to, by address. They are listed one by one because people run them in their folder,
 /// and what a run leaves there must not get into the binary.
-static EXAMPLES: [(&str, &str); 7] = [
+static EXAMPLES: [(&str, &str); 12] = [
     ("examples/gateway.py", include_str!("../../docs/examples/gateway.py")),
     ("examples/sink_receiver.py", include_str!("../../docs/examples/sink_receiver.py")),
     ("examples/metering/app/app.js", include_str!("../../docs/examples/metering/app/app.js")),
@@ -47,6 +48,11 @@ static EXAMPLES: [(&str, &str); 7] = [
     ("examples/metering/meters.py", include_str!("../../docs/examples/metering/meters.py")),
     ("examples/metering/office.py", include_str!("../../docs/examples/metering/office.py")),
     ("examples/metering/setup", include_str!("../../docs/examples/metering/setup")),
+    ("examples/lockers/app/app.js", include_str!("../../docs/examples/lockers/app/app.js")),
+    ("examples/lockers/app/app.toml", include_str!("../../docs/examples/lockers/app/app.toml")),
+    ("examples/lockers/locker.py", include_str!("../../docs/examples/lockers/locker.py")),
+    ("examples/lockers/office.py", include_str!("../../docs/examples/lockers/office.py")),
+    ("examples/lockers/setup", include_str!("../../docs/examples/lockers/setup")),
 ];
 
 /// Where a link in a page leads.
