@@ -37,6 +37,8 @@ def trial(options, name):
         since = time.strftime("%H:%M:%S", time.gmtime())
         wait(options.after)
         after, report = utility.take_counts(), Report(utility)
+        if utility.admin.get("/v1/outcomes")["changes"] and b"lasting change" not in utility.admin.ask("GET", "/").body:
+            yield "the overview does not lead to the lasting change"
     (utility.directory / "clients.txt").write_text(f"before: {in_words(before)}\nafter: {in_words(after)}\n")
     print(f"== {name}, since {since} UTC: {problem.cause.__doc__}\n{report.text}\n")
     if problem.symptom and after[problem.symptom] <= before[problem.symptom]:

@@ -1,0 +1,18 @@
+"""After any run, each machine compares the outcomes of all, and they include what was just asked."""
+from nodes import eventually, require
+from world import AT_END
+
+
+@AT_END.append
+def outcomes_are_counted(world):
+    def check(node):
+        outcomes = node.ask("GET", "/v1/outcomes")
+        require(b'"unanswered":[]' in outcomes.body, f"{node.name} lacks the outcomes of a machine")
+        require(b"a document that does not exist" in outcomes.body, f"{node.name} does not show a failed fetch")
+        require(b"unheard-of" not in outcomes.body, f"{node.name} quotes a request")
+
+    for site in world.sites:
+        world.via(site).ask("GET", "/v1/documents/unheard-of", expect=(404,))
+    for site in world.sites:
+        for node in site.up():
+            eventually(lambda: check(node))
