@@ -75,7 +75,7 @@ fn a_flood_needs_no_past_and_a_few_failures_are_none() {
     let site = |failed| move |_| vec![(reads(OK), 25), (reads("condition_failed"), failed)];
     let flood = "Reads in bucket `b` by fleet `m` fail their condition (412): 450 a minute, 75 % of all.";
     assert_eq!(found(12, site(75)), [flood]);
-    assert_eq!(found(100, site(5)), [""; 0]);
+    assert_eq!(found(100, site(25)), [""; 0]);
 }
 
 #[test]

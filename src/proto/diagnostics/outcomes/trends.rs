@@ -124,6 +124,8 @@ fn of_all_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
 /// Finds clients that have mostly gone without what they came for, perhaps from their first request on.
 fn flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option<Trend> {
     let (share_min, count_min) = match series.meaning() {
+        // A client that tries to create a key before it updates it fails every second write.
+        Meaning::Failed if series.result == "condition_failed" => (0.6, FAILURES_MIN),
         Meaning::Failed => (0.45, FAILURES_MIN),
         // Polling for something that is seldom there is a habit after a day.
         Meaning::Missed if shift::life_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
