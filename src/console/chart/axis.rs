@@ -22,6 +22,8 @@ pub struct Tick {
     pub text: String,
     /// How script writes it in the visitor's zone: `second`, `minute` or `day`.
     pub form: &'static str,
+    /// False near the left edge, where its text would reach into the other axis on a phone.
+    pub has_room: bool,
 }
 
 /// At least three figures at equal distances, from one at or above `highest` down to 0.
@@ -57,6 +59,7 @@ pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
         percent: format!("{:.1}", (at_ms - begin_ms) as f64 * 100.0 / span_ms.max(1) as f64),
         text: time::rfc3339(at_ms).get(letters.clone()).unwrap_or_default().to_owned(),
         form,
+        has_room: (at_ms - begin_ms) * 7 > span_ms,
     };
     (begin_ms.div_ceil(step_ms)..=(begin_ms + span_ms) / step_ms).map(|step| tick(step * step_ms)).collect()
 }
