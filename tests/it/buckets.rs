@@ -351,15 +351,16 @@ async fn what_the_node_says_of_itself_is_so() {
     let metrics = get(&nobody, "/metrics").await;
     assert!(metrics.header("content-type").unwrap().starts_with("text/plain; version=0.0.4"));
     let mut names = BTreeSet::new();
+    let is_ours = |name: &str| name.starts_with("ringfort_") || name.starts_with("process_");
     for line in metrics.text().lines() {
         if let Some(comment) = line.strip_prefix('#') {
-            assert!(comment.starts_with(" HELP ringfort_") || comment.starts_with(" TYPE ringfort_"), "{line}");
+            assert!(comment.strip_prefix(" HELP ").or(comment.strip_prefix(" TYPE ")).is_some_and(is_ours), "{line}");
             continue;
         }
         let (series, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("{line}"));
         assert!(value.parse::<f64>().is_ok(), "{line}");
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
-        assert!(labels.ends_with('}') && name.starts_with("ringfort_"), "{line}");
+        assert!(labels.ends_with('}') && is_ours(name), "{line}");
         assert!(name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'), "{line}");
         for label in labels.trim_end_matches('}').split(',').filter(|label| !label.is_empty()) {
             let (_, value) = label.split_once("=\"").unwrap_or_else(|| panic!("{line}"));

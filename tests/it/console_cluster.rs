@@ -257,7 +257,7 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     let member = olga.page("/members/2").await;
     assert!(member.contains("copying is paused") && member.contains("256 more are coming"), "{member}");
     let overview = olga.page("/").await;
-    assert!(overview.contains("Let copying go on.") && overview.contains("ringfort ring resume"), "{overview}");
+    assert!(overview.contains("Let copying go on.") && overview.contains(r#"<a href="/ring">Open"#), "{overview}");
     done(&olga, "/ring/resume", &[]).await;
     owned_by(&nodes[0], &[1, 2, 3]).await;
     let page = eventually("all is said to be well", async || {

@@ -144,7 +144,7 @@ async fn each_kind_of_bucket_is_found_by_what_was_just_written() {
         ask(&owner, "PUT", "buckets/lww/indexes/ninth", json!({ "field": "/i" })).await.problem().1,
         "limit_reached"
     );
-    assert!(get(&owner, "audit").await.to_string().contains("sets index `n` of bucket `lww`: number at `/n`"));
+    assert!(get(&owner, "audit").await.to_string().contains("sets index `n` of bucket `lww`: number at “/n”"));
 }
 
 #[tokio::test]

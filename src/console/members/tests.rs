@@ -173,7 +173,7 @@ fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way(
 #[test]
 fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
     let html = page(rows(3), choice("/members"));
-    assert_eq!((html.matches(">for <time").count(), html.matches(">noticed <time").count()), (1, 2), "{html}");
+    assert_eq!((html.matches(">for <time").count(), html.matches("for at least <time").count()), (1, 0), "{html}");
 }
 
 #[test]

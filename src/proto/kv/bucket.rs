@@ -48,14 +48,13 @@ impl Kind {
 /// Why strong keys have no time to live.
 pub const NO_TTL: &str = "a strong bucket, file bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
 
-/// Decides which data is shed first.
+/// A label. It has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "BucketClass")]
 pub enum Class {
     Losable,
     Normal,
-    /// Last to be shed.
     Critical,
 }
 
