@@ -197,9 +197,15 @@ impl Workers {
         // Other jobs can hold the process up, so it checks this again.
         let start_by = time::system_ms() + time::millis(latest_start.saturating_duration_since(time::mono()));
         let input = format!(r#"{{"export":"{export}","start_by":{start_by},"job":{job}}}"#);
-        let work = Work::Job { role: Role::Workers, export, input, lease: None };
+        let work = Work::Job { role: Role::Workers, export: export.clone(), input, lease: None };
         let outcome = self.host.current.borrow().queue(work, None).map_err(report_of)?;
-        let too_slow = |_| failure(format!("the try took longer than {}", units::short_duration(timeout_ms)));
+        let too_slow = |_| {
+            let why = format!("the try took longer than {}", units::short_duration(timeout_ms));
+            if let Some(version) = &self.host.current.borrow().version {
+                version.log("error", &[&format!("the app failed: {export}: {why}")]);
+            }
+            failure(why)
+        };
         let answer = timeout(Duration::from_millis(timeout_ms), outcome).await.map_err(too_slow)?.map_err(report_of)?;
         if answer.body() == "late" { Err(Report::Release) } else { Ok(()) }
     }

@@ -83,6 +83,12 @@ impl Queues {
         })
     }
 
+    pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
+        let id = JobId::parse(id).ok_or_else(unreadable)?;
+        let row = row_of(self.keys.strong().read(&queue.key(&id.key)?).await?.as_ref())?;
+        Ok(row.dead.iter().any(|job| job.id == id.job))
+    }
+
     /// The dead jobs of so many groups, the latest first.
     pub async fn dead(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
         let cursor = |text| codec::from_base64url(text).ok_or_else(|| invalid("after: give the `next` of a page"));
