@@ -111,6 +111,8 @@ pub(crate) struct Current {
     pub(crate) last_period: Tally,
     /// Why the version in force does not run, and when it was tried.
     pub(crate) problem: Option<(String, Instant)>,
+    /// Why the present settings would refuse the package that runs.
+    pub(crate) refusal: Option<String>,
 }
 
 pub struct Host {
@@ -277,6 +279,7 @@ impl Host {
 
     async fn keep_following(&self) {
         let mut moved = self.control.moved();
+        let mut settings = self.packages.configuration.watch();
         loop {
             let state = self.control.state();
             let Current { revision, problem, .. } = self.current.borrow().clone();
@@ -288,9 +291,18 @@ impl Host {
             let has_problem = self.current.borrow().problem.is_some();
             tokio::select! {
                 _ = moved.changed() => {}
+                Ok(()) = settings.changed() => self.check_trust().await,
                 () = tokio::time::sleep(LOAD_AGAIN_AFTER), if has_problem => {}
             }
         }
+    }
+
+    /// Otherwise a site that has dropped the app's key would learn of it at its next restart.
+    async fn check_trust(&self) {
+        let Some(package) = self.package() else { return };
+        let refusal = self.packages.open(package.bytes.clone()).await.err().map(cause_of);
+        // Workers take each notice for a new version.
+        self.current.send_if_modified(|current| std::mem::replace(&mut current.refusal, refusal) != current.refusal);
     }
 
     async fn switch_to(&self, app: &App) {

@@ -144,7 +144,7 @@ fn check_signature(bytes: &[u8], trust: &Trust) -> Result<bool, String> {
         // The library's error has no public variants.
         Err(error) if error.to_string().contains("no matching key") => {
             "the package was altered, or signed with a key that this machine does not trust; its owner adds the vendor's key \
-             with `ringfort config set update_keys FILE`"
+             with `ringfort config add update_keys FILE`"
         }
         Err(_) => {
             "the package is not signed, or was packed again; it needs `app pack --key`, or the setting `app_unsigned`"

@@ -38,6 +38,9 @@ const KNOWN_MESSAGES: [(&str, &str); 14] = [
     ("too_large: ", ""),
 ];
 
+/// As `prelude/exports.js` says it.
+const RETURNED_STATUS: &str = "the export returned a Response with status ";
+
 pub(crate) struct Source {
     pub(crate) code: String,
     /// The file in which the vendor has the code, unless the map says more.
@@ -127,6 +130,9 @@ impl Source {
             let shown = if variable.is_empty() { "" } else { self.public_name(variable).unwrap_or(WITHHELD) };
             Some(format!("{before}{shown}{after}"))
         });
+        let is_status = |text: &str| text.parse::<http::StatusCode>().is_ok();
+        let known =
+            known.or_else(|| message.strip_prefix(RETURNED_STATUS).is_some_and(is_status).then(|| message.clone()));
         format!("{}: {}", class.unwrap_or("a value"), self.literal(message).or(known.as_deref()).unwrap_or(WITHHELD))
     }
 

@@ -27,9 +27,12 @@ use ringfort_runtime::worker;
 
 /// How long a node's status waits for a version that it is still loading.
 const SWITCH_TIME: Duration = Duration::from_secs(3);
-/// A machine that has just joined needs a moment for the package.
-const START_DOUBT_MS: u64 = 10_000;
+/// A machine that has just joined needs a moment for the package, and a server may be away for a moment.
+const DOUBT_MS: u64 = 10_000;
 const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
+/// Jobs are made to be tried again, so only an export that never succeeds raises the alarm.
+const JOBS_FAILED_MIN: u64 = 10;
+const JOBS_FAILED_WITHIN: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AppStatus {
@@ -323,20 +326,39 @@ impl Subsystem for Host {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let Current { version, problem, last_period, .. } = self.current.borrow().clone();
+        let Current { version, problem, last_period, refusal, .. } = self.current.borrow().clone();
         if let Some((why, _)) = problem {
             let cause = format!("It cannot start the app's version in force: {why}.");
             let finding = Finding::new(Code::AppFailing, me, cause, "Remove that cause; it tries again by itself.");
-            return vec![Finding { doubt_ms: START_DOUBT_MS, ..finding }];
+            return vec![Finding { doubt_ms: DOUBT_MS, ..finding }];
         }
-        let recent = version.map(|version| version.record.lock().recent).unwrap_or_default();
-        let verdict = [recent, last_period].iter().find_map(|tally| tally.verdict(&Tally::default()));
+        if let Some(why) = refusal {
+            let cause = format!("The app still runs, but would not start again: {why}.");
+            return vec![Finding::new(
+                Code::AppFailing,
+                me,
+                cause,
+                "Trust its key again, or apply a package that this machine trusts.",
+            )];
+        }
+        let Some(record) = version.as_ref().map(|version| version.record.lock()) else { return Vec::new() };
         let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
-        Vec::from_iter(
-            verdict.map(|why| {
-                Finding::new(Code::AppFailing, me, format!("The app fails: in the last minutes {why}."), to_do)
-            }),
-        )
+        if let Some(why) = [record.recent, last_period].iter().find_map(|tally| tally.verdict(&Tally::default())) {
+            return vec![Finding::new(
+                Code::AppFailing,
+                me,
+                format!("The app fails: in the last minutes {why}."),
+                to_do,
+            )];
+        }
+        let failing = record
+            .failed_in_a_row
+            .iter()
+            .find(|(_, (count, last))| *count >= JOBS_FAILED_MIN && last.elapsed() < JOBS_FAILED_WITHIN);
+        Vec::from_iter(failing.map(|(export, _)| {
+            let cause = format!("The app fails: `{export}` has failed its last {JOBS_FAILED_MIN} tries of jobs.");
+            Finding { doubt_ms: DOUBT_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
+        }))
     }
 
     fn findings(&self) -> Vec<Finding> {

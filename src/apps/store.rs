@@ -35,7 +35,7 @@ const PRUNED_AT_ONCE: usize = 1000;
 
 pub struct PackageStore {
     control: Arc<Control>,
-    configuration: Arc<Configuration>,
+    pub(crate) configuration: Arc<Configuration>,
     files: Arc<Files>,
     cache: PathBuf,
 }

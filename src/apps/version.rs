@@ -68,6 +68,8 @@ pub(crate) struct Record {
     /// Since the host last looked, for the alarm.
     pub(crate) recent: Tally,
     pub(crate) exports: BTreeMap<String, AppExport>,
+    /// Of each export of a queue: its failures since its last success, and the time of the last.
+    pub(crate) failed_in_a_row: BTreeMap<String, (u64, Instant)>,
     pub(crate) restarts: u64,
     pub(crate) pids: BTreeSet<u32>,
     /// The count and the public reason of each distinct failure.
@@ -263,6 +265,11 @@ impl Version {
         let mut record = self.record.lock();
         record.tallies(call.work.role(), Some(&call)).for_each(|tally| tally.count_call(call.sender, has_failed));
         record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, call.began.elapsed());
+        if call.work.role() == Role::Workers {
+            let export = call.work.export();
+            let before = record.failed_in_a_row.remove(export).map_or(0, |(count, _)| count);
+            record.failed_in_a_row.extend(has_failed.then(|| (export.to_owned(), (before + 1, time::mono()))));
+        }
         drop(record);
         drop(call.work);
         let _client_left = call.reply.send(outcome);

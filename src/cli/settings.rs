@@ -34,6 +34,14 @@ pub enum SettingCommand {
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<PathBuf>,
     },
+    /// Add to a list of the cluster, and keep its other entries
+    Add {
+        /// The list
+        #[arg(value_parser = ["may_call", "update_keys"])]
+        key: String,
+        /// HOST:PORT, or the file of a public key
+        value: String,
+    },
     /// Remove a setting of the cluster, so that its default holds
     Unset {
         /// The setting
@@ -88,6 +96,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
             }
             Ok(())
         }
+        SettingCommand::Add { key, value } => add(client, key, &read_value(key, Some(value), None)?, as_json).await,
         SettingCommand::Unset { key } => {
             output::answer(&client.ask(Method::DELETE, &path(key)).await?, as_json, print_change)
         }
@@ -116,11 +125,15 @@ pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
     if servers.is_empty() {
         return Ok(());
     }
-    let before = client.get::<SettingView>(&path("may_call")).await?.value.unwrap_or_default();
-    let before = before.split(',').map(str::trim).filter(|it| !it.is_empty());
-    let all: BTreeSet<&str> = before.chain(servers.iter().map(String::as_str)).collect();
+    add(client, "may_call", &servers.join(","), false).await
+}
+
+async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
+    let before = client.get::<SettingView>(&path(key)).await?.value.unwrap_or_default();
+    let all: BTreeSet<&str> =
+        before.split(',').chain(entries.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect();
     let document = SettingDocument { value: all.into_iter().collect() };
-    output::answer(&client.tell(Method::PUT, &path("may_call"), &document).await?, false, print_change)
+    output::answer(&client.tell(Method::PUT, &path(key), &document).await?, as_json, print_change)
 }
 
 /// The new value replaces the whole list. An older node cannot tell what it has left out.

@@ -50,7 +50,7 @@ pub(super) fn keygen(private: &Path, public: &Path) -> Done {
     let private = private.display();
     let public = public.display();
     output::note(format_args!(
-        "keep {private} secret; a site trusts it after `ringfort config set update_keys {public}`"
+        "keep {private} secret; a site trusts it after `ringfort config add update_keys {public}`"
     ));
     Ok(())
 }

@@ -5,8 +5,9 @@ use std::io::Write;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
+use super::objects::until;
 use super::{PROBE, Vendor, apply, ctx, get, probe, set};
-use crate::support::{Node, call, eventually};
+use crate::support::{Node, call, command, ended, eventually};
 use ringfort_base::codec;
 use ringfort_features::backup::format::{Line, Part, Reader, Writer};
 
@@ -223,4 +224,22 @@ async fn the_site_remembers_what_came_from_a_manifest_across_a_rollback_and_a_re
     assert_eq!(get(&new.owner(), "/v1/fleets/f").await.json()["keys"], keys);
     assert_eq!(call(&new.owner(), "PUT", "/v1/app?no_rollback=true", &[], first).await.status, 200);
     assert_eq!(get(&new.owner(), "/v1/app").await.json()["on_trial_until"], Value::Null);
+}
+
+#[tokio::test]
+async fn dropping_the_key_of_the_running_app_raises_an_alarm_and_add_keeps_other_keys() {
+    let (vendor, node, _device) = probe().await;
+    let owner = node.owner();
+    Vendor::new().be_trusted_by(&owner).await;
+    until(&owner, "/v1/alarms", "would not start again", true).await;
+    for _ in 0..2 {
+        let mut add = command(&vendor.path(""), &["config", "add", "update_keys", "vendor.pub"]);
+        add.env("RINGFORT_DATA", &node.data);
+        assert_eq!(ended(add).code, 0);
+    }
+    assert_eq!(
+        get(&owner, "/v1/settings/update_keys").await.json()["value"].to_string().matches("ed25519:").count(),
+        2
+    );
+    until(&owner, "/v1/alarms", "app_failing", false).await;
 }
