@@ -43,7 +43,8 @@ pub mod view;
 
 /// The argument of a call with its names.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
-const ONCE_BYTES_MAX: usize = 128;
+/// The id of any job fits.
+const ONCE_BYTES_MAX: usize = 512;
 /// For one id.
 const WAITING_MAX: usize = 256;
 /// Calls that have begun at this node take a place for every so many bytes. They leave half of a connection's requests

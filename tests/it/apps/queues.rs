@@ -63,6 +63,7 @@ async fn jobs_commit_with_the_state_in_order_and_failures_keep_their_errors() {
     for error in ["status 503", "got 255,1", "got 65", "longer than 3s"] {
         until(&owner, "/v1/queue/own/dead", error, true).await;
     }
+    until(&owner, "/v1/app/logs", "work: the try took longer", true).await;
 }
 
 #[tokio::test]
@@ -124,4 +125,55 @@ async fn dead_jobs_reach_their_export_and_stay_only_if_it_fails() {
     assert!(!get(&owner, "/v1/alarms").await.text().contains("jobs_dead"));
     apply(&owner, vendor.pack_setup("2", "queues.q = {}")).await;
     until(&owner, "/v1/alarms", "jobs_dead", true).await;
+}
+
+#[tokio::test]
+async fn a_slow_dead_job_holds_up_no_other_group_and_a_dropped_one_reaches_nobody() {
+    let code = "export async function giveUp({ value }, ctx) {
+          await ctx.put('told', value, 1);
+          while (value === 'slow' && !(await ctx.get('told', 'go'))) await new Promise((resolve) => setTimeout(resolve, 100));
+          await ctx.put('told', `${value}-ended`, 1);
+        }
+        export default { fetch() {} };";
+    let (vendor, _node, owner) = start("queues.q = {}", code).await;
+    let bury = async |group: &str, value: &'static str| {
+        put(&owner, &format!("group={group}&tries=1"), value).await;
+        report(&owner, "fail", &take(&owner, "").await, json!({})).await;
+    };
+    bury("a", "slow").await;
+    bury("a", "dropped").await;
+    until(&owner, "/v1/queue/q/dead", "dropped", true).await;
+    apply(&owner, vendor.pack_setup("2", "buckets.told = {}\nqueues.q = { dead = 'app:giveUp' }")).await;
+    until(&owner, "/v1/kv/told/slow", "1", true).await;
+    ask(&owner, "POST", "queue/q/dead/drop", json!({ "group": "a" })).await;
+    bury("b", "other").await;
+    until(&owner, "/v1/kv/told/other", "1", true).await;
+    ask(&owner, "PUT", "kv/told/go", json!(1)).await;
+    bury("a", "last").await;
+    until(&owner, "/v1/kv/told/last", "1", true).await;
+    assert_eq!(get(&owner, "/v1/kv/told/slow-ended").await.status, 200);
+    assert_eq!(get(&owner, "/v1/kv/told/dropped").await.status, 404);
+}
+
+#[tokio::test]
+async fn an_export_that_fails_every_job_raises_an_alarm_until_one_succeeds() {
+    let code = "export const work = ({ value }) => new Response('', { status: Number(value) }); export default { fetch() {} };";
+    let (_vendor, _node, owner) = start("queues.q.to = 'app:work'", code).await;
+    for _ in 0..10 {
+        put(&owner, "backoff=1h", "503").await;
+    }
+    until(&owner, "/v1/alarms", "`work` has failed", true).await;
+    until(&owner, "/v1/crashes", "a Response with status 503", true).await;
+    put(&owner, "", "200").await;
+    until(&owner, "/v1/alarms", "app_failing", false).await;
+}
+
+#[tokio::test]
+async fn the_id_of_any_job_is_a_once_key() {
+    let code = "export const Invoice = { send: (me) => void (me.state = 'sent') };
+        export const work = ({ id }, ctx) => ctx.call('Invoice', '12', 'send', null, { once: id });
+        export default { fetch() {} };";
+    let (_vendor, _node, owner) = start("objects.Invoice.bucket = 'invoices'\nqueues.q.to = 'app:work'", code).await;
+    put(&owner, &format!("group={}", "g".repeat(256)), "1").await;
+    until(&owner, "/v1/kv/invoices/12", "sent", true).await;
 }
