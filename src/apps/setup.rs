@@ -10,6 +10,7 @@ use ringfort_features::documents::content;
 use ringfort_features::fleets::{keys, manage};
 use ringfort_proto::access::fleet::PublicKey;
 use ringfort_proto::app::FleetKeys;
+use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::fleets::FleetCommand;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::schemas::SchemaCommand;
@@ -97,11 +98,21 @@ impl<'p> Setup<'p> {
             };
             setup.add(&["tasks", name], task.parse().map(put).map(Command::Task))?;
         }
+        setup.note_buckets_of_classes(state);
         let unset = manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name));
         setup.notes.extend(unset.map(|name| {
             format!("server `{name}` has no address; an admin sets it with `ringfort app server {name} URL`")
         }));
         Ok(setup)
+    }
+
+    fn note_buckets_of_classes(&mut self, before: &State) {
+        for (name, class) in &self.package.manifest.objects {
+            let bucket = &class.bucket;
+            if before.buckets.get(bucket).is_some_and(|it| !before.schema(it.id).indexes.contains_key(ALARMS_INDEX)) {
+                self.notes.push(format!("class `{name}` takes the existing bucket `{bucket}`; calls fail for each key whose value is no object"));
+            }
+        }
     }
 
     fn add(&mut self, path: &[&str], command: Result<Command, impl Display>) -> Result<(), String> {
@@ -136,9 +147,10 @@ impl<'p> Setup<'p> {
         let known = self.state.buckets.get(name).map(|known| &known.definition);
         let definition = with_options(known.cloned().unwrap_or_default(), &options);
         if known.is_some_and(|known| definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)) {
-            return Err(
-                "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first".to_owned()
-            );
+            let ttl = bucket.ttl.as_deref().unwrap_or_default();
+            return Err(format!(
+                "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first, with `ringfort bucket set {name} --ttl {ttl}`"
+            ));
         }
         Ok(options.command(name, definition))
     }

@@ -85,7 +85,11 @@ fn views(parts: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
 /// The cause and what to do, for a reader without a shell.
 fn in_words(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
     let remedy = Code::named(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.cause));
-    let to_do = remedy.as_ref().map_or_else(|| alarm.to_do.clone(), |remedy| remedy.to_do(&alarm.to_do));
+    // The advice of an app's own alarm is its vendor's.
+    let to_do = remedy
+        .as_ref()
+        .filter(|_| alarm.code != Code::AppAlarm.name())
+        .map_or_else(|| alarm.to_do.clone(), |remedy| remedy.to_do(&alarm.to_do));
     (remedy::cause_without_commands(&alarm.cause), to_do, remedy)
 }
 

@@ -11,12 +11,16 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::list::{Bounds, Found, Range};
 use ringfort_node::Node;
+use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::due;
 use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 
 /// A search for the newest first finds this many rows, to learn whether an index serves it.
 const TRIAL_ROWS: usize = 16;
+/// Of an object's row. They would push its state out of sight.
+const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
 
 /// What a page asks for.
 pub struct Wish<'a> {
@@ -106,10 +110,20 @@ impl Wish<'_> {
         })
     }
 
+    fn table(&self, mut entries: Vec<Entry>, wanted: Option<&Column>) -> Table {
+        let state = self.node.control.state();
+        let indexes = state.buckets.get(self.bucket).map(|it| &state.schema(it.id).indexes);
+        let holds_objects = indexes.is_some_and(|all| all.contains_key(ALARMS_INDEX) && all.contains_key(due::FIELD));
+        if holds_objects {
+            entries.iter_mut().for_each(|entry| entry.leave_out(&INTERNAL_FIELDS, wanted));
+        }
+        Table::of(self.bucket, &entries, wanted, self.table_bytes_max)
+    }
+
     async fn walk(&self, from: &[u8], way: Way) -> Result<Walked, NodeError> {
         let range = Range { prefix: self.prefix.to_vec(), after: from.to_vec(), way };
         let found = self.node.keys.list_between(self.bucket, range, Bounds::default(), PAGE_ROWS_MAX, true).await?;
-        let table = Table::of(self.bucket, &entries(&found), None, self.table_bytes_max);
+        let table = self.table(entries(&found), None);
         let key = |row: &table::Row| row.listed.key.clone();
         let next = if table.rows.len() < found.rows.len() { table.rows.last().map(key) } else { found.next };
         Ok(Walked { first: table.rows.first().map(key), next, table })
@@ -138,7 +152,7 @@ impl Wish<'_> {
         let older_than = self.query.number("written")?.zip(self.query.bytes("after"));
         let survey = Survey::of(self.node, self.bucket, among, Budget::NEWEST, older_than).await?;
         let entries = survey.entries(self.node, self.bucket, PAGE_ROWS_MAX).await?;
-        let table = Table::of(self.bucket, &entries, wanted, self.table_bytes_max);
+        let table = self.table(entries, wanted);
         // The row itself may have a later time by now.
         let last = survey.newest.get(table.rows.len().saturating_sub(1));
         let last = last.filter(|_| table.rows.len() < survey.newest.len());
@@ -170,8 +184,8 @@ impl Wish<'_> {
             let (found, method) = filter.find(self.node, limit).await?;
             let entries = entries(&found);
             let matched = filter.path.map(Column::of).or_else(|| column_with(filter.text, &found, &entries));
-            let table = Table::of(self.bucket, &entries, matched.as_ref(), self.table_bytes_max);
-            if table.rows.len() == entries.len() {
+            let table = self.table(entries, matched.as_ref());
+            if table.rows.len() == found.rows.len() {
                 break (found, method, matched, table);
             }
             // Only the search knows where a shorter page ends.

@@ -169,6 +169,11 @@ impl Entry {
         }
     }
 
+    pub fn leave_out(&mut self, names: &[&str], wanted: Option<&Column>) {
+        let is_named = |path: &[String]| path.first().is_some_and(|name| names.contains(&name.as_str()));
+        self.fields.retain(|(path, _)| !is_named(path) || wanted.is_some_and(|wanted| wanted.path == *path));
+    }
+
     fn cell(&self, path: &[String]) -> Option<&Cell> {
         self.fields.iter().rfind(|(own, _)| own == path).map(|(_, cell)| cell)
     }

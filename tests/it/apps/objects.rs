@@ -242,3 +242,19 @@ async fn the_app_of_the_readme_counts_reports() {
         assert_eq!(call(&node.owner(), "POST", "/app/", &[], "").await.text(), count);
     }
 }
+
+#[tokio::test]
+async fn the_plan_names_a_used_bucket_and_the_console_shows_states_and_the_vendors_advice() {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    let owner = node.owner();
+    call(&owner, "PUT", "/v1/buckets/doors", &[], r#"{"kind":"strong"}"#).await;
+    vendor.write("app.js", "export const Door = { open(me) { me.state.angle = 90; me.alarm('ajar', true); } }; export default { fetch() {} };");
+    let setup = "objects.Door.bucket = 'doors'\nalarms.ajar = { text = 'Open.', to_do = 'Run `ringfort kv ls doors`, and close it.' }";
+    assert!(apply(&owner, vendor.pack_setup("1", setup)).await.to_string().contains("takes the existing bucket"));
+    call(&owner, "POST", "/v1/app/call", &[], r#"{"class":"Door","id":"north","method":"open"}"#).await;
+    let page = get(&owner, "/data/doors").await;
+    let head = page.text().split("thead>").nth(1).unwrap();
+    assert!(head.contains("angle") && !head.contains("format"), "{head}");
+    until(&owner, "/", "and close it", true).await;
+}
