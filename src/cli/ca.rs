@@ -108,7 +108,11 @@ fn print_status(status: AuthorityStatus) {
         ("new authority", status.new_fingerprint.clone().filter(is_coming)),
         ("last step", status.step.clone()),
         ("waiting for", status.step.as_ref().and(listed(&status.waiting_for))),
-        ("not pinned", listed(&status.unpinned)),
+        if status.unpinned.is_empty() {
+            ("pinned", Some("all machines".to_owned()))
+        } else {
+            ("not pinned", listed(&status.unpinned))
+        },
     ];
     output::table(&Vec::from_iter(rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?]))));
     status.advice.iter().for_each(output::note);

@@ -24,7 +24,8 @@ pub const PATH: &str = "/settings/updates";
 /// Where its buttons lead.
 pub const ORDER: &str = "/settings/updates/order";
 
-const DONE: &[(&str, &str)] = &[("newest", "The vendor has no newer release.")];
+const DONE: &[(&str, &str)] =
+    &[("newest", "The vendor has no newer release."), ("raised", "The cluster has the newest format level.")];
 
 #[derive(Template)]
 #[template(path = "settings/updates.html")]
@@ -80,7 +81,7 @@ pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> 
     }
     let wrong = || Problem::bad_request("bad_parameter", "`order` is not a word of this page; nothing was changed");
     let ordered = node.updates.order(&visit.caller, Order::named(name).ok_or_else(wrong)?).await;
-    answer(&node, &visit, ordered.map(|_view| PATH))
+    answer(&node, &visit, ordered.map(|_view| if name == "raise" { "/settings/updates?done=raised" } else { PATH }))
 }
 
 fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> Answer {

@@ -22,6 +22,9 @@ async fn finish_and_raise(site: &Site) {
     assert!(
         call(&site.nodes[0].owner(), "GET", "/settings/updates", &[], "").await.text().contains(r#"value="raise""#)
     );
+    let form = [("content-type", "application/x-www-form-urlencoded")];
+    let press = async || call(&site.nodes[0].owner(), "POST", "/settings/updates/order", &form, "order=raise").await;
+    eventually("the button", async || press().await.header("location")?.ends_with("done=raised").then_some(())).await;
     eventually("the level", async || (site.order("raise").await.json()["level"] == 2).then_some(())).await;
 }
 

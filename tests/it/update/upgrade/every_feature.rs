@@ -113,6 +113,8 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
         } else if !STORED_VALUES.contains(&path) {
             // Releases write the fields of their own JSON objects in different orders.
             text = reply.json().to_string();
+            // Release 0.4.0 adds this to each user.
+            text = text.replace(r#","single_sign_on":false"#, "");
         }
         all.insert(path, (reply.status, reply.header("etag").map(str::to_owned), text));
     }
