@@ -98,8 +98,6 @@ fn open_import(import: &ImportArguments) -> Result<ImportFile, Failure> {
 struct Before {
     admin_token: String,
     device_token: String,
-    #[serde(default)]
-    endpoints: Vec<String>,
 }
 
 /// As many as one machine should be asked for.
@@ -130,7 +128,7 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let before = put_aside(dir).map_err(failed)?;
     let nothing = |Failure { exit, message }| Failure::new(exit, format!("{message}; nothing was started"));
     let files = arguments.import.iter().map(open_import).collect::<Result<_, _>>().map_err(nothing)?;
-    has_old_ports(before.as_ref(), &nodes).and_then(|()| has_ports(&nodes)).map_err(nothing)?;
+    has_old_ports(&nodes).and_then(|()| has_ports(&nodes)).map_err(nothing)?;
     arguments.app.as_deref().map_or(Ok(()), app::check_directory).map_err(nothing)?;
     let mut signals = [
         unix::signal(SignalKind::interrupt()).map_err(failed)?,
@@ -163,9 +161,10 @@ fn count(arguments: &DevArguments) -> u8 {
 }
 
 /// Nodes that all move at once do not find each other again.
-fn has_old_ports(before: Option<&Before>, nodes: &[DevNode]) -> Done {
-    match (before.map(|it| it.endpoints.as_slice()), nodes) {
-        (Some([old, _, ..]), [first, ..]) if *old != first.url => Err(Failure::new(
+fn has_old_ports(nodes: &[DevNode]) -> Done {
+    let [first, second, ..] = nodes else { return Ok(()) };
+    match first.last_url() {
+        Some(old) if old != first.url && !second.is_new() && second.last_url().is_some() => Err(Failure::new(
             Exit::Usage,
             format!("this cluster was made at {old}; give that --port, or another --data"),
         )),

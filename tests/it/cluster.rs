@@ -520,3 +520,19 @@ async fn an_import_outlasts_a_cut_from_both_other_owners_and_reaches_their_disks
     });
     assert_eq!(rows.await, ROWS);
 }
+
+#[test]
+fn dev_refuses_another_port_also_after_a_start_that_failed() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("b.csv"), "id,name\n1,a\n").unwrap();
+    let dev = || {
+        let port = free_ports(18).to_string();
+        crate::support::ringfort_in(
+            dir.path(),
+            &["dev", "--nodes", "2", "--port", &port, "--import", "b=b.csv:missing"],
+        )
+    };
+    assert!(dev().err.contains("missing"));
+    let moved = dev();
+    assert!(moved.code == 64 && moved.err.contains("give that --port"), "{moved:?}");
+}

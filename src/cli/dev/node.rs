@@ -64,6 +64,12 @@ impl DevNode {
         data_dir::write_whole(&self.data.join(config::FILE), text.as_bytes())
     }
 
+    /// As [`Self::remember`] has written it.
+    pub(super) fn last_url(&self) -> Option<String> {
+        let text = std::fs::read_to_string(self.data.join(config::FILE)).ok()?;
+        text.lines().find_map(|line| Some(line.strip_prefix("listen = ")?.trim_matches('"').to_owned()))
+    }
+
     pub(super) fn local(&self) -> Client {
         Client::new(Target::Socket(config::control_socket_of(&self.data)), None)
     }
