@@ -52,7 +52,9 @@ use ringfort_store::partition::record as object_record;
 pub type Target = fn(&[u8]);
 
 /// All of them by name: the name of the fuzzer and of its directory of seeds.
-pub const TARGETS: [(&str, Target); 19] = [
+pub const TARGETS: [(&str, Target); 21] = [
+    ("answers", apps::answers),
+    ("search", apps::search),
     ("apps", apps::apps),
     ("rows", apps::rows),
     ("codecs", codecs),

@@ -139,7 +139,7 @@ fn if_match(headers: &HeaderMap) -> Precondition {
     Precondition { if_match: Some(members(headers, "if-match")).filter(|etags| !etags.is_empty()), if_absent: false }
 }
 
-fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
+pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     let none_match = members(headers, "if-none-match");
     if none_match.iter().any(|etag| etag != "*") {
         return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));

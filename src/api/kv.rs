@@ -366,6 +366,7 @@ pub fn read_request(uri: &Uri, headers: &HeaderMap) {
         .and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));
     let _known = etag::is_known(headers, b"\"\"");
     let _range = ringfort_http::range::wanted(headers, b"\"\"", 1000);
+    let _condition = crate::files::precondition(headers);
     let _digest = crate::files::named_digest(uri, headers);
     if let Ok(content_type) = content_type(headers) {
         let _served = (is_executable(&content_type), header_value(&content_type));

@@ -1,6 +1,7 @@
 //! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds its [`manifest`] and code. [`deploy`] sets the
 //! cluster up for it and puts it in force, and each node's [`host`] runs it in processes of the engine.
 
+use ringfort_engine::wire::{Content, Thrown};
 use ringfort_runtime::error::NodeError;
 
 mod call;
@@ -29,4 +30,16 @@ fn unsuitable(why: impl std::fmt::Display) -> NodeError {
 /// An error as part of a longer message, which says for itself what was changed.
 fn cause_of(error: impl std::fmt::Display) -> String {
     error.to_string().replace("; nothing was changed", "")
+}
+
+/// For the fuzzers: reads a text as the stack, the message and the headers that an app's code can send.
+pub fn read_text_of_engine(text: &str) {
+    let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
+    let map = first.starts_with('{').then(|| first.into());
+    if let Ok(source) = source::Source::new("app.js", text.into(), map) {
+        let thrown = Thrown { class: first.into(), message: rest.into(), ..Thrown::default() };
+        let _any = (source.translate(text), source.public_frames(text), source.public_error(&thrown));
+    }
+    let content = || Content { headers: rest, body: &[] };
+    let _any = (messages::request_of("GET", first, content()), messages::response_of(200, content()));
 }

@@ -42,7 +42,7 @@ use ringfort_runtime::{Runtime, worker};
 pub mod app;
 mod claim;
 pub mod encryption;
-mod file_buckets;
+pub mod file_buckets;
 mod files;
 pub mod format;
 mod health;

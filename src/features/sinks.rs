@@ -13,7 +13,7 @@ mod push;
 mod records;
 pub mod saved;
 mod tracker;
-mod verdict;
+pub mod verdict;
 pub mod view;
 
 use std::collections::BTreeMap;

@@ -23,7 +23,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::settings::Settings;
 
-mod fetch;
+pub mod fetch;
 mod health;
 mod mirror;
 mod run;

@@ -1,13 +1,27 @@
-//! The fuzzers' targets for apps, and for the rows and ids of objects, queues and files.
+//! The fuzzers' targets for apps, for the rows and ids of objects, queues and files, and for what other servers and browsers send.
+
+use std::io::Read;
 
 use axum::http::{HeaderMap, HeaderValue, header};
+use flate2::Compression;
+use flate2::read::GzEncoder;
 
+use ringfort_admin::access::session::sign_on::Flow;
 use ringfort_apps::manifest::{self, Manifest};
 use ringfort_apps::package::{self, Entries, Package, Trust};
 use ringfort_base::proxy::Proxy;
 use ringfort_engine::wire::{self, ToNode};
+use ringfort_features::backup::file_buckets::FileHead;
+use ringfort_features::fleets::jwt;
+use ringfort_features::sinks::verdict;
+use ringfort_features::sources::fetch;
 use ringfort_http::range::{self, Wanted};
+use ringfort_manual::Visit;
+use ringfort_net::call;
+use ringfort_proto::access::certificate;
 use ringfort_proto::access::sign_on;
+use ringfort_proto::cluster::join::JoinRequest;
+use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm::remedy;
 use ringfort_proto::diagnostics::mentions;
 use ringfort_proto::diagnostics::outcomes::history::{History, Merged};
@@ -20,6 +34,11 @@ pub fn apps(bytes: &[u8]) {
     let _any = Manifest::parse(bytes);
     let trust = Trust { keys: vec![[9; 32]], allows_unsigned: true };
     let _any = Package::open(bytes.to_vec().into(), &trust);
+    // Few mutations of a package pass the checksum of gzip.
+    let mut packed = Vec::new();
+    let _from_memory = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut packed);
+    let _any = Package::open(packed.into(), &trust);
+    ringfort_apps::read_text_of_engine(&String::from_utf8_lossy(bytes));
     if bytes.starts_with(b"{") {
         let files =
             [(manifest::FILE, &b"name = 'a'\nversion = '1'"[..]), (package::CODE, b"1"), (package::SOURCE_MAP, bytes)];
@@ -51,4 +70,24 @@ pub fn rows(bytes: &[u8]) {
             assert!(part.start < part.end && part.end <= size);
         }
     }
+}
+
+/// What receivers, providers, devices and joining machines send, and the head of a file in a backup.
+pub fn answers(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    let _any = (verdict::refused(bytes), fetch::charset(&text), Flow::of_cookie(&text), jwt::issuer(&text));
+    assert!(jwt::verify(&text, &State::default()).is_err());
+    let _any = (certificate::of_node(bytes), JoinRequest::other_architecture(bytes));
+    let _any = serde_json::from_slice(bytes).map(FileHead::parse);
+    let _any = serde_json::from_slice(bytes).map(|claims| sign_on::groups(&claims, "realm.roles"));
+    let values = text.lines().filter_map(|line| line.parse().ok());
+    let wait = call::retry_after(&[header::RETRY_AFTER, header::DATE].into_iter().zip(values).collect());
+    assert!(wait.is_none_or(|wait| wait.as_secs() <= 3600));
+}
+
+/// A search in the manual, which needs no sign-in.
+pub fn search(bytes: &[u8]) {
+    let query = &String::from_utf8_lossy(bytes);
+    let visit = Visit { path: ringfort_manual::HOME, query, here: query, theme: "auto", asset: str::to_owned };
+    assert!(ringfort_manual::content(visit).is_ok());
 }

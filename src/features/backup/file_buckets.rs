@@ -59,7 +59,7 @@ impl FileHead {
         }
     }
 
-    fn parse(self) -> Result<(Key, UploadOptions), NodeError> {
+    pub fn parse(self) -> Result<(Key, UploadOptions), NodeError> {
         let key = match self.key {
             SavedKey::Key(text) => text.into_bytes(),
             SavedKey::KeyB64(text) => decode(&text)?,

@@ -205,7 +205,7 @@ pub fn issuer(token: &str) -> Option<String> {
 }
 
 /// Checks the signature and the form. The caller checks the times and the block list, on every request.
-pub(super) fn verify(token: &str, state: &State) -> Result<Device, String> {
+pub fn verify(token: &str, state: &State) -> Result<Device, String> {
     install_provider();
     let unread =
         "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";

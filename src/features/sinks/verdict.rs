@@ -13,7 +13,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 type Fields<'b> = BTreeMap<String, &'b RawValue>;
 
 /// The error never quotes the response.
-pub(super) fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
+pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body).trim_ascii();
     // A framework may encode an answer that its handler has encoded already.
     let inner = serde_json::from_slice::<String>(body).ok();

@@ -148,7 +148,8 @@ fn location(from: &str, response: &Response) -> Option<String> {
     Some(url.into())
 }
 
-fn charset(content_type: &str) -> Option<Encoding> {
+#[must_use]
+pub fn charset(content_type: &str) -> Option<Encoding> {
     let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
     let (_, name) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;
     Encoding::named(name.trim().trim_matches('"'))
