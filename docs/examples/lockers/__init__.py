@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 import ringfort
 
 LOCKERS = ["harbour", "hills", "market"]
+# A job that a dying machine has handed out comes again after this time.
+LEASE_S = 5
 
 T = TypeVar("T")
 

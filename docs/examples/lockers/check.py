@@ -22,6 +22,7 @@ from .office import order, wait_for_event
 from .up import cluster, start
 
 BEGAN = time.monotonic()
+FLAPS = 120
 
 
 def passed(what: str) -> None:
@@ -72,13 +73,16 @@ def fill_and_kill(db: ringfort.Client, node: int) -> list[str]:
     return parcels
 
 
+def flap(db: ringfort.Client, count: int) -> None:
+    """As on a bad line: a fourth locker makes the events `online` and `silent`. Its firmware numbers them."""
+    until("a beat", lambda: db.call_object("Locker", "depot", "beat", str(count)) is None)
+    until("the timer", lambda: db.request("POST", "/v1/app/wake", {"class": "Locker", "id": "depot"}))
+
+
 def pile_up_events(db: ringfort.Client) -> None:
-    """As on a bad line: each pair of calls makes the events `silent` and `online`."""
-    for _ in range(150):
-        until("the timer", lambda: db.request("POST", "/v1/app/wake", {"class": "Locker", "id": "hills"}))
-        until("a beat", lambda: db.call_object("Locker", "hills", "beat", "") is None)
-    assert state(db, "hills")["events"] >= 300
-    passed("a locker makes 300 events while the head office is away")
+    for count in range(FLAPS):
+        flap(db, count)
+    passed(f"a locker makes {2 * FLAPS} events while the head office is away")
 
 
 def check_commands(db: ringfort.Client, parcels: list[str]) -> None:
@@ -91,6 +95,7 @@ def check_commands(db: ringfort.Client, parcels: list[str]) -> None:
     order(db, "harbour", "collect", parcels[0])
     wait_for_event("harbour", "collected", parcels[0])
     assert state(db, "harbour")["doors"][0] is None
+    assert order(db, "harbour", "deposit", "hasty", seconds=0) == {"refused": "invalid"}
 
 
 def check_frozen(db: ringfort.Client, admin: ringfort.Client, locker: int) -> None:
@@ -121,11 +126,14 @@ def check_hours(db: ringfort.Client) -> None:
     passed("staged opening hours hold from their time, on the screen and in the app")
 
 
-def check_order(db: ringfort.Client, locker: str) -> None:
-    count = state(db, locker)["events"]
-    until("all events", lambda: len(notes(f"{locker}.events")) >= count)
-    numbers = [it["number"] for it in notes(f"{locker}.events")]
-    assert numbers == list(range(1, len(numbers) + 1)), numbers
+def check_order(db: ringfort.Client, parcel: str) -> None:
+    flap(db, FLAPS)
+    until("the last event", lambda: any(it.get("firmware") == str(FLAPS) for it in notes("depot.events")))
+    counts = [int(it["firmware"]) for it in notes("depot.events") if it["what"] == "online"]
+    assert counts == list(range(FLAPS + 1)), counts
+    story = [it["what"] for it in notes("harbour.events") if it.get("parcel") == parcel]
+    assert story == ["ordered", "deposited", "ordered", "collected"], story
+    passed("the head office has all events of each locker, in order")
 
 
 def play(stack: ExitStack, dev: Any) -> None:
@@ -149,9 +157,7 @@ def play(stack: ExitStack, dev: Any) -> None:
     until("the firmware", lambda: all(state(db, name)["firmware"] == digest for name in LOCKERS))
     assert all(Path(f"{name}.img").read_bytes() == firmware for name in LOCKERS)
     passed("each locker has the firmware of 20 MB")
-    for name in LOCKERS:
-        check_order(db, name)
-    passed("the head office has all events of each locker, in order")
+    check_order(db, parcels[0])
 
 
 def free_ports(count: int) -> int:

@@ -5,10 +5,7 @@ from pathlib import Path
 
 import ringfort
 
-from . import connect, note, notes, repeat
-
-# A job that a dying machine has handed out comes again after this time.
-LEASE_S = 5
+from . import LEASE_S, connect, note, notes, repeat
 
 
 class Locker:
@@ -25,7 +22,7 @@ class Locker:
     def report(self) -> None:
         # Not in `obey`, because the app must hear of an opened door even after its command has expired.
         for command in notes(f"{self.name}.opened")[self.reported :]:
-            if self.db.call_app("POST", "/app/opened", {"number": command["number"]}).status != 204:
+            if self.db.call_app("POST", "/app/opened", {"id": command["id"]}).status != 204:
                 return
             self.reported += 1
 
@@ -45,4 +42,4 @@ def main(name: str) -> None:
     locker = Locker(name)
     for step, pause in (locker.report, 0.2), (locker.beat, 1), (locker.update, 1):
         threading.Thread(target=repeat, args=(step, pause), daemon=True).start()
-    locker.db.queue("commands").work(locker.obey, group=name, lease=LEASE_S)
+    repeat(lambda: locker.db.queue("commands").work(locker.obey, group=name, lease=LEASE_S), 1)

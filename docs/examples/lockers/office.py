@@ -11,7 +11,7 @@ from typing import Any
 
 import ringfort
 
-from . import connect, note, notes, repeat, until
+from . import LEASE_S, connect, note, notes, repeat, until
 
 
 def order(db: ringfort.Client, locker: str, purpose: str, parcel: str, seconds: int = 120) -> Any:
@@ -23,21 +23,11 @@ def wait_for_event(locker: str, what: str, parcel: str | None = None) -> None:
     until(f"{locker}: {what} {parcel or ''}", lambda: any((it["what"], it.get("parcel")) == (what, parcel) for it in notes(f"{locker}.events")))
 
 
-def catch_up(db: ringfort.Client, locker: str) -> None:
-    """Asks for the number after the last one in the book, so no event is skipped or booked twice."""
-    booked = len(notes(f"{locker}.events"))
-    while event := db.get("events", f"{locker}/{booked + 1:09}"):
-        note(f"{locker}.events", event.value)
-        booked += 1
-
-
-def follow(db: ringfort.Client) -> None:
-    for change in db.watch("events"):
-        if change.kind == "put":
-            catch_up(db, str(change.key).partition("/")[0])
-        elif change.kind == "reset":
-            for locker in db.scan("lockers"):
-                catch_up(db, str(locker.key))
+def book(job: ringfort.Job) -> None:
+    """The events of a locker come in order. One can come twice, with the same id."""
+    event = {**job.value, "id": job.id}
+    if event not in notes(f"{job.group}.events"):
+        note(f"{job.group}.events", event)
 
 
 class Reminders(BaseHTTPRequestHandler):
@@ -57,4 +47,4 @@ def main() -> None:
     host, _, port = os.environ["LOCKERS_OFFICE"].rpartition(":")
     threading.Thread(target=ThreadingHTTPServer((host, int(port)), Reminders).serve_forever, daemon=True).start()
     db = connect("office")
-    repeat(lambda: follow(db), 1)
+    repeat(lambda: db.queue("events").work(book, lease=LEASE_S), 1)
