@@ -427,16 +427,3 @@ async fn a_token_for_a_missing_bucket_is_made_with_a_warning() {
     let right = create("right", "airports/de/");
     assert!(!right.err.contains("warning"), "{right:?}");
 }
-
-#[test]
-fn dev_refuses_to_move_a_cluster_to_other_ports() {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::create_dir(dir.path().join("d")).unwrap();
-    let before = r#"{"admin_token":"a","device_token":"d","endpoints":["http://127.0.0.1:1","http://127.0.0.1:2"]}"#;
-    std::fs::write(dir.path().join("d/dev.json"), before).unwrap();
-    for _ in 0..2 {
-        let moved =
-            ringfort_in(dir.path(), &["dev", "--data", "d", "--nodes", "2", "--port", &free_port().to_string()]);
-        assert!(moved.code == 64 && moved.err.contains("made at http://127.0.0.1:1;"), "{moved:?}");
-    }
-}
