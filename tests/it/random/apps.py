@@ -13,8 +13,14 @@ from world import AFTER_RESTART, AFTER_RESTORE, AT_END, BEFORE_RESTORE, KEYS, br
 BUCKET = "yew"
 VERSIONS_MAX = 5
 TEXT_KEYS = [key for key in KEYS if b"\xff" not in key]
+PARTS = {"objects": (objects.MANIFEST, objects.CODE)}  # what each trait adds to the app
 CODE = """export default {
   async fetch(request, ctx) {
+    if (request.method === "POST") {
+      const { verb, terms } = await request.json();
+      const result = await ctx[verb](...terms);
+      return Response.json({ device: ctx.device, result: result instanceof Response ? await result.json() : result });
+    }
     const key = new URL(request.url).searchParams.get("key");
     if (!key) return new Response("%(version)s");
     if (request.method === "PUT") await ctx.put("%(bucket)s", key, await request.bytes());
@@ -33,6 +39,23 @@ def with_app(world):
     return [site for site in world.sites if versions(site)]
 
 
+def some_app(world, trait, chance):
+    """The site for a move between the steps, or None. An outage is seldom, so it triples the chance."""
+    sites = [site for site in with_app(world) if world.is_whole() or site is world.office]
+    is_due = world.has(trait) and sites and world.random.random() < chance * (1 if world.is_whole() else 3)
+    return world.random.choice(sites) if is_due else None
+
+
+def ctx(node, verb, *terms, headers=()):
+    """Lets the handler call a function of its `ctx`, perhaps more than once."""
+    return parse(node.ask("POST", "/app/", {"verb": verb, "terms": terms}, headers).body)
+
+
+def format_of(site):
+    """That of the class in hives.py. It never falls."""
+    return 1 + len(site.notes["app"].setdefault("raised_by", []))
+
+
 def trust_vendor(world, node):
     if not os.path.exists(f"{world.directory}/vendor.key"):
         node.command("app", "keygen", f"{world.directory}/vendor.key", f"{world.directory}/vendor.pub")
@@ -48,15 +71,15 @@ def check(site):
         require(runs == (kept[0] if kept else "no_app"), f"{node.name} runs {runs}, but has the versions {kept}")
 
 
-@step(2, lambda world: [site for site in [world.office, *world.sites] if world.is_whole() or BUCKET in site.buckets],
-      bears_outage=True)
-def deploy_app(world, site):
-    """It creates the bucket if that is missing. A machine that is down fetches the package when it returns."""
-    node, version, source = world.via(site), f"1.{world.number}", Path(world.directory, "app")
-    source.mkdir(exist_ok=True)
+def apply(world, site, node):
+    version, source = f"1.{world.number}", Path(world.directory, "app")
+    if not source.exists():
+        source.mkdir()
+        node.command("fleet", "keygen", "--private", f"{source}.key", "--public", f"{source}/factory.pem")
     manifest = f'name = "trees"\nversion = "{version}"\nbuckets.{BUCKET}.kind = "strong"\n'
-    (source / "app.toml").write_text(manifest + objects.MANIFEST)
-    (source / "app.js").write_text((CODE + objects.CODE) % {"version": version, "bucket": BUCKET})
+    parts = [(manifest, CODE), *(part for trait, part in PARTS.items() if world.has(trait))]
+    for name, texts in zip(["app.toml", "app.js"], zip(*parts)):
+        (source / name).write_text("".join(texts) % {"version": version, "bucket": BUCKET, "format": format_of(site)})
     if not versions(site):
         trust_vendor(world, node)
     node.command("app", "pack", str(source), "--key", f"{world.directory}/vendor.key", "--output", f"{source}.tar.gz")
@@ -64,15 +87,33 @@ def deploy_app(world, site):
     versions(site)[:] = [version, *versions(site)][:VERSIONS_MAX]
     site.buckets.setdefault(BUCKET, Bucket(site, BUCKET, "strong"))
     check(site)
+
+
+@step(2, lambda world: [site for site in [world.office, *world.sites] if world.is_whole() or BUCKET in site.buckets],
+      bears_outage=True)
+def deploy_app(world, site):
+    """It creates the bucket if that is missing. A machine that is down fetches the package when it returns."""
+    node, version = world.via(site), f"1.{world.number}"
+    if site.notes["hives"] and (not versions(site) or world.random.random() < 0.4):
+        world.say(f"format {format_of(site) + 1}")
+        site.notes["app"]["raised_by"].append(version)
+    apply(world, site, node)
     objects.use(world, site, version)
 
 
 @step(1, lambda world: [site for site in world.sites if len(versions(site)) > 1], bears_outage=True)
 def roll_back_app(world, site):
     node = world.via(site)
+    if versions(site)[0] in site.notes["app"]["raised_by"]:
+        node.ask("POST", "/v1/app/rollback", expect=(422,))
+        world.counts["(rollbacks refused for the format)"] += 1
+        if not world.is_whole() and BUCKET not in site.buckets:
+            return
+        apply(world, site, node)  # a later version can still go back to this one
     path = f"/v1/app/rollback?revision={node.get('/v1/app')['revision']}"
-    node.ask("POST", path, if_done=(409,))
-    node.ask("POST", path, expect=(409,))  # a repeat does not go back another version
+    refusal = 422 if versions(site)[2:] and versions(site)[1] in site.notes["app"]["raised_by"] else 409
+    node.ask("POST", path, if_done=(refusal,))
+    node.ask("POST", path, expect=(refusal,))  # a repeat does not go back another version
     del versions(site)[0]
     eventually(lambda: check(site))
     objects.use(world, site, versions(site)[0])
@@ -82,6 +123,7 @@ def roll_back_app(world, site):
 def remove_app(world, site):
     world.via(site).ask("DELETE", "/v1/app", if_done=(404,))
     versions(site).clear()
+    site.notes["app"].pop("server", None)
     eventually(lambda: check(site))
     objects.check(site, has_app=False)
 
@@ -121,10 +163,11 @@ def trust_comes_first(world, node, backup):
 def app_is_back(world, restored, site, saved):
     """Without its earlier versions."""
     versions(restored)[:] = saved["app"].get("versions", [])[:1]
+    restored.notes["app"]["raised_by"] = list(saved["app"].get("raised_by", []))
     eventually(lambda: check(restored))
     restored.notes.update({part: copy.deepcopy(saved[part]) for part in ("trees", "timers")})
     objects.check(restored, has_app=bool(versions(restored)))
-    if versions(restored):
+    if versions(restored) and world.has("objects"):
         restored.nodes[0].command("sink", "resume", "harvest")
         objects.await_timers(restored)
     if versions(restored) and BUCKET in restored.buckets:

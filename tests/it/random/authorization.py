@@ -1,32 +1,17 @@
 """A sink of the office that pushes with `Authorization`. Its bucket is outside the model."""
-import http.server
-import threading
-
-from nodes import HOST, eventually, require
+from nodes import HOST, Handler, eventually, require
 from world import AFTER_STEP, TRAITS
 
 TRAITS["authorization"] = "a push sink whose Authorization is set, kept and removed"
 NAME = "pushed"
 
 
-class Receiver(http.server.BaseHTTPRequestHandler):
+class Receiver(Handler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         self.server.requests.append((self.headers["Authorization"], body))
         self.send_response(204)
         self.end_headers()
-
-    def log_message(self, *_):
-        pass
-
-
-def start_receiver(world):
-    server = http.server.ThreadingHTTPServer((HOST, next(world.ports)), Receiver)
-    server.requests = []
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    world.cleanups.enter_context(server)
-    world.cleanups.callback(server.shutdown)
-    return server
 
 
 @AFTER_STEP.append
@@ -35,9 +20,9 @@ def change_authorization(world):
         return
     node, notes = world.via(world.office), world.notes["authorization"]
     if not notes:
-        notes.update(server=start_receiver(world), header=None)
+        notes.update(header=None)
         node.command("bucket", "create", NAME)
-    server, new = notes["server"], f"secret-{world.number}"
+    server, new = world.server(Receiver), f"secret-{world.number}"
     token = world.random.choice([new, None, ""]) if notes["header"] else new
     world.say(f"{node.name}: sink {NAME} with the authorization {token!r}")
     definition = {"buckets": [NAME], "to": f"http://{HOST}:{server.server_port}/", "authorization": token}

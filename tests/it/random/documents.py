@@ -41,4 +41,4 @@ def versions_go_on(world, restored, site, saved):
     for name, (version, body) in saved["documents"].items():
         check(restored, name, version, body)
     for name, (version, _) in site.notes["documents"].items():
-        add_version(world, restored, name, version)
+        restored.notes["documents"][name] = add_version(world, restored, name, version)

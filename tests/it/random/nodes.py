@@ -3,6 +3,7 @@ import collections
 import contextlib
 import glob
 import http.client
+import http.server
 import json
 import os
 import re
@@ -138,6 +139,22 @@ def is_alive(group):
                     if stat.read().rpartition(") ")[2][:1] not in "ZX":
                         return True
     return False
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    """For the servers that machines call."""
+
+    def answer(self, status, value):
+        body = json.dumps(value).encode()
+        with contextlib.suppress(OSError):  # the machine may have been killed
+            self.send_response(status)
+            self.send_header("Content-Type", "application/json")
+            self.send_header("Content-Length", len(body))
+            self.end_headers()
+            self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
 
 
 class Line:

@@ -3,6 +3,14 @@ from nodes import eventually, require
 from world import AT_END
 
 
+def fail_a_fetch(world):
+    for site in world.sites:
+        world.via(site).ask("GET", "/v1/documents/unheard-of", expect=(404,))
+
+
+AT_END.insert(0, fail_a_fetch)  # it takes up to 10 s to show, and the other checks use that time
+
+
 @AT_END.append
 def outcomes_are_counted(world):
     def check(node):
@@ -11,8 +19,6 @@ def outcomes_are_counted(world):
         require(b"a document that does not exist" in outcomes.body, f"{node.name} does not show a failed fetch")
         require(b"unheard-of" not in outcomes.body, f"{node.name} quotes a request")
 
-    for site in world.sites:
-        world.via(site).ask("GET", "/v1/documents/unheard-of", expect=(404,))
     for site in world.sites:
         for node in site.up():
             eventually(lambda: check(node))

@@ -1,6 +1,7 @@
 """Jobs are put, taken, reported and retried. Their moves come between the steps, so that known seeds replay.
 
-Leases and delays outlast a run, so the model needs no clock. Queues share no steps of buckets, which write values.
+Leases and delays outlast a run, so the model needs no clock; deadlines.py has those that end. Queues share no steps
+of buckets, which write values.
 """
 import copy
 import dataclasses

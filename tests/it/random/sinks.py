@@ -7,13 +7,15 @@ import time
 
 from model import JSON
 from nodes import BadAnswer, eventually, parse, require
-from world import AT_END, SENT_KINDS, brief, loosely, require_among, step
+from world import AFTER_STEP, AT_END, SENT_KINDS, TRAITS, brief, loosely, require_among, step
+
+TRAITS["parking"] = "events of pull sinks that are parked and retried"
 
 
 class Sink:
     def __init__(self, site, name, buckets):
         self.site, self.name, self.buckets, self.path = site, name, buckets, f"/v1/sinks/{name}"
-        self.ids, self.versions, self.replaced = set(), {}, set()
+        self.ids, self.versions, self.replaced, self.parked = set(), {}, set(), set()
 
     def __str__(self):
         return f"{self.site}/{self.name}"
@@ -28,6 +30,7 @@ class Sink:
             is_too_much = kind == JSON and ("Infinity" in text or "[" * 51 in text)
             require(not is_too_much, f"{self} embeds JSON that some parsers refuse: {text:.99}", BadAnswer)
             value = kind, text.encode()
+        require(event["id"] not in self.parked, f"{self} gives {event['id']}, which is parked", BadAnswer)
         self.ids.add(event["id"])
         self.replaced |= {(event["bucket"], key, version) for version in event.get("replaces", "").split()}
         ends = datetime.datetime.fromisoformat(ends).timestamp() if ends else float("inf")
@@ -47,6 +50,13 @@ class Sink:
             for event in got["events"]:
                 self.receive(event)
             node.ask("POST", f"{self.path}/done", {"batch": got["batch"]}, expect=(200, 204, 409))
+
+    def check_parked(self, node):
+        """They hold up no other event."""
+        state, told = node.get(self.path), node.get(f"{self.path}/parked?limit=100")["parked"]
+        ids = {row["id"] for row in told}
+        require(ids == self.parked, f"{self} has parked {ids}, not {self.parked}")
+        require((state["waiting"], state["parked"]) == (0, len(ids)), f"{self} has parked {ids}, but is {state}")
 
     def check_rest(self, node):
         state = node.get(self.path)
@@ -92,6 +102,10 @@ def drain_sink(world, sink):
     for bucket in sink.buckets:
         world.catch_up(bucket)
     node = world.via(sink.site)
+    if sink.parked:
+        eventually(lambda: (sink.pull(node), sink.check_parked(node)))
+        node.command("sink", "retry", sink.name, "--all")
+        sink.parked.clear()
     eventually(lambda: (sink.pull(node), sink.check_rest(node), sink.check_table()))
 
 
@@ -103,6 +117,21 @@ def remove_sink(world, sink):
         bucket.notes["sinks"].remove(sink.name)
     del world.notes["sinks"][sink.name]
     sink.site.agree()
+
+
+@AFTER_STEP.append
+def park_an_event(world):
+    """It stays parked until the next drain. No batch is open between the steps, so it cannot be on its way."""
+    if not world.has("parking") or not world.is_whole() or not sinks(world) or world.random.random() < 0.9:
+        return
+    sink = world.random.choice(sinks(world))
+    node = world.via(sink.site)
+    waiting = {event["id"] for event in node.get(f"{sink.path}/waiting?limit=3")["waiting"]} - sink.ids
+    if waiting and not sink.parked:
+        world.say(f"{node.name}: park {min(waiting)} of {sink}")
+        node.ask("POST", f"{sink.path}/park", {"ids": [min(waiting)]})
+        sink.parked.add(min(waiting))
+        world.counts["(events parked)"] += 1
 
 
 @AT_END.append

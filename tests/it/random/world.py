@@ -3,14 +3,17 @@ import base64
 import collections
 import contextlib
 import hashlib
+import http.server
 import itertools
 import json
 import shutil
+import threading
 import time
 from urllib.parse import quote
 
 from model import JSON, LONG, SHORT, as_content, merge
-from nodes import BROKEN, PATIENCE, BadAnswer, Line, Node, Violation, eventually, hang_up, parse, require, reserve_ports
+from nodes import (BROKEN, HOST, PATIENCE, BadAnswer, Line, Node, Violation, eventually, hang_up, parse, require,
+                   reserve_ports)
 
 # Few keys, so that steps meet.
 KEYS = [b"plain", b"a/b c", b"\xff\x00%2F?#", "grüß\n".encode(), b"k" * 1024]
@@ -42,12 +45,12 @@ def brief(thing):
     return " beside ".join(values) or "nothing"
 
 
-def digest(thing):
-    return hashlib.sha256(repr(thing).encode()).hexdigest()
+def digest(body):
+    return hashlib.sha256(body).hexdigest()
 
 
 def file_etag(body):
-    return f'"{hashlib.sha256(body).hexdigest()}"'
+    return f'"{digest(body)}"'
 
 
 def require_among(content, allowed, what):
@@ -156,6 +159,16 @@ class World:
         self.cleanups.close()
         self.mark.close()
 
+    def server(self, handler):
+        """The run's one HTTP server with this handler."""
+        if handler not in self.notes["servers"]:
+            server = self.notes["servers"][handler] = http.server.ThreadingHTTPServer((HOST, next(self.ports)), handler)
+            server.requests = []
+            threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+            self.cleanups.enter_context(server)
+            self.cleanups.callback(server.shutdown)
+        return self.notes["servers"][handler]
+
     def has(self, name):
         return name not in self.without
 
@@ -262,9 +275,10 @@ class World:
 
     def note_etag(self, name, key, etag, content):
         require(etag, f"{name} key {brief(key)} has no ETag")
-        digested, shown = self.etags.setdefault((name, key, etag), (digest(content), brief(content)))
-        require(digested == digest(content) or not self.has("etags"),
-                f"{name} key {brief(key)}: the ETag {etag} named {shown}, and now names {brief(content)}", BadAnswer)
+        digests, now = [(kind, digest(body)) for kind, body in content], brief(content)
+        first, shown = self.etags.setdefault((name, key, etag), (digests, now))
+        require(first == digests or not self.has("etags"),
+                f"{name} key {brief(key)}: the ETag {etag} named {shown}, and now names {now}", BadAnswer)
 
     def read(self, node, bucket, key):
         is_register = bucket.kind == "register"
