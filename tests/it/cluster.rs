@@ -536,3 +536,22 @@ fn dev_refuses_another_port_also_after_a_start_that_failed() {
     let moved = dev();
     assert!(moved.code == 64 && moved.err.contains("give that --port"), "{moved:?}");
 }
+
+#[tokio::test]
+async fn a_bucket_with_one_copy_serves_when_its_owner_has_missed_a_transition() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.bucket("changed", json!({ "r": 1 })).await;
+    cluster.signal(2, Signal::KILL);
+    let client = cluster.client(0);
+    let succeeds = async |method: &str, path: &str, body: &'static str| {
+        eventually(path, async || (call(&client, method, path, &[], body).await.status < 300).then_some(())).await;
+    };
+    succeeds("PUT", "/v1/buckets/changed", r#"{"r":2}"#).await;
+    // The dead node might still answer reads of that bucket, so the transition ends only without it.
+    succeeds("DELETE", "/v1/buckets/changed", "").await;
+    let rests = async || call(&client, "GET", "/v1/ring", &[], "").await.json()["at_rest"] == true;
+    eventually("the end of the transition", async || rests().await.then_some(())).await;
+    succeeds("PUT", "/v1/buckets/single", r#"{"n":1}"#).await;
+    cluster.start_again(2);
+    succeeds("GET", "/v1/kv/single", "").await;
+}

@@ -110,6 +110,9 @@ impl Assignment {
     fn sources_for(&self, list: &List, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
         let joins = list.since != self.now.since;
         let concerned = numbers.iter().copied().filter(|&numbers| list.rule(numbers).owners.contains(&node));
+        // A list becomes current only when each bucket can be read from it. So a bucket that has no other owner there is
+        // younger than the list, and nobody could ever be its source.
+        let concerned = concerned.filter(|&numbers| joins || list.rule(numbers).owners.len() > 1);
         let needs = concerned.map(|numbers| self.need(numbers, if joins { self.now.rule(numbers).merge } else { 1 }));
         self.sources_with(list, needs.collect())
     }

@@ -227,6 +227,20 @@ fn an_owner_that_comes_late_merges_one_that_is_synced() {
 }
 
 #[test]
+fn a_new_bucket_with_one_copy_does_not_keep_a_late_owner_unsynced() {
+    let three = [numbers(3, 2, 2)];
+    let mut layout = first();
+    layout.commit(plan(&layout, &[3, 1, 2]), &three).unwrap();
+    for id in [1, 2] {
+        sync(&mut layout, id, &three);
+    }
+    adopt(&mut layout, &[1], &three);
+    assert_eq!(phase(&layout), "Rest");
+    let late = layout.assignment(P).sources(NodeId(3), &[three[0], numbers(1, 1, 1)]);
+    assert!(late[0].enough(&[NodeId(2)].into()) && !late[0].enough(&BTreeSet::new()));
+}
+
+#[test]
 fn a_node_forgets_what_is_not_its_own_once_all_owners_have_it() {
     let three = [numbers(3, 2, 2)];
     let mut layout = rest(&[1, 2, 3], &three);
