@@ -223,7 +223,7 @@ impl Backups {
 }
 
 /// Objects come first. Otherwise a put could be delivered after its bucket was saved, and cleared before its object is.
-/// Queues come next, so that a job which is done meanwhile has its result in the backup.
+/// Queues come next, so that a job which is done meanwhile has its puts in the backup. No order covers its calls of objects too.
 fn in_order_of_saving(state: &State) -> Vec<(&String, &Bucket)> {
     let mut buckets: Vec<_> = state.visible_buckets().collect();
     buckets.sort_by_key(|(_, bucket)| {
