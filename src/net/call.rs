@@ -85,7 +85,7 @@ impl Endpoint {
         if !is_loopback(&host) && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
             return Err(format!(
                 "Ringfort calls only its own machine, unless its owner allows more: `may_call = [\"{named}\"]` in ringfort.toml, \
-                 or `sudo ringfort config set may_call …` with all servers"
+                 or `sudo ringfort config add may_call {named}`"
             ));
         }
         Ok(Self { uri, host, port, is_tls, proxy: None })
