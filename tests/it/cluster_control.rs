@@ -446,6 +446,13 @@ async fn an_owner_that_lacks_only_a_step_of_the_authority_still_stores_writes() 
     let status = async || call(&owner, "GET", "/v1/ca/status", &[], "").await.json();
     eventually("the pins", async || (status().await["unpinned"] == json!([])).then_some(())).await;
     eventually("three copies", async || (put().await == 200).then_some(())).await;
+    // The nodes of a new cluster still report on its layout, and the third must miss only the step.
+    eventually("a quiet control log", async || {
+        let before = cluster.control(2).await["applied"].as_u64()?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        (cluster.control(0).await["applied"] == before).then_some(())
+    })
+    .await;
     cluster.cut("control@3");
     eventually("the cut", async || cluster.control(2).await["contact_ms"].as_u64().filter(|ms| *ms > 2000)).await;
     let prepare = async || call(&owner, "POST", "/v1/ca/prepare", &[], "").await.status;
