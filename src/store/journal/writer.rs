@@ -79,7 +79,7 @@ pub struct Stats {
     pub busy_ns: AtomicU64,
     /// Groups by how long they took, see [`sync_bucket`].
     pub took: [AtomicU64; SYNC_BUCKETS],
-    /// When the group in flight began, in steady milliseconds, or 0 if there is none.
+    /// When the writer began its current work on the disk, in steady milliseconds, or 0 if it has none.
     pub began_ms: AtomicU64,
 }
 

@@ -352,6 +352,29 @@ fn an_idle_journal_on_a_full_disk_tries_its_mark_once() {
 }
 
 #[test]
+fn a_mark_that_hangs_is_timed_like_a_write() {
+    let comes_true = |condition: &dyn Fn() -> bool| {
+        let until = time::mono() + Duration::from_secs(10);
+        while !condition() && time::mono() < until {
+            thread::yield_now();
+        }
+        condition()
+    };
+    let rig = Rig::new(SIZES, Faults::default());
+    let stats = rig.journal.stats();
+    // The writer waits for its follower, so the disk freezes between the group and its mark.
+    let follower = rig.told.lock();
+    let ack = rig.submit(b"record").unwrap();
+    assert!(comes_true(&|| stats.groups.load(Ordering::Relaxed) == 1));
+    let frozen = rig.disk.freeze();
+    drop(follower);
+    assert_eq!(ack.blocking_recv(), Ok(Ok(())));
+    assert!(comes_true(&|| stats.began_ms.load(Ordering::Relaxed) > 0), "the journal passes for idle");
+    drop(frozen);
+    assert!(comes_true(&|| stats.began_ms.load(Ordering::Relaxed) == 0), "the journal passes for busy");
+}
+
+#[test]
 fn a_segment_that_cannot_be_synced_is_not_used() {
     let rig = Rig::new(SIZES, Faults { failing_new: true, ..Faults::default() });
     let mut random = XorShift(3);

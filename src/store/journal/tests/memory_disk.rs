@@ -130,6 +130,11 @@ impl MemoryDisk {
         self.0.lock()
     }
 
+    /// Every operation hangs until the result is dropped.
+    pub fn freeze(&self) -> impl Drop {
+        self.lock()
+    }
+
     /// Sets the fault plan and counts syncs anew.
     pub fn plan(&self, faults: Faults) {
         let mut state = self.lock();

@@ -104,6 +104,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     fn run(self, on_poison: OnPoison) {
         let shared = Arc::clone(&self.shared);
         let ended = panic::catch_unwind(AssertUnwindSafe(|| self.work()));
+        shared.stats.began_ms.store(0, Ordering::Relaxed);
         let error = match ended {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error,
@@ -116,7 +117,10 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     fn work(mut self) -> Result<(), JournalError> {
         loop {
             self.ask_for_next();
-            match self.next_work() {
+            let work = self.next_work();
+            // Any step can hang on the disk, and every write then waits behind it.
+            self.shared.stats.began_ms.store(time::steady_ms().0.max(1), Ordering::Relaxed);
+            match work {
                 Work::Group(group) => self.commit(group)?,
                 Work::Mark => self.mark()?,
                 Work::Prove(position) => match self.prove(position) {
@@ -129,6 +133,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 Work::Prepared(segment) => self.take_prepared(segment),
                 Work::Close => return self.close(),
             }
+            self.shared.stats.began_ms.store(0, Ordering::Relaxed);
         }
     }
 
@@ -258,7 +263,6 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
     fn commit(&mut self, group: Vec<Pending>) -> Result<(), JournalError> {
         let started = time::mono();
-        self.shared.stats.began_ms.store(time::steady_ms().0.max(1), Ordering::Relaxed);
         self.await_next(group.iter().map(|pending| format::record_bytes(pending.record.len())).sum());
         let written = self.log.append(group.iter().map(|pending| &*pending.record));
         let behind = match written {
@@ -267,7 +271,6 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 if !std::mem::replace(&mut self.is_refusing, true) {
                     tracing::warn!(%source, "no room in the journal: writes are refused");
                 }
-                self.shared.stats.began_ms.store(0, Ordering::Relaxed);
                 self.refuse(group);
                 return Ok(());
             }
@@ -282,6 +285,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         stats.groups.fetch_add(1, Ordering::Relaxed);
         stats.records.fetch_add(group.len() as u64, Ordering::Relaxed);
         stats.busy_ns.fetch_add(nanos(started.elapsed()), Ordering::Relaxed);
+        // The time that the follower takes is not the disk's.
         stats.began_ms.store(0, Ordering::Relaxed);
         if let Some(bucket) = stats.took.get(sync_bucket(time::millis(started.elapsed()))) {
             bucket.fetch_add(1, Ordering::Relaxed);
