@@ -124,6 +124,19 @@ def check_hours(db: ringfort.Client) -> None:
     assert datetime.now(UTC) >= since - timedelta(seconds=0.5)
     until("a refusal", lambda: order(db, "harbour", "deposit", "at-night") == {"refused": "closed"})
     passed("staged opening hours hold from their time, on the screen and in the app")
+    opens, closes = (f"{since - timedelta(minutes=minutes):%H:%M}" for minutes in (1, 2))
+    db.put_document("hours", {"opens": opens, "closes": closes}, if_match=2)
+    until("a door", lambda: "door" in order(db, "hills", "deposit", "overnight"))
+    passed("opening hours can go past midnight")
+
+
+def check_renewal(db: ringfort.Client) -> None:
+    """No program plays the fourth locker, so its commands stay unanswered."""
+    first = order(db, "depot", "deposit", "twice", seconds=60)
+    ends = state(db, "depot")["doors"][first["door"]]["until"]
+    assert order(db, "depot", "deposit", "twice", seconds=120) == first
+    assert state(db, "depot")["doors"][first["door"]]["until"] > ends
+    passed("a second order renews the command of the first")
 
 
 def check_order(db: ringfort.Client, parcel: str) -> None:
@@ -144,6 +157,7 @@ def play(stack: ExitStack, dev: Any) -> None:
     # The locker waits for a command, so this one expires in its socket's buffer.
     os.kill(lockers["market"], signal.SIGSTOP)
     order(db, "market", "deposit", "late", seconds=2)
+    check_renewal(db)
     pile_up_events(db)
     until("the upload", lambda: db.put_file("firmware", "locker.img", firmware))
     victim = random.choice(dev["nodes"])
