@@ -12,6 +12,7 @@ mod apps;
 mod clients;
 mod counts;
 mod files;
+mod footprint;
 mod objects;
 mod peers;
 mod process;
@@ -28,9 +29,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
 const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
-const SINGLE: [&str; 15] = [
+const SINGLE: [&str; 18] = [
     "files", "apps", "calls", "timers", "objects", "jobs", "waiters", "delayed", "sink", "tls", "idle", "keys",
-    "backup", "devices", "storm",
+    "backup", "devices", "storm", "overload", "start", "reclaim",
 ];
 
 pub fn setting(name: &str, default: u64) -> u64 {
@@ -100,6 +101,9 @@ async fn main() -> ExitCode {
             "keys" => scale::many_keys(&binary).await,
             "backup" => scale::backup(&binary).await,
             "devices" => scale::million_devices(&binary).await,
+            "overload" => speed::overload(&binary).await,
+            "start" => footprint::start(&binary).await,
+            "reclaim" => footprint::reclaim(&binary).await,
             _ => scale::storm(&binary).await,
         }
     }

@@ -72,10 +72,7 @@ impl Processes {
     }
 
     pub fn memory_mib_of_each(&self) -> Vec<f64> {
-        let mib = |pid: &String| {
-            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
-        };
+        let mib = |pid: &String| status_mib(pid, "RssAnon:");
         self.ids().map(|pid| with_descendants(&pid.to_string()).iter().map(mib).sum()).collect()
     }
 
@@ -107,6 +104,11 @@ impl Drop for Processes {
             drop((kill_process(Pid::from_child(child), Signal::TERM), child.wait()));
         }
     }
+}
+
+pub fn status_mib(pid: &str, field: &str) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    status.split_once(field).unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
 }
 
 fn with_descendants(pid: &str) -> Vec<String> {

@@ -83,7 +83,7 @@ pub async fn many_keys(binary: &Path) {
     );
 }
 
-fn seconds_of(ours: &Ringfort, line: &str) -> f64 {
+pub fn seconds_of(ours: &Ringfort, line: &str) -> f64 {
     let began = Instant::now();
     ours.run(line);
     began.elapsed().as_secs_f64()

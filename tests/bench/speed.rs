@@ -23,7 +23,7 @@ const WARM_UP: Duration = Duration::from_millis(500);
 const HANDSHAKES: usize = 3200;
 
 /// Values are cut from it, so that no server can compress them.
-static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+pub static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut noise = vec![0; 1 << 20];
     SystemRandom::new().fill(&mut noise).unwrap();
     noise
@@ -264,4 +264,35 @@ pub async fn new_connections(binary: &Path) {
         theirs.push(cost(&nginx.processes, nginx.ports[0], "/value", tokens).await);
     }
     compare("processor µs for a new TLS connection with a fleet's token and one GET", &own, "nginx", &theirs);
+}
+
+/// Writers on three nodes send their next request at once, also after a refusal. The last round shows the recovery.
+pub async fn overload(binary: &Path) {
+    const SPAN: Duration = Duration::from_secs(15);
+    let ours = Ringfort::start(binary, 3, None).await;
+    for writers in [640, 10_000, 640] {
+        let mut clients = Vec::new();
+        for number in 0..writers {
+            clients.push(Server::Ringfort(&ours).open(number).await.unwrap());
+        }
+        let began = Instant::now();
+        let write = |(number, mut client): (usize, Client)| {
+            tokio::spawn(async move {
+                let mut times = Vec::new();
+                while began.elapsed() < SPAN {
+                    let sent = Instant::now();
+                    let key = (number + times.len() * writers) % KEYS;
+                    times.push(client.write(key).await.map(|()| sent.elapsed()));
+                }
+                times
+            })
+        };
+        let all = join_all(clients.into_iter().enumerate().map(write)).await;
+        let all: Vec<_> = all.into_iter().flat_map(Result::unwrap).collect();
+        let mut acknowledged: Vec<_> = all.iter().flatten().collect();
+        let rate = acknowledged.len() as f64 / began.elapsed().as_secs_f64();
+        acknowledged.sort();
+        let p99 = acknowledged[acknowledged.len() * 99 / 100];
+        println!("{writers} writers: {rate:.0} a second, p99 {p99:.2?}, {} failed", all.len() - acknowledged.len());
+    }
 }
