@@ -113,6 +113,10 @@ impl Wire for Lanes {
         self.peers.as_ref()?.heard_ago(from)
     }
 
+    fn is_down(&self, to: NodeId) -> bool {
+        self.peers.as_ref().is_none_or(|peers| peers.is_down(to, wire::Lane::Requests))
+    }
+
     fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()> {
         self.peers.as_ref().map_or(Ok(()), |peers| peers.renew(identity))
     }

@@ -335,9 +335,11 @@ impl Strong {
     }
 
     fn reaches_majority(&self, key: &IndexKey, without: &[NodeId]) -> bool {
+        // An owner that is heard but cannot be called is not merely slow, as behind a firewall that blocks one direction.
+        let is_down = |node| node != self.cluster.who.node && self.cluster.wire().is_none_or(|wire| wire.is_down(node));
         rules_of(&self.control.view(), key).is_some_and(|(rules, _)| {
             let mut owners = rules.owners();
-            owners.retain(|owner| self.reaches(*owner) && !without.contains(owner));
+            owners.retain(|owner| self.reaches(*owner) && !is_down(*owner) && !without.contains(owner));
             rules.can_read(&owners)
         })
     }

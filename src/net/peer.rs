@@ -393,6 +393,12 @@ impl Peers {
         peers.get(&node)?.last_heard().map(|at| at.elapsed())
     }
 
+    /// Whether dialling a peer has failed on this lane, so that calls are refused.
+    #[must_use]
+    pub fn is_down(&self, node: NodeId, lane: Lane) -> bool {
+        self.0.peer(node).is_none_or(|peer| peer.out.of(lane).seen().link == LaneState::Down)
+    }
+
     /// Bytes queued for all peers.
     #[must_use]
     pub fn waiting_bytes(&self) -> usize {

@@ -73,6 +73,9 @@ pub trait Wire: Send + Sync + 'static {
     /// The time since anything arrived from a member. `None` if nothing ever did.
     fn heard_ago(&self, from: NodeId) -> Option<Duration>;
 
+    /// Whether this node has failed to connect to a member for requests. It may still hear from that member.
+    fn is_down(&self, to: NodeId) -> bool;
+
     /// Bytes queued for all members.
     fn waiting_bytes(&self) -> usize;
 
