@@ -38,6 +38,11 @@ impl Group {
         std::fs::read_to_string(self.0.join(name)).unwrap()
     }
 
+    /// A shell script that runs its arguments in this group.
+    pub fn launcher(&self) -> String {
+        format!(r#"echo $$ >{}/cgroup.procs && exec "$0" "$@""#, self.0.display())
+    }
+
     /// A process with all of its threads.
     pub fn take(&self, process: Pid) {
         std::fs::write(self.0.join("cgroup.procs"), process.as_raw_nonzero().to_string()).unwrap();

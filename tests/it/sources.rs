@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
+use crate::cgroups::Group;
 use crate::cluster::Cluster;
 use crate::sources::nginx::{Nginx, TOKEN};
 use crate::support::{Node, airports, assert_speed, call, eventually};
@@ -29,11 +30,15 @@ struct Site {
 
 impl Site {
     async fn start() -> Self {
+        Self::start_with(&[]).await
+    }
+
+    async fn start_with(in_front: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let nginx = Nginx::start().await;
-        let node =
-            Node::start_with(&dir.path().join("d"), &[], &[("RINGFORT_IMPORT_DIR", nginx.root().to_str().unwrap())])
-                .await;
+        let root = nginx.root();
+        let environment = [("RINGFORT_IMPORT_DIR", root.to_str().unwrap())];
+        let node = Node::start_with(&dir.path().join("d"), in_front, &environment).await;
         Self { client: node.owner(), node, nginx, dir }
     }
 
@@ -467,7 +472,10 @@ async fn the_examples_of_the_manual_run() {
 /// Mirrors the airports `copies` times over on a new node, then the same with 100 rows changed and 100 removed. Returns
 /// the microseconds per row of both runs, and the worker's peak memory in MiB.
 async fn measure(copies: u64) -> ([f64; 2], u64) {
-    let site = Site::start().await;
+    // The block cache follows the machine's memory, and only the larger file fills it. This limit gives it 16 MiB everywhere.
+    let group = Group::of("memory");
+    group.allow(&["memory.limit_in_bytes", "memory.max"], "8G");
+    let site = Site::start_with(&["sh", "-c", &group.launcher()]).await;
     let first = std::fs::read_to_string(airports()).unwrap();
     let edited = edited_airports();
     let (header, body) = first.split_once('\n').unwrap();
