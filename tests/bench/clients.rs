@@ -108,6 +108,17 @@ impl Http {
         Some(self.ask(Request::builder().method(method).uri(path), body).await?.1)
     }
 
+    /// The error is the answer's status and code.
+    pub async fn put(&mut self, path: &str, body: Bytes) -> Result<(), String> {
+        let (head, answer) = self.exchange(Request::put(path), body).await.ok_or("no answer")?.into_parts();
+        let answer = answer.collect().await.map_err(|error| error.to_string())?.to_bytes();
+        if head.status.is_success() {
+            return Ok(());
+        }
+        let problem: serde_json::Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
+        Err(format!("{} {}", head.status.as_u16(), problem["code"].as_str().unwrap_or("without a code")))
+    }
+
     /// Replaces the value that this connection wrote last. The first write has no condition.
     pub async fn compare_and_set(&mut self, path: &str, body: Bytes) -> Option<()> {
         let request = self.etag.iter().fold(Request::put(path), |request, etag| request.header(header::IF_MATCH, etag));

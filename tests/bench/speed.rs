@@ -1,5 +1,6 @@
 //! Rates beside other servers: a closed loop over 64 connections, 10,000 keys, random values of 1 KiB, interleaved rounds.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -273,16 +274,17 @@ pub async fn overload(binary: &Path) {
     for writers in [640, 10_000, 640] {
         let mut clients = Vec::new();
         for number in 0..writers {
-            clients.push(Server::Ringfort(&ours).open(number).await.unwrap());
+            clients.push(Http::open(ours.ports[number % 3], &ours.token, None).await.unwrap());
         }
         let began = Instant::now();
-        let write = |(number, mut client): (usize, Client)| {
+        let write = |(number, mut client): (usize, Http)| {
             tokio::spawn(async move {
                 let mut times = Vec::new();
                 while began.elapsed() < SPAN {
                     let sent = Instant::now();
                     let key = (number + times.len() * writers) % KEYS;
-                    times.push(client.write(key).await.map(|()| sent.elapsed()));
+                    let answer = client.put(&format!("/v1/kv/bench/k{key}"), Bytes::from_static(value_of(key))).await;
+                    times.push(answer.map(|()| sent.elapsed()));
                 }
                 times
             })
@@ -293,6 +295,10 @@ pub async fn overload(binary: &Path) {
         let rate = acknowledged.len() as f64 / began.elapsed().as_secs_f64();
         acknowledged.sort();
         let p99 = acknowledged[acknowledged.len() * 99 / 100];
-        println!("{writers} writers: {rate:.0} a second, p99 {p99:.2?}, {} failed", all.len() - acknowledged.len());
+        let mut failed = BTreeMap::new();
+        for cause in all.iter().filter_map(|answer| answer.as_ref().err()) {
+            *failed.entry(cause).or_insert(0) += 1;
+        }
+        println!("{writers} writers: {rate:.0} a second, p99 {p99:.2?}; of {} failed {failed:?}", all.len());
     }
 }
