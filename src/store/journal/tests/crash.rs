@@ -294,7 +294,8 @@ fn every_power_cut_keeps_what_was_acked() {
     run.script(STEPS).unwrap();
     assert!(run.log().position().segment >= 8, "the script rotates often, not to {:?}", run.log().position());
     // 44,009 when this was written, in 1.2 s.
-    assert!((30_000..=120_000).contains(&run.images), "{} images", run.images);
+    println!("{} images", run.images);
+    assert!((30_000..=120_000).contains(&run.images));
 }
 
 #[test]
