@@ -508,6 +508,17 @@ async fn timed_ten_times_the_rows_cost_the_same_per_row() {
 }
 
 #[tokio::test]
+async fn a_mirror_removes_one_full_page_of_rows_and_more_than_one() {
+    let site = Site::start().await;
+    site.nginx.serve("s.csv", rows(0..15_000));
+    create(&site.client, "s", &site.nginx.url("s.csv"), Value::Null).await;
+    for (removed, left) in [(1_000, 14_000), (1_001, 12_999)] {
+        assert_eq!(counts(&site.offer(rows(0..left)).await), [0, 0, removed, left, 0]);
+        assert_equals(&site.client, "s", &rows(0..left)).await;
+    }
+}
+
+#[tokio::test]
 async fn each_run_renews_the_ttl_of_its_rows() {
     let site = Site::start().await;
     assert_eq!(ask(&site.client, "PUT", "buckets/s", json!({ "ttl": "1h" })).await.status, 201);

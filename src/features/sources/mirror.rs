@@ -9,7 +9,7 @@ use crate::import::rows::Entry;
 use crate::import::storing::{Progress, Storing};
 use crate::import::{FileKeys, ImportReport, Imports};
 use crate::tasks::lease::LeaseWatch;
-use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
+use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, ROWS_MAX};
 use ringfort_base::time;
 use ringfort_kv::list::Range;
 use ringfort_kv::list::walk::{Ready, Walk};
@@ -34,7 +34,7 @@ impl<'f> Vanished<'f> {
     pub(super) async fn new(imports: &Imports, bucket: &Bucket, file: &'f FileKeys) -> Result<Self, NodeError> {
         let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
         let turn = Arc::new(imports.permits.list_turn().await?);
-        Ok(Self { walk: Walk::new(&imports.keys, bucket.id, range, Depth::Brief, LIST_PAGE_MAX, turn), file, keys: 0 })
+        Ok(Self { walk: Walk::new(&imports.keys, bucket.id, range, Depth::Brief, ROWS_MAX, turn), file, keys: 0 })
     }
 
     /// None after the last one.

@@ -18,6 +18,7 @@ use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::{Bucket, Command};
+use ringfort_proto::kv::key::Key;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
 use ringfort_proto::sources::guard::{Comparison, Trouble};
 use ringfort_proto::sources::state::{Counts, Imported, Memory, Report, Run, Source, SourceCommand};
@@ -147,7 +148,7 @@ impl Attempt<'_> {
         let mut surveyed = self.sources.imports.survey(file, options).await?;
         let keys = surveyed.take_keys();
         let is_mirror = definition.mode == Mode::Mirror;
-        let comparison = if is_mirror { self.compare(&keys, &facts).await? } else { Comparison::default() };
+        let (comparison, last_page) = if is_mirror { self.compare(&keys, &facts).await? } else { Default::default() };
         // Any other file ends an approval, so that a file which comes back by accident is checked again.
         self.memory.approved.take_if(|approved| *approved != hash);
         let is_approved = self.memory.approved.is_some();
@@ -166,8 +167,11 @@ impl Attempt<'_> {
                 if trouble == Trouble::RejectedRows { &self.run.detail } else { &lacks },
             ));
         }
-        if comparison.vanished > 0 {
+        // Most files lack few keys, and then the bucket needs no second walk.
+        if comparison.vanished > last_page.len() as u64 {
             self.remove_vanished(&bucket, &keys).await.map_err(Failure::interrupted)?;
+        } else if !last_page.is_empty() {
+            self.remove(&bucket, last_page).await.map_err(Failure::interrupted)?;
         }
         self.memory.keys_before_hold = None;
         // After a takeover the first runner may still have had writes in flight.
@@ -180,22 +184,25 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    async fn compare(&self, file: &FileKeys, facts: &Facts) -> Result<Comparison, NodeError> {
+    /// Also returns the last page of the keys that the file lacks.
+    async fn compare(&self, file: &FileKeys, facts: &Facts) -> Result<(Comparison, Vec<Key>), NodeError> {
         let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
         let mut comparison =
             Comparison { rows: file.rows, rejected: file.rejected, lost_newline, ..Comparison::default() };
         let view = self.sources.control.view();
         let bucket = match view.named(&self.source.definition.bucket) {
-            Err(NodeError::NoSuchBucket { .. }) => return Ok(comparison),
+            Err(NodeError::NoSuchBucket { .. }) => return Ok((comparison, Vec::new())),
             bucket => bucket?,
         };
         let mut vanished = Vanished::new(&self.sources.imports, bucket, file).await?;
+        let mut last_page = Vec::new();
         while let Some(page) = vanished.next_page().await? {
             comparison.vanished += page.len() as u64;
+            last_page = page;
         }
         let before_hold = self.memory.keys_before_hold.filter(|keys| *keys > 0).unwrap_or(u64::MAX);
         comparison.keys = vanished.keys.min(before_hold).max(comparison.vanished);
-        Ok(comparison)
+        Ok((comparison, last_page))
     }
 
     async fn store(&mut self, surveyed: Surveyed) -> Result<Bucket, Failure> {
@@ -216,15 +223,19 @@ impl Attempt<'_> {
     }
 
     async fn remove_vanished(&mut self, bucket: &Bucket, file: &FileKeys) -> Result<(), NodeError> {
-        let imports = &self.sources.imports;
-        let mut vanished = Vanished::new(imports, bucket, file).await?;
+        let mut vanished = Vanished::new(&self.sources.imports, bucket, file).await?;
         while let Some(page) = vanished.next_page().await? {
-            // Under another definition the bucket may be open to other writers.
-            if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
-                return Err(NodeError::Unsuitable("the source was changed during the run".to_owned()));
-            }
-            self.run.counts.removed += mirror::remove(imports, bucket, page, self.watch.clone()).await?;
+            self.remove(bucket, page).await?;
         }
+        Ok(())
+    }
+
+    async fn remove(&mut self, bucket: &Bucket, keys: Vec<Key>) -> Result<(), NodeError> {
+        // Under another definition the bucket may be open to other writers.
+        if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
+            return Err(NodeError::Unsuitable("the source was changed during the run".to_owned()));
+        }
+        self.run.counts.removed += mirror::remove(&self.sources.imports, bucket, keys, self.watch.clone()).await?;
         Ok(())
     }
 }
