@@ -168,6 +168,8 @@ def app_is_back(world, restored, site, saved):
     restored.notes.update({part: copy.deepcopy(saved[part]) for part in ("trees", "timers")})
     objects.check(restored, has_app=bool(versions(restored)))
     if versions(restored) and world.has("objects"):
+        # A backup may have a timer that waits, and its later put too. The consumer would race with that timer.
+        eventually(lambda: objects.check_timers(restored, objects.RIPE))
         restored.nodes[0].command("sink", "resume", "harvest")
         objects.await_timers(restored)
     if versions(restored) and BUCKET in restored.buckets:
