@@ -144,6 +144,8 @@ pub struct Node {
     repairs: repair::Repairs,
     /// The view in which its partitions were looked at last.
     looked_at: Option<usize>,
+    /// The view that shows all durable marks. It saves a scan of all partitions in each tick.
+    reported_in: Option<usize>,
     next_job: u64,
     waiters: VecDeque<(u64, Then)>,
     /// Questions that wait for this node's view to come as far as theirs, and until when.
@@ -191,6 +193,7 @@ impl Node {
             refills: false,
             repairs: repair::Repairs::default(),
             looked_at: None,
+            reported_in: None,
             next_job: 1,
             waiters: VecDeque::new(),
             early: Vec::new(),
@@ -256,6 +259,7 @@ impl Node {
         self.repairs = repair::Repairs::default();
         self.purges = tombstones::Purges::default();
         self.looked_at = None;
+        self.reported_in = None;
         self.waiters.clear();
         self.early.clear();
         self.deferred.clear();
@@ -380,6 +384,7 @@ impl Node {
     /// The marks are written.
     pub fn noted(&mut self, io: &mut Io) {
         self.marks.end();
+        self.reported_in = None;
         self.floors_are_noted(io);
         self.write_marks(io);
     }
@@ -536,7 +541,9 @@ impl Node {
             self.forget(io, &view);
             self.looked_at = Some(self.view);
         }
-        self.report(io, &view);
+        if self.reported_in != Some(self.view) {
+            self.report(io, &view);
+        }
         self.deliver_hints(io, &view);
         self.repair(io, &view);
         self.purge(io, &view);
@@ -561,6 +568,8 @@ impl Node {
             if self.lives_on(io) {
                 io.queue.after(delay, Event::Change(change));
             }
+        } else {
+            self.reported_in = Some(self.view);
         }
     }
 
