@@ -59,7 +59,12 @@ async fn metric(client: &Client, name: &str) -> u64 {
 }
 
 async fn until_metric(client: &Client, name: &str, value: u64) {
-    eventually(&format!("{name} {value}"), async || (metric(client, name).await == value).then_some(())).await;
+    eventually(&format!("{name} {value}"), async || {
+        let found = metric(client, name).await;
+        assert!(found <= value || !name.ends_with("_total"), "{name} is {found}, and so past {value}");
+        (found == value).then_some(())
+    })
+    .await;
 }
 
 /// The rest of a body; `None` if it breaks off.

@@ -128,6 +128,9 @@ impl Files {
     }
 
     async fn delete_orphans(&self, bucket: &Arc<FileBucket>, partition: PartitionId) -> Result<(), NodeError> {
+        // The index lags, and would still list the chunks that this sweep has just deleted.
+        let keys = self.keys.clone();
+        worker::block("sweeping files", move || keys.wait_for_whole_index()).await?;
         let mut scan = Scan { partition, bucket: bucket.chunks.id, after: Some(Vec::new()) };
         while let Some(keys) = self.next_page(&mut scan, |object| object.live(0).next().is_some()).await? {
             let mut listed = BTreeMap::<Key, Vec<Chunk>>::new();

@@ -63,6 +63,24 @@ async fn the_sweeper_finds_chunks_that_no_row_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sweep_that_expires_and_searches_deletes_each_chunk_once() {
+    let cluster = Cluster::start(1).await;
+    cluster.bucket("firmware", json!({ "kind": "file" })).await;
+    let client = cluster.client(0);
+    put(&client, FILE, &noise(6 * MIB)).await;
+    put(&client, FILE, &noise(MIB)).await;
+    until_chunks(&client, "7.0 MiB").await;
+    cluster.cut("clock=4000");
+    until_chunks(&client, "1.0 MiB").await;
+    // The work of a second sweep shows that the first has ended.
+    put(&client, FILE, &noise(2 * MIB)).await;
+    until_chunks(&client, "3.0 MiB").await;
+    cluster.cut("clock=8000");
+    until_chunks(&client, "2.0 MiB").await;
+    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 96 + 16).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunks_come_from_other_machines_and_follow_a_change_of_n() {
     let cluster = Cluster::start(3).await;
     cluster.bucket("firmware", json!({ "kind": "file", "n": 1 })).await;
