@@ -270,7 +270,8 @@ impl Host {
         let record = version.record.lock();
         let mut total = AppExport::default();
         record.exports.values().for_each(|export| total.add(export));
-        let described = record.failures.values().filter(|(_, reason)| !reason.is_empty());
+        let described = record.failures.values().filter(|(_, reason)| !reason.is_empty()).cloned();
+        let unreported = record.unreported.iter().map(|(reason, count)| (*count, reason.clone()));
         AppMachine {
             machine,
             version: Some(version.package.manifest.version.clone()),
@@ -283,7 +284,7 @@ impl Host {
             time_us: total.time_us,
             exports: record.exports.iter().map(|(name, it)| AppExport { name: name.clone(), ..*it }).collect(),
             timers: self.objects.timers(),
-            causes: described.map(|(count, reason)| AppFailure { count: *count, reason: reason.clone() }).collect(),
+            causes: described.chain(unreported).map(|(count, reason)| AppFailure { count, reason }).collect(),
         }
     }
 
@@ -342,8 +343,8 @@ impl Subsystem for Host {
             )];
         }
         let Some(record) = version.as_ref().map(|version| version.record.lock()) else { return Vec::new() };
-        let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
         if let Some(why) = [record.recent, last_period].iter().find_map(|tally| tally.verdict(&Tally::default())) {
+            let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             return vec![Finding::new(
                 Code::AppFailing,
                 me,
@@ -357,6 +358,8 @@ impl Subsystem for Host {
             .find(|(_, (count, last))| *count >= JOBS_FAILED_MIN && last.elapsed() < JOBS_FAILED_WITHIN);
         Vec::from_iter(failing.map(|(export, _)| {
             let cause = format!("The app fails: `{export}` has failed its last {JOBS_FAILED_MIN} tries of jobs.");
+            let to_do = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
+                         a bundle to the vendor, or roll the app back.";
             Finding { doubt_ms: DOUBT_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
         }))
     }

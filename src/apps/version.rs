@@ -74,9 +74,16 @@ pub(crate) struct Record {
     pub(crate) pids: BTreeSet<u32>,
     /// The count and the public reason of each distinct failure.
     pub(crate) failures: BTreeMap<String, (u64, String)>,
+    /// How often jobs have failed for each reason that need not be the app's fault, and so gets no report.
+    pub(crate) unreported: BTreeMap<String, u64>,
 }
 
 impl Record {
+    /// The reason leaves the site in bundles, so it must not quote any data.
+    pub(crate) fn count_unreported(&mut self, reason: String) {
+        *self.unreported.entry(reason).or_default() += 1;
+    }
+
     /// A job has none: it mostly fails for a server or for one event, which no rollback mends.
     fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
         let [of_calls, of_timers] = &mut self.total;
@@ -265,6 +272,17 @@ impl Version {
         let mut record = self.record.lock();
         record.tallies(call.work.role(), Some(&call)).for_each(|tally| tally.count_call(call.sender, has_failed));
         record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, call.began.elapsed());
+        // A 500 is a failed method, which its own process reports. A job that was given up is refused everything.
+        if let Err(CallError::Store { status }) = outcome
+            && has_failed
+            && status != 500
+            && !call.reply.is_closed()
+        {
+            let export = call.work.export();
+            record.count_unreported(format!(
+                "{export} could not reach its data or a server ({status}); see `ringfort app logs`"
+            ));
+        }
         if call.work.role() == Role::Workers {
             let export = call.work.export();
             let before = record.failed_in_a_row.remove(export).map_or(0, |(count, _)| count);

@@ -203,6 +203,7 @@ impl Workers {
             let why = format!("the try took longer than {}", units::short_duration(timeout_ms));
             if let Some(version) = &self.host.current.borrow().version {
                 version.log("error", &[&format!("the app failed: {export}: {why}")]);
+                version.record.lock().count_unreported(format!("{export}: {why}"));
             }
             failure(why)
         };

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::objects::until;
 use super::{Vendor, apply, get};
 use crate::queues::{MANUAL, put, report, take};
-use crate::support::{Node, Reply, call};
+use crate::support::{Node, Reply, call, eventually};
 use crate::tasks::ask;
 
 async fn start(setup: &str, code: &str) -> (Vendor, Node, Client) {
@@ -166,6 +166,34 @@ async fn an_export_that_fails_every_job_raises_an_alarm_until_one_succeeds() {
     until(&owner, "/v1/crashes", "a Response with status 503", true).await;
     put(&owner, "", "200").await;
     until(&owner, "/v1/alarms", "app_failing", false).await;
+}
+
+#[tokio::test]
+async fn the_status_names_jobs_that_fail_for_a_server_and_no_report_blames_the_app() {
+    let code = "export const work = (_job, ctx) => ctx.fetch('erp', '/'); export default { fetch() {} };";
+    let (_vendor, _node, owner) = start("queues.q.to = 'app:work'\nservers.erp.about = 'Has no address'", code).await;
+    for _ in 0..10 {
+        put(&owner, "backoff=1h", "1").await;
+    }
+    until(&owner, "/v1/alarms", "`work` has failed", true).await;
+    let reason = "work could not reach its data or a server (503); see `ringfort app logs`";
+    let status = get(&owner, "/v1/app").await.json();
+    assert_eq!(status["machines"][0]["causes"], json!([{ "count": 10, "reason": reason }]));
+    assert!(get(&owner, "/v1/app/logs").await.text().contains("server `erp` has no address"));
+    assert!(!get(&owner, "/v1/crashes").await.text().contains("work"));
+}
+
+#[tokio::test]
+async fn the_status_names_jobs_that_take_too_long() {
+    let code =
+        "export async function work(_job, ctx) { for (;;) await ctx.get('b', 'k'); } export default { fetch() {} };";
+    let (_vendor, _node, owner) = start("buckets.b = {}\nqueues.q = { to = 'app:work', timeout = '1s' }", code).await;
+    put(&owner, "tries=1", "1").await;
+    until(&owner, "/v1/queue/q/dead", "took longer", true).await;
+    let machine = async || get(&owner, "/v1/app").await.json()["machines"][0].clone();
+    let ended =
+        eventually("the end of the call", async || Some(machine().await).filter(|it| it["failures"] == 1)).await;
+    assert_eq!(ended["causes"], json!([{ "count": 1, "reason": "work: the try took longer than 1s" }]));
 }
 
 #[tokio::test]
