@@ -66,13 +66,16 @@ function segment(name) {
   return encodeURIComponent(name);
 }
 
+/** @type {(type: string) => boolean} */
+export const isJsonType = (type) => /^[^;]*[/+]json\s*(;|$)/i.test(type);
+
 /**
  * @param {Response} response
  * @returns {Promise<unknown>}
  */
 async function valueOf(response) {
   const type = response.headers.has("content-encoding") ? "" : (response.headers.get("content-type") ?? "");
-  if (/^[^;]*[/+]json\s*(;|$)/i.test(type)) return response.json();
+  if (isJsonType(type)) return response.json();
   const bytes = await response.bytes();
   // Text in another encoding stays bytes, so that storing it again changes nothing.
   return (/^text\//i.test(type) ? native.decode("utf-8", bytes, true) : undefined) ?? bytes;

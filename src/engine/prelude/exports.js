@@ -1,6 +1,6 @@
 // Checks the app's named exports against its manifest, and runs them.
 
-import { toJson } from "./context.js";
+import { isJsonType, toJson } from "./context.js";
 import { native } from "./native.js";
 import { runMethod } from "./object.js";
 import { Response } from "./response.js";
@@ -32,6 +32,21 @@ export function checkExports(exports, about) {
 }
 
 /**
+ * A job comes as text if its bytes happen to be UTF-8, and if it is JSON that some parsers refuse, such as half an emoji.
+ * @param {string} type
+ * @param {string} text
+ * @returns {unknown}
+ */
+function valueOfText(type, text) {
+  if (type === "application/octet-stream") return native.encode(text);
+  try {
+    return isJsonType(type) ? JSON.parse(text) : text;
+  } catch {
+    return text;
+  }
+}
+
+/**
  * @param {Record<string, unknown>} exports
  * @param {string} json
  * @param {Context} ctx
@@ -45,9 +60,8 @@ export async function runExport(exports, json, ctx, about) {
   if ("job" in call) {
     if (Date.now() >= call.start_by) return "late";
     const { text, value_b64: bytes, ...job } = call.job;
-    // Bytes that happen to be UTF-8 arrive as a text.
-    const plain = job.content_type === "application/octet-stream" ? native.encode(text ?? "") : text;
-    const answer = await run({ value: bytes === undefined ? plain : Uint8Array.fromBase64(bytes), ...job }, ctx);
+    if (!("value" in job)) job.value = bytes === undefined ? valueOfText(job.content_type, text ?? "") : Uint8Array.fromBase64(bytes);
+    const answer = await run(job, ctx);
     // `return ctx.fetch(…)` must not take a refusal for success.
     if (answer instanceof Response && !answer.ok) throw new Error(`the export returned a Response with status ${String(answer.status)}`);
     return "";

@@ -197,6 +197,19 @@ async fn the_status_names_jobs_that_take_too_long() {
 }
 
 #[tokio::test]
+async fn a_job_with_half_an_emoji_reaches_its_export_as_json() {
+    let code = "export const Invoice = { send: (me) => me.enqueue('q', { name: '😀'.slice(0, 1) }) };
+        export const work = ({ value }, ctx) => ctx.put('seen', typeof value, [value.name?.length ?? value]);
+        export default { fetch() {} };";
+    let setup = "buckets.seen = {}\nobjects.Invoice.bucket = 'invoices'\nqueues.q.to = 'app:work'";
+    let (_vendor, _node, owner) = start(setup, code).await;
+    assert_eq!(send(&owner, Value::Null).await.status, 200);
+    until(&owner, "/v1/kv/seen/object", "[1]", true).await;
+    call(&owner, "POST", "/v1/queue/q", &[("content-type", "application/json")], "{broken").await;
+    until(&owner, "/v1/kv/seen/string", "{broken", true).await;
+}
+
+#[tokio::test]
 async fn the_id_of_any_job_is_a_once_key() {
     let code = "export const Invoice = { send: (me) => void (me.state = 'sent') };
         export const work = ({ id }, ctx) => ctx.call('Invoice', '12', 'send', null, { once: id });
