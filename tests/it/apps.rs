@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::cluster::free_ports;
+use crate::cluster::{Cluster, free_ports};
 use crate::documents::run_manual;
 use crate::support::{
     self, Ended, Node, Reply, assert_speed, call, client, ended, eventually, ringfort_in, spawn_logged,
 };
-use ringfort_cli::client::Client;
+use ringfort_cli::client::{Client, Target};
 use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
 
@@ -79,6 +79,12 @@ impl Vendor {
 
     pub async fn be_trusted_by(&self, owner: &Client) {
         set(owner, "update_keys", self.path("vendor.pub").to_str().unwrap()).await;
+    }
+
+    pub async fn apply_unsigned(&self, cluster: &Cluster) {
+        let owner = Client::new(Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))), None);
+        set(&owner, "app_unsigned", "true").await;
+        apply(&owner, self.pack_with(&["--unsigned"])).await;
     }
 
     /// A lone node that trusts this vendor.

@@ -1,5 +1,5 @@
 //! Gives the dead jobs of a queue to the export that the manifest names as `dead`, and drops those that it has handled. The
-//! first serving node does that. All nodes watch for jobs that stay, and only those raise the alarm.
+//! first serving node that runs the app does that. All nodes watch for jobs that stay, and only those raise the alarm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,18 +49,36 @@ impl Workers {
         self.host.package()?.manifest.queues.get(name)?.worker_for_dead()
     }
 
+    /// Asks the other nodes only while dead jobs wait. One that does not answer keeps its turn while it serves.
+    async fn is_first_with_app(&self, do_jobs_wait: bool) -> bool {
+        let serving = self.cluster.serving();
+        let me = self.cluster.who.node;
+        if serving.first() == Some(&me) {
+            return true;
+        }
+        if !do_jobs_wait || !serving.contains(&me) {
+            return false;
+        }
+        let (machines, _unanswered) = self.host.machines(&self.control.state()).await;
+        let names = self.control.node_names();
+        let lacks_app = |node| machines.iter().any(|it| it.problem.is_some() && names.get(node) == Some(&it.machine));
+        serving.range(..me).all(lacks_app)
+    }
+
     pub(super) async fn hand_over_dead(self: Arc<Self>, name: String) {
         let mut switched = self.host.current.subscribe();
         let mut handling = None::<Handling>;
+        let mut do_jobs_wait = false;
         loop {
+            let is_first = Box::pin(self.is_first_with_app(do_jobs_wait)).await;
             let worker = self.worker_for_dead(&name);
-            let is_first = self.cluster.serving().first() == Some(&self.cluster.who.node);
             let at_once = worker.as_ref().map(|it| it.at_once).filter(|_| is_first);
             if at_once != handling.as_ref().map(|it| it.at_once) {
                 handling = at_once.map(Handling::new);
             }
             let left =
                 if worker.is_some() { Box::pin(self.look_at_dead(&name, handling.as_mut())).await.ok() } else { None };
+            do_jobs_wait = left.flatten().is_some();
             let is_handled =
                 left.is_some_and(|oldest_ms| oldest_ms.is_none_or(|ms| ms.abs_diff(self.cluster.time_ms()) < STUCK_MS));
             self.queues.set_dead_are_handled(&name, is_handled);

@@ -1,10 +1,12 @@
 //! An app declares queues, enqueues from objects and handlers, and works on the jobs.
 
 use ringfort::cli::client::Client;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::objects::until;
 use super::{Vendor, apply, get};
+use crate::cluster::Cluster;
 use crate::queues::{MANUAL, put, report, take};
 use crate::support::{Node, Reply, call, eventually};
 use crate::tasks::ask;
@@ -207,6 +209,27 @@ async fn a_job_with_half_an_emoji_reaches_its_export_as_json() {
     until(&owner, "/v1/kv/seen/object", "[1]", true).await;
     call(&owner, "POST", "/v1/queue/q", &[("content-type", "application/json")], "{broken").await;
     until(&owner, "/v1/kv/seen/string", "{broken", true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_machine_handles_dead_jobs_while_the_first_cannot_start_the_app() {
+    let vendor = Vendor::new();
+    vendor.write(
+        "app.js",
+        "export const giveUp = ({ value }, ctx) => ctx.put('told', value, 1); export default { fetch() {} };",
+    );
+    vendor.write("app.toml", "name = 'a'\nversion = '1'\nbuckets.told = {}\nqueues.q.dead = 'app:giveUp'");
+    let mut cluster = Cluster::start(3).await;
+    let second = cluster.client(1);
+    vendor.apply_unsigned(&cluster).await;
+    cluster.signal(0, Signal::KILL);
+    let settings = cluster.data(0).join("ringfort.toml");
+    std::fs::write(&settings, std::fs::read_to_string(&settings).unwrap() + "app_unsigned = false\n").unwrap();
+    cluster.start_again(0);
+    cluster.ready(0).await;
+    until(&second, "/v1/alarms", "cannot start the app", true).await;
+    put(&second, "ttl=1s", "late").await;
+    until(&second, "/v1/kv/told/late", "1", true).await;
 }
 
 #[tokio::test]
