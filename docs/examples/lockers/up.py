@@ -11,11 +11,17 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import ringfort
+
 from . import LOCKERS, connect, notes
 from .office import order, wait_for_event
 
 
 def set_up() -> None:
+    """Runs the setup once, so that a second start keeps the version of the app that you have applied."""
+    token = Path("office.token")
+    if token.exists() and token.read_text():
+        return
     ran = subprocess.run([Path(__file__).with_name("setup")], capture_output=True, text=True, check=False)
     if ran.returncode:
         sys.exit(f"The setup failed:\n{ran.stderr}")
@@ -47,6 +53,19 @@ def start(stack: ExitStack, *role: str) -> subprocess.Popen[bytes]:
     return program
 
 
+def move(db: ringfort.Client, locker: str, purpose: str, parcel: str) -> str | None:
+    """Returns why it has failed. A failure must not end the example, because you may be trying a bad release."""
+    try:
+        refusal = order(db, locker, purpose, parcel).get("refused")
+        # `inside` and `absent` mean that an earlier try has done it.
+        if refusal not in (None, "inside", "absent"):
+            return str(refusal)
+        wait_for_event(locker, f"{purpose}ed", parcel)
+    except (ringfort.Error, TimeoutError) as error:
+        return str(error)
+    return None
+
+
 def send_parcels(count: int | None) -> None:
     """Uses only the first locker, so that you can play with the others."""
     with ExitStack() as stack:
@@ -59,10 +78,9 @@ def send_parcels(count: int | None) -> None:
         for number in itertools.islice(itertools.count(first), count):
             parcel = str(number)
             for purpose, pause in ("deposit", 8), ("collect", 1):
-                while (refusal := order(db, locker, purpose, parcel).get("refused")) not in (None, "inside"):
-                    print(f"{locker}: parcel {parcel} is refused: {refusal}", flush=True)
+                while why := move(db, locker, purpose, parcel):
+                    print(f"{locker}: parcel {parcel} is not {purpose}ed: {why}", flush=True)
                     time.sleep(10)
-                wait_for_event(locker, f"{purpose}ed", parcel)
                 print(f"{locker}: parcel {parcel} is {purpose}ed", flush=True)
                 time.sleep(pause)
 
@@ -86,7 +104,5 @@ def site(parcels: str | None = None) -> None:
         os.environ[name] = os.path.abspath(os.environ[name])
     os.environ.setdefault("LOCKERS_OFFICE", "127.0.0.1:7498")
     enter("lockers-data/site")
-    token = Path("office.token")
-    if not token.exists() or not token.read_text():
-        set_up()
+    set_up()
     send_parcels(int(parcels) if parcels else None)

@@ -1,7 +1,10 @@
 //! The example `docs/examples/lockers`, whose round checks itself.
 
-use super::{EXAMPLES, output_of, program};
+use std::fs;
+
+use super::{EXAMPLES, Example, output_of, program, shell};
 use crate::cluster::free_ports;
+use crate::support::{eventually, spawn_logged};
 
 #[test]
 fn the_lockers_meet_each_need_while_a_machine_is_killed() {
@@ -9,4 +12,35 @@ fn the_lockers_meet_each_need_while_a_machine_is_killed() {
     let run = format!("{EXAMPLES}/lockers/run");
     let said = output_of(program(dir.path(), &run, &["round", &free_ports(19).to_string()]));
     assert!(said.contains("The round has passed."), "{said}");
+}
+
+#[tokio::test]
+async fn the_example_outlives_a_bad_release_and_a_second_start_keeps_that_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = format!("{EXAMPLES}/lockers/run");
+    let port = free_ports(19).to_string();
+    let data = dir.path().join("lockers-data");
+    let start = |log: &str| Example(spawn_logged(program(dir.path(), &run, &["up", &port]), &dir.path().join(log)));
+    let until_it_says = async |example: &mut Example, log: &str, text: &str| {
+        eventually(text, async || {
+            let said = fs::read_to_string(dir.path().join(log)).unwrap();
+            assert!(example.0.try_wait().unwrap().is_none(), "{said}");
+            said.contains(text).then_some(())
+        })
+        .await;
+    };
+    let mut example = start("first");
+    until_it_says(&mut example, "first", "parcel 1 is deposited").await;
+
+    let readme = fs::read_to_string(format!("{EXAMPLES}/lockers/README.md")).unwrap();
+    let apply = readme.split("```").find_map(|block| block.strip_prefix("sh\n")).unwrap();
+    let spoil = r#"sed -i 's/^  collect(me, order) {/& throw new Error("broken");/' app/app.js"#;
+    output_of(shell(&data, &format!("{spoil}\n{apply}")));
+    until_it_says(&mut example, "first", "is not collected: 500 method_failed").await;
+
+    drop(example);
+    let mut example = start("second");
+    until_it_says(&mut example, "second", "is not collected: 500 method_failed").await;
+    assert!(output_of(shell(&data, "ringfort app status")).contains("lockers 1.1.0 is in force"));
+    assert!(fs::read_to_string(data.join("app/app.js")).unwrap().contains("broken"));
 }
