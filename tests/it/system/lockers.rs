@@ -2,9 +2,13 @@
 
 use std::fs;
 
+use ringfort::base::time;
+use serde_json::json;
+
 use super::{EXAMPLES, Example, output_of, program, shell};
-use crate::cluster::free_ports;
-use crate::support::{eventually, spawn_logged};
+use crate::apps::Vendor;
+use crate::cluster::{Cluster, free_ports};
+use crate::support::{call, eventually, spawn_logged};
 
 #[test]
 fn the_lockers_meet_each_need_while_a_machine_is_killed() {
@@ -43,4 +47,35 @@ async fn the_example_outlives_a_bad_release_and_a_second_start_keeps_that_releas
     until_it_says(&mut example, "second", "is not collected: 500 method_failed").await;
     assert!(output_of(shell(&data, "ringfort app status")).contains("lockers 1.1.0 is in force"));
     assert!(fs::read_to_string(data.join("app/app.js")).unwrap().contains("broken"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_office_hears_of_a_command_that_was_given_while_the_clock_was_a_year_ahead() {
+    let vendor = Vendor::new();
+    for file in ["app.js", "app.toml", "hours.json"] {
+        vendor.write(file, fs::read(format!("{EXAMPLES}/lockers/app/{file}")).unwrap());
+    }
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client(0);
+    vendor.apply_unsigned(&cluster).await;
+    cluster.cut("clock=31536000");
+    // Each try has a locker of its own, because the node notices its clock a moment later.
+    let mut number = 0;
+    let locker = eventually("an order by the wrong clock", async || {
+        number += 1;
+        let locker = format!("locker-{number}");
+        let argument = json!({ "parcel": "books", "seconds": 3600 });
+        let order = json!({ "class": "Locker", "id": locker, "method": "deposit", "argument": argument });
+        call(&client, "POST", "/v1/app/call", &[], order.to_string()).await;
+        let object = call(&client, "GET", &format!("/v1/kv/lockers/{locker}"), &[], "").await.json();
+        (object["state"]["doors"][0]["until"].as_u64()? > time::wall_ms() + 86_400_000).then_some(locker)
+    })
+    .await;
+    let has = async |queue: &str, text: &str| {
+        let jobs = call(&client, "GET", &format!("/v1/queue/{queue}/jobs?group={locker}"), &[], "").await;
+        jobs.text().contains(text).then_some(())
+    };
+    eventually("the command", async || has("commands", "books").await).await;
+    cluster.cut("");
+    eventually("the event", async || has("events", "unanswered").await).await;
 }

@@ -6,6 +6,7 @@
 /** @typedef {{ online: boolean, parcels: number, firmware: string, doors: (Door | null)[] }} State */
 /** @typedef {Ringfort.Me<State>} Me */
 
+const SECONDS_MAX = 3600;
 // Both are short, so that you can watch them.
 const SILENT_AFTER_MS = 10_000;
 const REMIND_AFTER = "5s";
@@ -52,8 +53,9 @@ export const Locker = {
   /** @type {(me: Me, id: string) => void} */
   overdue(me, id) {
     const { command, until = 0 } = unanswered(me, id) ?? {};
-    // A later order may have renewed the command. Clocks can differ by a second.
-    if (command && until <= me.now + 1000) tell(me, "unanswered", { door: command.door, parcel: command.parcel });
+    // Clocks can differ by a second, and one that was wrong can leave a time that no order gives.
+    const isRenewed = until > me.now + 1000 && until <= me.now + 1000 + SECONDS_MAX * 1000;
+    if (command && !isRenewed) tell(me, "unanswered", { door: command.door, parcel: command.parcel });
   },
 
   /** @type {(me: Me, firmware: string) => void} */
@@ -82,7 +84,7 @@ const unanswered = (me, id) => me.state.doors.find((door) => door?.command?.id =
 const isName = (it) => typeof it === "string" && it.length <= 64;
 
 /** @type {(order: Order) => boolean} */
-const isOrder = (order) => isName(order?.parcel) && Number.isInteger(order.seconds) && order.seconds > 0 && order.seconds <= 3600;
+const isOrder = (order) => isName(order?.parcel) && Number.isInteger(order.seconds) && order.seconds > 0 && order.seconds <= SECONDS_MAX;
 
 /** @type {(hours: { opens: string, closes: string }, time: string) => boolean} */
 const isOpen = ({ opens, closes }, time) => (opens <= closes ? opens <= time && time < closes : opens <= time || time < closes);
