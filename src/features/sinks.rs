@@ -321,6 +321,10 @@ impl SinkService {
             SinkRequest::Outboxes { bucket, after } => {
                 self.outboxes.page(bucket, after).await.map_or(SinkResponse::NotNow, SinkResponse::Outboxes)
             }
+            SinkRequest::Learn { segment, progress } => {
+                self.backlog().learn(segment, &progress);
+                SinkResponse::Done
+            }
             SinkRequest::Release { sink, lease } => {
                 self.backlog().end_lease(&sink, lease, now_ms());
                 SinkResponse::Done

@@ -147,7 +147,7 @@ fn now() -> String {
     time::rfc3339(time::wall_ms())
 }
 
-async fn worker(cluster: &Cluster) -> Pid {
+pub async fn worker(cluster: &Cluster) -> Pid {
     let client = cluster.client(VICTIM);
     eventually("the worker's number", async || {
         let status = client.ask(hyper::Method::GET, "/v1/status").await.ok()?;
@@ -190,7 +190,7 @@ async fn at_rest(cluster: &Cluster) {
 }
 
 /// Every fdatasync of a running process is delayed until this is ended.
-fn delay_syncs(worker: Pid) -> Child {
+pub fn delay_syncs(worker: Pid) -> Child {
     let pid = worker.as_raw_nonzero().to_string();
     let inject = "inject=fdatasync:delay_exit=900000";
     let words = ["-f", "-p", &pid, "-o", "/dev/null", "-e", "trace=fdatasync", "-e", inject];

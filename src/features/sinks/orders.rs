@@ -192,6 +192,10 @@ impl SinkService {
             if events > 0 {
                 let replaced = stored.map(|stored| stored.context.clone()).unwrap_or_default();
                 self.keys.save_progress(segment, &progress, replaced).await?;
+                // The sender need not be among the owners that have confirmed the write.
+                if order == Order::Park {
+                    self.ask_all(SinkRequest::Learn { segment, progress }).await;
+                }
             }
             Ok::<_, NodeError>(Affected { events, gone: chosen - events })
         };
@@ -200,8 +204,7 @@ impl SinkService {
         };
         let affected =
             stream::iter(chosen).map(amend).buffer_unordered(AT_ONCE).try_fold(Affected::default(), add).await;
-        // This makes the senders read the order now. By themselves they do so once a second, and would still send a
-        // parked event until then.
+        // This makes the senders read the order now. By themselves they do so once a second.
         self.ask_all(SinkRequest::Status).await;
         affected
     }

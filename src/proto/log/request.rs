@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::change::Change;
 use super::entry::{EntryId, Segment, SinkId};
+use super::progress::Progress;
 use super::tally::Tally;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
@@ -67,6 +68,11 @@ pub enum SinkRequest {
     Outboxes {
         bucket: BucketId,
         after: Blob,
+    },
+    /// The progress that an operator's order has just saved. The node's own disk may get it only later.
+    Learn {
+        segment: Segment,
+        progress: Progress,
     },
 }
 
