@@ -79,7 +79,11 @@ def send_parcels(count: int | None) -> None:
             parcel = str(number)
             for purpose, pause in ("deposit", 8), ("collect", 1):
                 while why := move(db, locker, purpose, parcel):
-                    print(f"{locker}: parcel {parcel} is not {purpose}ed: {why}", flush=True)
+                    failure = f"{locker}: parcel {parcel} is not {purpose}ed: {why}"
+                    # A script is waiting for the end of a counted run.
+                    if count is not None:
+                        sys.exit(failure)
+                    print(failure, flush=True)
                     time.sleep(10)
                 print(f"{locker}: parcel {parcel} is {purpose}ed", flush=True)
                 time.sleep(pause)

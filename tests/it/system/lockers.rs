@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{EXAMPLES, Example, output_of, program, shell};
 use crate::apps::Vendor;
 use crate::cluster::{Cluster, free_ports};
-use crate::support::{call, eventually, spawn_logged};
+use crate::support::{call, ended, eventually, spawn_logged};
 
 #[test]
 fn the_lockers_meet_each_need_while_a_machine_is_killed() {
@@ -47,6 +47,20 @@ async fn the_example_outlives_a_bad_release_and_a_second_start_keeps_that_releas
     until_it_says(&mut example, "second", "is not collected: 500 method_failed").await;
     assert!(output_of(shell(&data, "ringfort app status")).contains("lockers 1.1.0 is in force"));
     assert!(fs::read_to_string(data.join("app/app.js")).unwrap().contains("broken"));
+}
+
+#[tokio::test]
+async fn a_run_with_a_number_of_parcels_ends_at_its_first_failure() {
+    let cluster = Cluster::start(1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let site = dir.path().join("lockers-data/site");
+    fs::create_dir_all(&site).unwrap();
+    fs::write(site.join("office.token"), "the-token-of-another-site").unwrap();
+    let mut run = program(dir.path(), "timeout", &["60", &format!("{EXAMPLES}/lockers/run"), "site", "1"]);
+    run.env("RINGFORT_URL", &cluster.urls()[0]).env("LOCKERS_OFFICE", format!("127.0.0.1:{}", free_ports(1)));
+    let ran = ended(run);
+    assert_eq!(ran.code, 1, "{ran:?}");
+    assert!(ran.err.contains("parcel 1 is not deposited: 401"), "{ran:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
