@@ -75,9 +75,23 @@ fn to_do(code: &str, fault: Fault) -> &'static str {
         ("not_found" | "no_route" | "no_app", _) => {
             "If what they ask for was removed, create it again. Otherwise correct the devices."
         }
+        ("group_full", _) => {
+            "A group of the queue is full. Check that its worker runs, and whether its first job keeps failing."
+        }
         (_, Fault::Ours) => "Look at the other alarms, then at the warnings in the log.",
         (_, Fault::Theirs) => {
             "Compare what these devices send with the definitions and limits here. The answer that they get names the mistake."
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Fault, to_do};
+
+    #[test]
+    fn a_full_group_is_blamed_on_its_worker_and_not_on_the_devices_that_put() {
+        let advice = to_do("group_full", Fault::Theirs);
+        assert!(advice.contains("worker"), "{advice}");
     }
 }
