@@ -64,7 +64,7 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// The proposals in which it changed the state. Any one of them may have taken effect.
+    /// The first proposal in which it changed the state, and all later ones. Any one of them may have taken effect.
     pub(super) tried: Vec<(Ballot, Outcome)>,
 }
 

@@ -229,7 +229,10 @@ impl<T> Proposer<T> {
                 }
             };
             is_changed |= changes;
-            request.tried.extend(changes.then(|| (ballot, outcome.clone())));
+            // The state remembers only this node's last proposal, which would hide what became of an earlier try.
+            if changes || !request.is_untried() {
+                request.tried.push((ballot, outcome.clone()));
+            }
             *proposed = Some(End::Done(outcome));
         }
         if is_changed {
@@ -316,4 +319,66 @@ impl<T> Proposer<T> {
 fn draw(ballot: Ballot, nth: u64) -> u64 {
     let seed = [ballot.stamp.0, ballot.dot.actor.node.0, ballot.dot.counter, nth].map(u64::to_le_bytes);
     xxhash_rust::xxh3::xxh3_64(seed.as_flattened())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::causal::Actor;
+    use crate::kv::object::apply::Refusal;
+    use crate::kv::object::{Action, Condition, Memory};
+    use crate::kv::quorum::Quorum;
+    use ringfort_base::id::Incarnation;
+
+    const OWNER: NodeId = NodeId(9);
+
+    fn create() -> Request {
+        let action = Action::Put { content_type: String::new(), body: Default::default(), ttl_ms: None };
+        Operation::Write { action, condition: Condition::Absent, name: None }.into()
+    }
+
+    fn effects(proposer: &mut Proposer<char>) -> Vec<Effect<char>> {
+        std::iter::from_fn(|| proposer.poll_effect()).collect()
+    }
+
+    /// Runs a proposal of `node` whose first round finds `held`, and whose second gets `vote`. Returns the proposed cell.
+    fn propose(proposer: &mut Proposer<char>, node: u64, now_ms: u64, held: &Arc<Object>, vote: Input) -> Arc<Object> {
+        let quorum = Quorum { owners: vec![OWNER], need: 1 };
+        let start = Start {
+            rules: Rules { writes: vec![quorum.clone()], reads: quorum },
+            dot: Dot { actor: Actor { node: NodeId(node), incarnation: Incarnation(1) }, counter: now_ms },
+            wall_ms: now_ms,
+            above: None,
+            keeping: Keeping { memory: Memory { now_ms, just_begun: false }, proposal_ms: 60_000, name_ms: 0 },
+            around: Surroundings::default(),
+        };
+        proposer.start(start, now_ms);
+        let Some(Effect::Prepare { ballot, .. }) = effects(proposer).pop() else { panic!("no first round") };
+        proposer.handle(OWNER, ballot, Input::Promised(Arc::clone(held)), now_ms);
+        let Some(Effect::Accept { proposal, .. }) = effects(proposer).pop() else { panic!("no second round") };
+        proposer.handle(OWNER, ballot, vote, now_ms);
+        proposal
+    }
+
+    #[test]
+    fn a_write_that_lost_to_a_rival_is_refused_although_the_proposal_that_said_so_was_defeated() {
+        let empty = Arc::new(Cell::of(None).into_object());
+        let defeat = || Input::Rejected(Stamp(0));
+        let mut first_owner = Proposer::default();
+        first_owner.push('a', create(), u64::MAX, true);
+        propose(&mut first_owner, 1, 100, &empty, defeat());
+
+        let mut rival = Proposer::default();
+        rival.push('b', create(), u64::MAX, false);
+        let of_the_rival = propose(&mut rival, 2, 200, &empty, defeat());
+        let Some(Effect::HandOver { request, .. }) = effects(&mut rival).pop() else { panic!("no hand-over") };
+        first_owner.push('b', request, u64::MAX, true);
+
+        let with_both = propose(&mut first_owner, 1, 300, &of_the_rival, defeat());
+        propose(&mut first_owner, 1, 400, &with_both, Input::Accepted);
+        let ends = effects(&mut first_owner);
+        let [Effect::End('a', loser), Effect::End('b', winner)] = &ends[..] else { panic!("{ends:?}") };
+        assert!(matches!(loser, End::Done(Outcome::Refused(Refusal::ConditionFailed, _))), "{loser:?}");
+        assert!(matches!(winner, End::Done(Outcome::Written { .. })), "{winner:?}");
+    }
 }
