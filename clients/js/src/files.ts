@@ -1,6 +1,5 @@
 // Uploads files, lists them, and asks for their versions.
 
-import { encode, kindOf } from "./encode.js";
 import { Refused, Unavailable } from "./errors.js";
 import { rowsOf } from "./lists.js";
 import type { Nodes, Request } from "./nodes.js";
@@ -8,6 +7,7 @@ import { patiently } from "./pauses.js";
 import { jsonWith, noContent } from "./readers.js";
 import { duration, target } from "./target.js";
 import { sleep } from "./time.js";
+import { uploadBody } from "./upload.js";
 import { condition, strongEtag } from "./values.js";
 
 export interface FileInfo {
@@ -26,7 +26,7 @@ export interface UploadOptions {
   sha256?: string;
   ifMatch?: string;
   ifAbsent?: boolean;
-  /** Ends the upload at once. If it had begun, its outcome is unknown. */
+  /** Ends the upload at once. If it had begun, its outcome may be unknown. */
   signal?: AbortSignal;
 }
 
@@ -62,18 +62,15 @@ export function infoOf(key: string, headers: Headers): FileInfo {
   return { key, size: Number(size[0]), sha256: etag.slice(1, -1), etag, contentType };
 }
 
-async function blobOf(source: Uint8Array | Blob): Promise<Blob> {
-  if (["Blob", "File"].includes(kindOf(source))) return source as Blob;
-  if (!ArrayBuffer.isView(source)) throw new TypeError(`upload a Uint8Array or a Blob, not ${kindOf(source)}`);
-  return new Blob([(await encode(source)).body as BlobPart]);
-}
-
 export async function upload({ nodes, bucket, key, signal }: FileCall, source: Uint8Array | Blob, options: UploadOptions): Promise<FileInfo> {
   const path = target(["files", bucket, key], { sha256: options.sha256 });
-  const body = await blobOf(source);
+  const body = uploadBody(source);
+
   const headers = condition(options.ifMatch);
-  if (options.contentType) headers["Content-Type"] = options.contentType;
+  const contentType = options.contentType || body.type;
+  if (contentType) headers["Content-Type"] = contentType;
   if (options.ifAbsent) headers["If-None-Match"] = "*";
+
   if (signal?.aborted) throw new Unavailable(`the upload of ${key} was aborted`);
   const request: Request = { method: "PUT", target: path, retry: "upload", headers, body, wait: uploadMs(body.size), signal };
   return infoIn(key, (await nodes.send(request, jsonWith<Row>("sha256"))).body);

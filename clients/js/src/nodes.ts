@@ -4,6 +4,7 @@ import { Refused, Unavailable, UnknownOutcome, couldApply, isFinal, refusal } fr
 import { Pauses } from "./pauses.js";
 import { type Reader, isFromApp } from "./readers.js";
 import { Deadline, Stopwatch, sleep } from "./time.js";
+import { type FetchOptions, StreamedBody } from "./upload.js";
 
 /**
  * `safe` is a read. `repeat` is a write that takes effect once however often it is sent. `upload` is that of a file, which is sent again
@@ -17,7 +18,7 @@ export interface Request {
   target: string;
   retry: Retry;
   headers?: Record<string, string>;
-  body?: BodyInit;
+  body?: BodyInit | StreamedBody;
   /** Milliseconds for each try. */
   each?: number;
   /** Milliseconds for which a node may hold each try back, on top of `each`. */
@@ -69,6 +70,11 @@ function wasNotSent(error: unknown): boolean {
   return /ECONNREFUSED|ENOTFOUND|CERT|UNABLE_TO_VERIFY/.test(code);
 }
 
+function mayHaveApplied({ body }: Request, failure: unknown): boolean {
+  if (body instanceof StreamedBody && !body.wasSentWhole) return false;
+  return failure instanceof Refused ? couldApply(failure) : !wasNotSent(failure);
+}
+
 export class Nodes {
   /** The best node first. */
   order: string[];
@@ -94,10 +100,10 @@ export class Nodes {
     this.order = [...new Set([...named, ...this.order])].filter((one) => one !== url).concat(url);
   }
 
-  fetch(url: string, init: RequestInit & { headers?: Record<string, string> }): Promise<Response> {
+  fetch(url: string, init: FetchOptions): Promise<Response> {
     // Only the routing table redirects. Any other redirect is a proxy's, and `fetch` would turn a POST into a GET.
     const redirect = new URL(url).pathname.startsWith("/d/") ? "follow" : "manual";
-    return fetch(url, { ...init, headers: { Authorization: `Bearer ${this.token}`, ...init.headers }, cache: "no-store", redirect });
+    return fetch(url, { redirect, ...init, headers: { Authorization: `Bearer ${this.token}`, ...init.headers }, cache: "no-store" });
   }
 
   /** How fast a node answers, and which nodes it names. The first request pays for the connection. */
@@ -138,7 +144,12 @@ export class Nodes {
     const sent = new Stopwatch();
     const deadline = new Deadline(wait && !request.waitsOut ? signal : undefined).set(ms + wait);
     try {
-      const response = await this.fetch(url + target, { method, headers, body, signal: deadline.signal });
+      const options = { method, headers, signal: deadline.signal };
+      const response =
+        body instanceof StreamedBody
+          ? await body.send(this.fetch.bind(this), url + target, options)
+          : await this.fetch(url + target, { ...options, body });
+
       const others = response.headers.get("Ringfort-Nodes");
       if (others !== null) this.demote(url, others.split(","));
       const isAnswer = response.ok || response.status === 300 || response.status === 304 || (request.isForApp && isFromApp(response));
@@ -180,7 +191,7 @@ export class Nodes {
         if (request.isForApp && request.retry === "safe" && cause instanceof Refused && cause.status === 500) throw cause;
         this.demote(url);
         pauses.note(url, cause);
-        if (request.retry !== "safe" && !isInDoubt && (cause instanceof Refused ? couldApply(cause) : !wasNotSent(cause))) {
+        if (request.retry !== "safe" && !isInDoubt && mayHaveApplied(request, cause)) {
           isInDoubt = true;
           if (request.retry !== "upload") deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
         }

@@ -13,12 +13,12 @@ import { cases as types } from "./types.js";
 // `cluster` comes last, because it kills a node.
 const cases = { ...types, ...answers, ...expiry, ...calls, ...files, ...queues, ...app, ...cluster };
 
-/** Runs all cases, and tells the runner at `base` how they ended. */
-export async function run(base) {
+/** Runs `extraCases` and all shared cases, and tells the runner at `base` how they ended. */
+export async function run(base, extraCases = {}) {
   const setup = await (await fetch(`${base}/setup`)).json();
   const db = new Client({ url: setup.urls, token: setup.token });
   const results = [];
-  for (const [name, test] of Object.entries(cases)) {
+  for (const [name, test] of Object.entries({ ...extraCases, ...cases })) {
     if (!name.includes(setup.only)) continue;
     const tried = test({ ...setup, base, db, kill: () => fetch(`${base}/kill`, { method: "POST" }) });
     results.push({ name, error: await tried.then(() => null, (error) => error.stack ?? String(error)) });

@@ -37,12 +37,25 @@ export const cases = {
     }
   },
 
-  async "files: a refusal comes through a large body"({ db }) {
+  async "files: a refusal comes through a large body"({ db, urls, refusedUploads }) {
     const { sha256 } = await db.putFile("files", "taken", new Blob(["1"]));
     const large = (times) => new Blob(Array(times).fill(new Blob([data])));
     same((await fails(db.putFile("files", "taken", data, { sha256 }), Refused)).code, "wrong_digest");
     same((await fails(db.putFile("files", "taken", large(60), { ifAbsent: true }), Refused)).status, 412);
-    same((await fails(db.putFile("files", "taken", large(1200)), Refused)).status, 413);
+    same((await fails(new Client({ url: urls, token: "wrong" }).putFile("files", "taken", data), Refused)).status, 401);
+
+    for (let round = 0; round < refusedUploads; round++) {
+      same((await fails(db.putFile("files", "taken", large(1200)), Refused)).status, 413);
+    }
+  },
+
+  async "files: a redirected upload says so"({ base, token }) {
+    const db = new Client({ url: base, token, discover: false });
+
+    for (const source of [new Uint8Array(1), data, new Blob([data])]) {
+      const { problem } = await fails(db.putFile("files", "moved", source), Refused);
+      same(problem.detail, "the server redirects; give the client the final address");
+    }
   },
 
   async "files: an upload outlasts the timeout, and a failed condition after a lost answer is in doubt"({ db, urls, slow, lossy, token }) {

@@ -1,5 +1,5 @@
 // Starts three nodes, and runs cases.js against them: `node test/run.js node|chromium [PART OF A NAME]`.
-// RINGFORT_BINARY names the program.
+// RINGFORT_BINARY names the program. RINGFORT_FILE_MIB and RINGFORT_REFUSED_UPLOADS scale the cases with "large" in their names.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -13,6 +13,11 @@ import { fileURLToPath } from "node:url";
 
 import { Client } from "../dist/index.js";
 import { run } from "./cases.js";
+import { cases as streaming } from "./streaming.js";
+
+const isLongRun = "RINGFORT_FILE_MIB" in process.env || "RINGFORT_REFUSED_UPLOADS" in process.env;
+const hangMinutes = isLongRun ? 60 : 4;
+const refusedUploads = Number(process.env.RINGFORT_REFUSED_UPLOADS ?? 1);
 
 async function listen(server) {
   await once(server.listen(0, "127.0.0.1"), "listening");
@@ -80,7 +85,7 @@ async function startCluster() {
   const cutting = await relay(urls[0], (client, piece) => (client.bytesWritten < 200_000 ? client.write(piece) : client.end()));
   const stalling = await relay(urls[0], (client, piece) => client.bytesWritten < 200_000 && client.write(piece));
   const nginx = await startNginx(urls[1]);
-  return { setup: { urls, token, slow, lossy, cutting, stalling, nginx, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
+  return { setup: { urls, token, slow, lossy, cutting, stalling, nginx, directory, refusedUploads, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
 }
 
 try {
@@ -100,8 +105,8 @@ try {
   const flags = ["--headless", "--no-sandbox", "--disable-background-networking", "--disable-component-update", "--remote-debugging-port=0"];
   const offline = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1";
   if (process.argv[2] === "chromium") start("chromium", [...flags, offline, `--user-data-dir=${directory}/browser`, base]);
-  else void run(base);
-  const results = await Promise.race([reported, sleep(240_000, [{ name: "all cases end", error: "no result after four minutes" }])]);
+  else void run(base, streaming);
+  const results = await Promise.race([reported, sleep(hangMinutes * 60_000, [{ name: "all cases end", error: `no result after ${hangMinutes} minutes` }])]);
   for (const { name, error } of results) console.log(error ? `not ok: ${name}\n${error}` : `ok: ${name}`);
   process.exitCode = results.length === 0 || results.some(({ error }) => error) ? 1 : 0;
 } finally {
