@@ -16,6 +16,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import ringfort
 
 KINDS = "lww", "strong", "map", "register", "siblings", "file"
+# A test that runs for this long is taken to hang.
+HANG_S = 100
 
 
 def until(holds):
@@ -89,7 +91,7 @@ class Case(unittest.TestCase):
 
     def setUp(self):
         signal.signal(signal.SIGALRM, lambda *_: self.fail("the test hangs"))
-        signal.alarm(100)
+        signal.alarm(HANG_S)
         self.addCleanup(signal.alarm, 0)
 
     def client(self, urls, **options):

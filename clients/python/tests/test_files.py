@@ -3,19 +3,29 @@
 import hashlib
 import io
 import json
+import os
 import random
+import signal
+import subprocess
+import sys
 import tempfile
 import time
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
-from support import Case, ClusterCase, Relay, serve
+from support import HANG_S, Case, ClusterCase, Relay, serve
 
 import ringfort
 
 DATA = random.Random(1).randbytes(1_500_000)
 SHA256 = hashlib.sha256(DATA).hexdigest()
+
+FILE_MIB = int(os.environ.get("RINGFORT_FILE_MIB", "2"))
+REFUSED_UPLOADS = int(os.environ.get("RINGFORT_REFUSED_UPLOADS", "1"))
+PEAK_RSS_MIB_MAX = 200
 
 
 class Pipe(io.BytesIO):
@@ -40,6 +50,56 @@ class FilesTest(ClusterCase):
 
     def content(self, key):
         return b"".join(self.db.read_file("file", key))
+
+    @contextmanager
+    def assert_no_copy(self, case):
+        with self.subTest(case):
+            tracemalloc.start()
+            try:
+                yield
+                _, peak = tracemalloc.get_traced_memory()
+            finally:
+                tracemalloc.stop()
+
+            self.assertLess(peak, len(DATA) * 2 // 3)
+
+    def test_a_transfer_holds_no_copy_of_the_file(self):
+        self.path.write_bytes(DATA)
+        file = self.enterContext(self.path.open("rb"))
+        matrix = memoryview(DATA).cast("I", (1000, len(DATA) // 4000))
+
+        for source in (DATA, bytearray(DATA), memoryview(DATA), matrix, self.path, file, Pipe(DATA)):
+            with self.assert_no_copy(type(source).__name__):
+                self.db.put_file("file", "streamed", source, sha256=SHA256)
+
+        with self.assert_no_copy("read_file"):
+            self.assertEqual(sum(map(len, self.db.read_file("file", "streamed"))), len(DATA))
+        with self.assert_no_copy("download_file"):
+            self.db.download_file("file", "streamed", self.path)
+
+    def test_a_bytearray_can_be_resized_after_its_upload(self):
+        buffer = bytearray(b"1")
+
+        with self.assertRaises(ringfort.Refused):
+            try:
+                self.db.put_file("misspelt", "k", buffer)
+            finally:
+                # The traceback still refers to the upload here.
+                buffer.clear()
+
+    def test_a_large_file_is_uploaded_and_downloaded_in_bounded_memory(self):
+        signal.alarm(HANG_S + 2 * FILE_MIB)
+        script, copy = Path(__file__).with_name("transfer.py"), self.path.with_name("copy")
+        with self.path.open("wb") as sparse:
+            sparse.truncate(FILE_MIB * 2**20)
+
+        for direction, path in (("upload", self.path), ("download", copy)):
+            peak_mib = int(subprocess.check_output([sys.executable, script, direction, self.urls[0], self.token, path]))
+            print(f"{direction} of {FILE_MIB} MiB: peak RSS {peak_mib} MiB")
+            self.assertLessEqual(peak_mib, PEAK_RSS_MIB_MAX)
+
+        self.assertEqual(copy.stat().st_size, FILE_MIB * 2**20)
+        self.db.delete_file("file", "large")
 
     def test_any_source_and_key_comes_back(self):
         self.path.write_bytes(DATA)
@@ -68,7 +128,10 @@ class FilesTest(ClusterCase):
         self.assertRaises(ringfort.ConditionFailed, self.db.put_file, "file", "taken", Slow(DATA * 20), if_absent=True)
         with self.path.open("w+b") as sparse:
             sparse.truncate(2**30 + 1)
-            self.assertRaisesRegex(ringfort.Refused, "413", self.db.put_file, "file", "taken", sparse)
+            for _ in range(REFUSED_UPLOADS):
+                signal.alarm(HANG_S)
+                sparse.seek(0)
+                self.assertRaisesRegex(ringfort.Refused, "413", self.db.put_file, "file", "taken", sparse)
 
     def test_a_long_upload_begins_again_only_if_its_source_can(self):
         urls = [self.cutting.url, self.urls[0]]
