@@ -1,4 +1,8 @@
 //! The one integration binary: the product as its users meet it, mostly as real processes.
+//!
+//! Each folder covers one subject. Test modules never import each other; what they share is in `support`.
+//! Two module names select tests: those in a module `root` need root, and those in a module `long` are left out of the
+//! check and run through a profile of `.config/nextest.toml`.
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -10,104 +14,296 @@
     reason = "tests fail by panicking"
 )]
 
-mod alarm_gossip;
-mod apps;
-mod audit;
-mod authority;
-mod backup;
-mod bad_input;
-mod bad_peers;
-mod black_box_cost;
-mod body_panics;
-mod browser;
-mod buckets;
-mod bundle;
-mod cache;
-mod cgroups;
-mod clients;
-mod cluster;
-mod cluster_control;
-mod cluster_faults;
-mod cluster_limits;
-mod cluster_lists;
-mod cluster_losses;
-mod cluster_moves;
-mod cluster_recovery;
-mod cluster_starts;
-mod cluster_status;
-mod commands;
-mod compatibility;
-mod console;
-mod console_cluster;
-mod console_data;
-mod console_forms;
-mod converge;
-mod corpus;
-mod crashes;
-mod damage;
-mod device_nodes;
-mod documents;
-mod events;
-mod failure_causes;
-mod failures;
-mod files;
-mod fleets;
-mod full_disk;
-mod handoff;
-mod idempotency;
-mod indexes;
-mod instructions;
-mod introspection;
-mod joins_unused;
-mod kill_recovery;
-mod libraries;
-mod limited_tokens;
-mod links;
-mod lists;
-mod load;
-mod log_styles;
-mod logs;
-mod machines;
-mod mail_and_upload;
-mod manual;
-mod maps;
-mod million;
-mod monitoring;
-mod odd_answers;
-mod openapi;
-mod outcomes;
-mod presence;
-mod problems;
-mod proxy;
-mod queues;
-mod random;
-mod refused_starts;
-mod register;
-mod report;
-mod rescue;
-mod revocation;
-mod root_safety;
-mod routes;
-mod secrets;
-mod settings;
-mod sign_in;
-mod sinks;
-mod site;
-mod sources;
-mod static_binary;
-mod strong;
-mod supervised;
 mod support;
-mod syncs;
-mod syslog;
-mod system;
-mod tasks;
 mod tidy;
-mod timeline;
-mod tls;
-mod tls_files;
-mod transfer;
-mod update;
-mod values;
-mod watch;
-mod wire;
+
+/// Who may do what: tokens, sessions, TLS and the audit.
+mod access {
+    mod audit;
+    mod authority;
+    mod limited_tokens;
+    mod revocation;
+    mod root;
+    mod routes;
+    mod secrets;
+    mod sign_in;
+    mod tls;
+    mod tls_files;
+}
+
+/// The vendor's app: handlers, objects, jobs and deployments.
+mod apps {
+    mod faults;
+    mod handlers;
+    mod jobs;
+    mod objects;
+    mod packages;
+    mod queues;
+    mod upgrades;
+}
+
+/// Backups and restores.
+mod backup {
+    mod encrypted;
+    mod merged;
+    mod restore;
+    mod round_trip;
+    mod schedule;
+}
+
+/// The console in Chromium. These tests fail without the tools that `tests/browser-tools` installs.
+mod browser {
+    mod actions;
+    mod app;
+    mod cluster;
+    mod cors;
+    mod documents;
+    mod fields;
+    mod files;
+    mod first;
+    mod pages;
+    mod people;
+    mod queues;
+    mod register;
+    mod rescue;
+    mod setup;
+    mod sight;
+    mod sign_on;
+    mod sinks;
+    mod watch;
+}
+
+/// The cache of computed results.
+mod cache {
+    mod results;
+}
+
+/// The command line.
+mod cli {
+    mod commands;
+    mod load;
+    mod unexpected_responses;
+}
+
+/// Third-party HTTP and TLS clients, and our client libraries.
+mod clients {
+    mod libraries;
+    mod small_tls;
+    mod third_party;
+}
+
+/// Membership, replication and repair.
+mod cluster {
+    mod addresses;
+    mod availability;
+    mod bad_peers;
+    mod control;
+    mod converge;
+    mod data_loss;
+    mod device_nodes;
+    mod handoff;
+    mod joins_unused;
+    mod limits;
+    mod lists;
+    mod one_way_split;
+    mod reachability;
+    mod recovery;
+    mod settings;
+    mod starts;
+    mod status;
+}
+
+/// The console over plain HTTP, without a browser.
+mod console {
+    mod cluster;
+    mod data;
+    mod forms;
+    mod manual;
+    mod pages;
+    mod tables;
+}
+
+/// How failures are detected, explained and reported.
+mod diagnostics {
+    mod alarm_gossip;
+    mod black_box_cost;
+    mod bundle;
+    mod bundle_summary;
+    mod crash_reports;
+    mod device_text;
+    mod events;
+    mod exit_reasons;
+    mod failure_catalog;
+    mod introspection;
+    mod log_styles;
+    mod logs;
+    mod mail_and_upload;
+    mod misconfiguration;
+    mod monitoring;
+    mod outcomes;
+    mod refused_starts;
+    mod rescue;
+    mod supervised;
+    mod syslog;
+    mod timeline;
+    mod wrong_clock;
+}
+
+/// Timed documents and device routing.
+mod documents {
+    mod versions;
+}
+
+/// File buckets.
+mod files {
+    mod api;
+    mod backups;
+    mod load;
+    mod sweeps;
+}
+
+/// Devices with their own tokens.
+mod fleets {
+    mod greedy;
+    mod rights;
+    mod shares;
+    mod tokens;
+}
+
+/// The HTTP server, and outgoing requests.
+mod http {
+    mod bad_input;
+    mod body_panics;
+    mod fast_path;
+    mod openapi;
+    mod proxy;
+}
+
+/// Key ranges and secondary indexes.
+mod indexes {
+    mod beside_sqlite;
+    mod long;
+    mod queries;
+}
+
+/// Buckets, keys and values.
+mod kv {
+    mod buckets;
+    mod idempotency;
+    mod lists;
+    mod values;
+}
+
+/// Map buckets.
+mod maps {
+    mod operations;
+}
+
+/// Device presence.
+mod presence {
+    mod sessions;
+}
+
+/// Job queues.
+mod queues {
+    mod api;
+    mod clusters;
+    mod faults;
+}
+
+/// The register of ids and their holders.
+mod register {
+    mod api;
+    mod cluster;
+    mod fences;
+    mod long;
+}
+
+/// Delivery of changes to other systems.
+mod sinks {
+    mod api;
+    mod long;
+    mod pull;
+    mod push;
+    mod stalls;
+    mod strong;
+}
+
+/// Replication between two clusters.
+mod site {
+    mod again;
+    mod linking;
+    mod maps;
+    mod replication;
+    mod stalls;
+}
+
+/// Scheduled imports from a URL.
+mod sources {
+    mod imports;
+}
+
+/// One node's disk: durability, corruption and space.
+mod storage {
+    mod damage;
+    mod full_disk;
+    mod kill_recovery;
+    mod million;
+    mod reclaim;
+    mod syncs;
+}
+
+/// Linearizable buckets.
+mod strong {
+    mod api;
+    mod checker;
+    mod histories;
+    mod long;
+}
+
+/// The product as a whole: the examples, random operation and the binary itself.
+mod system {
+    mod corpus;
+    mod instructions;
+    mod lockers;
+    mod metering;
+    mod random;
+    mod static_binary;
+    mod long {
+        mod root;
+    }
+}
+
+/// Scheduled tasks.
+mod tasks {
+    mod alone;
+    mod runs;
+}
+
+/// Import and export.
+mod transfer {
+    mod files;
+    mod paths;
+    mod round_trip;
+}
+
+/// Updates, and compatibility with earlier releases.
+mod update {
+    mod cluster;
+    mod compatibility;
+    mod releases;
+    mod vendor;
+    mod long {
+        mod every_feature;
+        mod upgrade;
+    }
+}
+
+/// Change notifications.
+mod watch {
+    mod events;
+    mod long;
+    mod long_polls;
+    mod others;
+    mod topics;
+}

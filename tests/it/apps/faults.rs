@@ -4,13 +4,14 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use ringfort::cli::client::Client;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::{PROBE, assert_within, ctx, get, probe, reports, set};
-use crate::support::{call, eventually};
-use crate::{bundle, mail_and_upload};
-use ringfort_cli::client::Client;
+use crate::support::apps::{PROBE, ctx, probe, reports, set};
+use crate::support::http::get;
+use crate::support::timing::assert_within;
+use crate::support::{bundle, call, eventually, mail};
 
 async fn engine(owner: &Client) -> Pid {
     let pid =
@@ -140,7 +141,7 @@ async fn no_text_of_a_device_reaches_a_bundle_or_a_mail() {
     assert!(get(&owner, "/v1/app/logs").await.text().contains(&format!("a device sent {MARKER}")));
     assert_eq!(get(&node.client("vendor", &["support"]).await, "/v1/app/logs").await.status, 403);
 
-    let relay = mail_and_upload::Site::start(&["relay", "starttls", "10000000"]).await;
+    let relay = mail::Site::start(&["relay", "starttls", "10000000"]).await;
     for (key, value) in [0, 4, 2, 3, 1].map(|at| relay.mail_settings()[at].clone()) {
         set(&owner, key, &value).await;
     }

@@ -4,9 +4,10 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::routing::any;
 use serde_json::json;
 
-use super::objects::{pack, run, start, until};
-use super::{apply, ctx, get, set};
-use crate::documents::run_manual;
+use crate::support::apps::{apply, ctx, set};
+use crate::support::http::get;
+use crate::support::manual::run_manual;
+use crate::support::objects::{pack, run, start, until};
 use crate::support::{Node, call, eventually};
 
 /// Returns its origin. It echoes the path and headers of a request that it has no route for.

@@ -1,52 +1,18 @@
 //! Calls, puts, timers, alarms and migrations of objects.
 
 use futures_util::future::join_all;
+use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{SETUP, Vendor, apply, ctx, get, reports, set, upgrades};
-use crate::bundle;
-use crate::documents::run_manual;
-use crate::support::{Node, call, client, eventually};
-use ringfort_cli::client::Client;
-
-pub fn pack(vendor: &Vendor, more: &str) -> Vec<u8> {
-    vendor.write("app.js", include_str!("js/objects.js"));
-    vendor.pack_setup(
-        "o",
-        &format!("{SETUP}buckets.out = {{}}\nservers.erp = {{}}\nobjects.Counter.bucket = 'counters'\n{more}"),
-    )
-}
-
-pub(super) async fn start(more: &str) -> (Vendor, Node, Client) {
-    let vendor = Vendor::new();
-    let node = vendor.site("data").await;
-    let owner = node.owner();
-    apply(&owner, pack(&vendor, more)).await;
-    (vendor, node, owner)
-}
-
-pub(super) async fn run(client: &Client, id: &str, method: &str, argument: impl Into<Value>) -> Value {
-    ctx(client, json!(["call", "Counter", id, method, argument.into()])).await
-}
-
-/// Deploys the app, with one object `a`.
-pub async fn furnish(owner: &Client) {
-    let vendor = Vendor::new();
-    vendor.be_trusted_by(owner).await;
-    apply(owner, pack(&vendor, "")).await;
-    assert_eq!(run(owner, "a", "add", ()).await, 1);
-}
+use crate::support::apps::{self, SETUP, Vendor, apply, ctx, reports, set};
+use crate::support::http::get;
+use crate::support::manual::run_manual;
+use crate::support::objects::{pack, run, start, until};
+use crate::support::{Node, bundle, call, client, eventually};
 
 async fn view(client: &Client, id: &str) -> Value {
     get(client, &format!("/v1/app/object?class=Counter&id={id}")).await.json()
-}
-
-pub(super) async fn until(client: &Client, path: &str, text: &str, is_there: bool) {
-    eventually(text, async || {
-        Some(get(client, path).await).filter(|it| it.status == 200 && it.text().contains(text) == is_there)
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -156,7 +122,7 @@ async fn a_failing_timer_and_an_undelivered_put_raise_an_alarm_and_survive_a_res
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_from_all_machines_take_turns_and_timers_outlive_their_machine() {
-    let (vendor, mut cluster, _) = upgrades::start().await;
+    let (vendor, mut cluster, _) = apps::start_cluster().await;
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     apply(&clients[0], pack(&vendor, "")).await;
     let add = async |at: usize| {

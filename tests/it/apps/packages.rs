@@ -3,13 +3,15 @@
 use std::io::Write;
 
 use flate2::write::GzEncoder;
-use serde_json::{Value, json};
-
-use super::objects::until;
-use super::{PROBE, Vendor, apply, ctx, get, probe, set};
-use crate::support::{Node, call, command, ended, eventually};
 use ringfort_base::codec;
 use ringfort_features::backup::format::{Line, Part, Reader, Writer};
+use ringfort_features::fleets::keys;
+use serde_json::{Value, json};
+
+use crate::support::apps::{PROBE, Vendor, apply, ctx, probe, set};
+use crate::support::http::get;
+use crate::support::objects::until;
+use crate::support::{Node, call, command, ended, eventually, fleets};
 
 /// The backup with another package, and a right checksum.
 fn with_package(backup: &[u8], package: &[u8]) -> Vec<u8> {
@@ -199,7 +201,7 @@ async fn code_that_does_not_load_never_replaces_code_that_does() {
 #[tokio::test]
 async fn the_site_remembers_what_came_from_a_manifest_across_a_rollback_and_a_restore() {
     let vendor = Vendor::new();
-    vendor.write("second.pem", super::keys::write_public(&crate::fleets::factory().public));
+    vendor.write("second.pem", keys::write_public(&fleets::factory().public));
     let setup = |key: &str, keep: &str| {
         format!(
             "buckets.b = {{}}\nfleets.f.keys = ['{key}.pem']\nsinks.s = {{ buckets = ['b'], to = 'pull', keep = '{keep}' }}\n"

@@ -4,12 +4,13 @@ use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::objects::until;
-use super::{Vendor, apply, get};
-use crate::cluster::Cluster;
-use crate::queues::{MANUAL, put, report, take};
+use crate::support::api::ask;
+use crate::support::apps::{Vendor, apply};
+use crate::support::cluster::Cluster;
+use crate::support::http::get;
+use crate::support::objects::until;
+use crate::support::queues::{MANUAL, put, report, take};
 use crate::support::{Node, Reply, call, eventually};
-use crate::tasks::ask;
 
 async fn start(setup: &str, code: &str) -> (Vendor, Node, Client) {
     let vendor = Vendor::new();

@@ -4,24 +4,14 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{PROBE, SETUP, Vendor, apply, assert_within, ctx, get};
-use crate::cluster::Cluster;
+use crate::support::apps::{PROBE, SETUP, Vendor, apply, ctx, start_cluster};
+use crate::support::http::get;
+use crate::support::timing::assert_within;
 use crate::support::{Node, call, eventually};
-use ringfort_cli::client::{Client, Target};
-
-pub(super) async fn start() -> (Vendor, Cluster, Vec<Client>) {
-    let vendor = Vendor::new();
-    let cluster = Cluster::start(3).await;
-    vendor
-        .be_trusted_by(&Client::new(Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))), None))
-        .await;
-    apply(&cluster.client(0), vendor.pack("0", PROBE)).await;
-    let devices = cluster.urls().iter().map(|url| vendor.device(url, "m-1")).collect();
-    (vendor, cluster, devices)
-}
 
 async fn until_all_run(devices: &[Client], version: &str) {
     for device in devices {
@@ -31,7 +21,7 @@ async fn until_all_run(devices: &[Client], version: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn twenty_deployments_fail_no_request_and_a_throwing_version_goes_by_itself() {
-    let (vendor, cluster, devices) = start().await;
+    let (vendor, cluster, devices) = start_cluster().await;
     let packages: Vec<_> = (1..=20).map(|version| vendor.pack(&version.to_string(), PROBE)).collect();
     let is_over = Cell::new(false);
     let calls = Cell::new(0);
@@ -70,7 +60,7 @@ async fn twenty_deployments_fail_no_request_and_a_throwing_version_goes_by_itsel
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_device_at_a_quiet_machine_causes_no_rollback_but_two_do() {
-    let (vendor, cluster, devices) = start().await;
+    let (vendor, cluster, devices) = start_cluster().await;
     apply(&cluster.client(0), vendor.pack("1", PROBE)).await;
     let other = vendor.device(&cluster.urls()[1], "m-2");
     for _ in 0..40 {
@@ -96,7 +86,7 @@ async fn no_automatic_rollback_leads_to_a_package_without_code() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_deployment_is_finished_elsewhere_and_late_machines_follow() {
-    let (vendor, mut cluster, mut devices) = start().await;
+    let (vendor, mut cluster, mut devices) = start_cluster().await;
     let package =
         vendor.pack_setup("1", &(100..200).fold(SETUP.to_owned(), |all, it| format!("{all}buckets.b{it} = {{}}\n")));
     let admin = cluster.client(0);
@@ -135,7 +125,7 @@ async fn an_interrupted_deployment_is_finished_elsewhere_and_late_machines_follo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alarms_hold_for_the_cluster_and_a_machine_without_a_quorum_runs_its_cached_app() {
-    let (_vendor, mut cluster, devices) = start().await;
+    let (_vendor, mut cluster, devices) = start_cluster().await;
     let admin = cluster.client(2);
     let until_alarms = async |wanted: [bool; 2]| {
         let raised = |text: &str| ["Close the valve.", "It freezes."].map(|words| text.contains(words));

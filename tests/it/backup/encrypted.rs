@@ -6,8 +6,8 @@ use ringfort::base::time;
 use ringfort::proto::kv::backup::name_of;
 use serde_json::json;
 
-use super::{ask, fill, values};
-use crate::proxy::{examples, shell};
+use crate::support::backup::{ask, fill, values};
+use crate::support::manual::{code_blocks, shell};
 use crate::support::{Node, Reply, call, eventually};
 
 const MANUAL: &str = include_str!("../../../docs/operation/backup.md");
@@ -42,7 +42,7 @@ async fn only_a_whole_file_with_its_key_is_restored() {
     // Several chunks of age, so that a cut file begins well.
     let noise = shell(&from, "head -c 200000 /dev/urandom | base64", 0);
     assert_eq!(ask(&from.owner(), "PUT", "/v1/kv/l/noise", noise).await.status, 200);
-    shell(&from, examples(MANUAL, "sh")[0], 0);
+    shell(&from, code_blocks(MANUAL, "sh")[0], 0);
     assert!(fs::read_to_string(dir.path().join("site.ndjson")).unwrap().contains("\"two\""));
     shell(&from, "mkdir named; ringfort backup named; ls named/*.backup.gz.age; age-keygen -o other.key", 0);
     shell(&from, &format!("head -c -1 {FILE} > cut; head -c 1000 {FILE} > short; head -c 60 {FILE} > stub"), 0);
@@ -65,7 +65,7 @@ async fn only_a_whole_file_with_its_key_is_restored() {
     for kind in ["buckets", "users"] {
         assert_eq!(ask(&to.owner(), "GET", &format!("/v1/{kind}"), "").await.json()[kind], json!([]));
     }
-    shell(&to, examples(MANUAL, "sh")[1], 0);
+    shell(&to, code_blocks(MANUAL, "sh")[1], 0);
     assert_same(&from, &to).await;
 
     let by_form = Node::start(&dir.path().join("by-form")).await;

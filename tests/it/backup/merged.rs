@@ -4,9 +4,9 @@ use ringfort::base::codec;
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
-use super::{ask, values};
-use crate::support::{Node, call, eventually, ringfort_in};
-use crate::tasks::{self, RARELY};
+use crate::support::backup::{ask, values};
+use crate::support::tasks::RARELY;
+use crate::support::{Node, api, call, eventually, ringfort_in};
 
 /// Written by release 0.3.0 on one of two linked sites. It is never made anew.
 const MERGED: &[u8] = include_bytes!("../../fixtures/backup-2-merged.gz");
@@ -120,10 +120,10 @@ async fn give_out_numbers(client: &Client, text: &str) -> Vec<String> {
         assert!(ask(client, "PUT", &document, text).await.status < 300);
         let served = async || Some(ask(client, "GET", &document, "").await).filter(|it| it.text() == text);
         numbers.push(format!("document {name} {}", eventually("the version", served).await.header("etag").unwrap()));
-        tasks::ask(client, "PUT", &format!("tasks/{name}"), json!({ "every": RARELY })).await;
-        tasks::ask(client, "POST", &format!("tasks/{name}/run"), Value::Null).await;
+        api::ask(client, "PUT", &format!("tasks/{name}"), json!({ "every": RARELY })).await;
+        api::ask(client, "POST", &format!("tasks/{name}/run"), Value::Null).await;
         let lease =
-            tasks::ask(client, "POST", &format!("tasks/{name}/take?as=1.60000.worker&wait=10s"), Value::Null).await;
+            api::ask(client, "POST", &format!("tasks/{name}/take?as=1.60000.worker&wait=10s"), Value::Null).await;
         numbers.push(format!("task {name} {}", lease.json()["fence"].as_u64().unwrap()));
     }
     numbers
@@ -134,7 +134,7 @@ async fn versions_and_fences_of_the_lost_cluster_and_of_an_earlier_restore_are_n
     let dir = tempfile::tempdir().unwrap();
     let lost = Node::start(&dir.path().join("lost")).await;
     assert_eq!(ask(&lost.owner(), "PUT", "/v1/documents/saved", "in the backup").await.status, 201);
-    tasks::ask(&lost.owner(), "PUT", "tasks/saved", json!({ "every": RARELY })).await;
+    api::ask(&lost.owner(), "PUT", "tasks/saved", json!({ "every": RARELY })).await;
     let mut file = backup(&lost.owner()).await;
     let mut numbers = give_out_numbers(&lost.owner(), "lost").await;
     for name in ["first", "second"] {

@@ -9,8 +9,8 @@ use ringfort::cli::client::{Answer, Client};
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{ask, fill, values};
-use crate::cluster::Cluster;
+use crate::support::backup::{ask, fill, values};
+use crate::support::cluster::Cluster;
 use crate::support::{Node, Reply, client, eventually, send};
 
 /// Enough that a restore outlasts the few requests that interrupt it.

@@ -3,7 +3,7 @@
 use ringfort::base::time;
 use ringfort::proto::kv::backup::name_of;
 
-use super::{ask, fill};
+use crate::support::backup::{ask, fill};
 use crate::support::{Node, eventually};
 
 const DAY_MS: u64 = 86_400_000;

@@ -1,8 +1,8 @@
 //! What people do in the console, by clicks and keys, read back by a program beside the browser.
 
-use crate::browser::driver::Browser;
-use crate::browser::house::House;
-use crate::browser::inspect::{SIZES, THEMES};
+use crate::support::browser::driver::Browser;
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::{SIZES, THEMES};
 
 /// How light the page is, once colours have faded over.
 fn lightness(is: &str) -> String {

@@ -1,9 +1,9 @@
 //! An admin deploys two versions of an app, reads its failure, rolls it back and removes it.
 
-use crate::apps::{PROBE, Vendor, apply, objects};
-use crate::browser::house::House;
-use crate::browser::inspect::Inspector;
-use crate::support::call;
+use crate::support::apps::{PROBE, Vendor, apply};
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::Inspector;
+use crate::support::{call, objects};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_app_is_deployed_rolled_back_and_removed() {

@@ -3,16 +3,15 @@
 
 use std::path::Path;
 
-use hyper::Method;
 use ringfort::diagnostics::logs;
 use serde_json::{Value, json};
 
-use crate::browser::driver::Browser;
-use crate::browser::house::{KEEPER, PASSWORD};
-use crate::browser::inspect::Inspector;
-use crate::cluster_status::{get, invite, owned_by, start};
-use crate::machines::Machines;
-use crate::support::{Ask, Node, call, eventually};
+use crate::support::browser::driver::Browser;
+use crate::support::browser::house::{PASSWORD, sign_in};
+use crate::support::browser::inspect::Inspector;
+use crate::support::machines::Machines;
+use crate::support::members::{get, invite, owned_by, start};
+use crate::support::{Node, call, eventually};
 
 /// From an unclaimed machine to a value in a cluster that survives the loss of one: what a person does, at most.
 const STEPS_MAX: u32 = 12;
@@ -25,16 +24,6 @@ async fn order(node: &Node, path: &str, document: Value) {
 async fn member(node: &Node, id: u64) -> Value {
     let members = get(node, "/v1/members").await;
     members["members"].as_array().unwrap().iter().find(|member| member["id"] == id).cloned().unwrap_or_default()
-}
-
-/// Lets the browser in as somebody who may do everything.
-pub async fn sign_in(browser: &Browser, node: &Node) {
-    let user = json!({ "password": PASSWORD, "scopes": ["admin"] });
-    node.owner().tell(Method::PUT, &format!("/v1/users/{KEEPER}"), &user).await.map_err(|f| f.message).unwrap();
-    let wish = json!({ "user": KEEPER });
-    let link = node.owner().tell(Method::POST, "/v1/sign-in-links", &wish).await.map_err(|f| f.message).unwrap();
-    browser.go(&format!("{}{}", node.url().await, link["path"].as_str().unwrap())).await;
-    browser.until("inside", "return location.pathname === '/'").await;
 }
 
 async fn joined(dir: &Path, first: &Node, name: &str) -> Node {
@@ -284,51 +273,56 @@ impl Stranger<'_> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_makes_a_cluster_of_three_machines_and_puts_a_value_by_what_is_on_screen() {
-    let dir = tempfile::tempdir().unwrap();
-    let machines = Machines::beside_host(3);
-    // It is looked at from another machine, so it speaks HTTPS, as the README says; the others are let be as they are.
-    let url = format!("https://{}:7480", machines.address(1));
-    let first = type_on(&machines, 1, dir.path(), &["--listen", &url]).await;
-    // The code is what the first machine prints when it starts.
-    let code = eventually("the code in what it says", async || {
-        let log = first.log();
-        let said = log.split_once("code=")?.1.trim_start_matches('"').get(..19)?;
-        (said.matches('-').count() == 3).then(|| said.to_owned())
-    })
-    .await;
-    // Whether its certificate is the right one was decided before: the authority is trusted once, not at every visit.
-    let browser = Browser::start_trusting(&first.data.join("identity/server.pem")).await;
-    let mut stranger = Stranger { browser, machines: &machines, steps: Vec::new() };
-    stranger.browser.size(1440, 900).await;
-    stranger.step("open the address");
-    assert_eq!(first.url().await, url);
-    stranger.browser.go(&url).await;
-    let fields = [("#code", code.as_str()), ("#name", "ann"), ("#password", PASSWORD), ("#again", PASSWORD)];
-    stranger.fill(&fields, "button:text(Make this user and sign in)").await;
-    stranger.browser.shows("All is well").await;
+mod root {
+    use super::*;
 
-    // It survives nothing; what to do about that stands there, and leads to where it is done.
-    stranger.click("main button:text(Add two machines)").await;
-    let second = stranger.paste(1, dir.path(), 2).await;
-    let third = stranger.paste(2, dir.path(), 3).await;
-    // Nothing is pressed for it: the badge of the page that is open says so by itself.
-    stranger.browser.shows("Can lose any one machine").await;
+    /// Needs root: it makes network namespaces.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_stranger_makes_a_cluster_of_three_machines_and_puts_a_value_by_what_is_on_screen() {
+        let dir = tempfile::tempdir().unwrap();
+        let machines = Machines::beside_host(3);
+        // It is looked at from another machine, so it speaks HTTPS, as the README says; the others are let be as they are.
+        let url = format!("https://{}:7480", machines.address(1));
+        let first = type_on(&machines, 1, dir.path(), &["--listen", &url]).await;
+        // The code is what the first machine prints when it starts.
+        let code = eventually("the code in what it says", async || {
+            let log = first.log();
+            let said = log.split_once("code=")?.1.trim_start_matches('"').get(..19)?;
+            (said.matches('-').count() == 3).then(|| said.to_owned())
+        })
+        .await;
+        // Whether its certificate is the right one was decided before: the authority is trusted once, not at every visit.
+        let browser = Browser::start_trusting(&first.data.join("identity/server.pem")).await;
+        let mut stranger = Stranger { browser, machines: &machines, steps: Vec::new() };
+        stranger.browser.size(1440, 900).await;
+        stranger.step("open the address");
+        assert_eq!(first.url().await, url);
+        stranger.browser.go(&url).await;
+        let fields = [("#code", code.as_str()), ("#name", "ann"), ("#password", PASSWORD), ("#again", PASSWORD)];
+        stranger.fill(&fields, "button:text(Make this user and sign in)").await;
+        stranger.browser.shows("All is well").await;
 
-    stranger.click("nav a:text(Data)").await;
-    stranger.click("a.primary:text(Make a bucket)").await;
-    stranger.fill(&[("#name", "mine")], "button:text(Show what that means)").await;
-    stranger.click("button:text(Make this bucket)").await;
-    let put = [("#key", "greeting"), ("#value", "from a stranger")];
-    stranger.click("a:text(New key)").await;
-    stranger.fill(&put, "button:text(Save)").await;
-    stranger.browser.shows("from a stranger").await;
-    for node in [&second, &third] {
-        let read = call(&node.owner(), "GET", "/v1/kv/mine/greeting", &[], "").await;
-        assert_eq!((read.status, read.text()), (200, "from a stranger"));
+        // It survives nothing; what to do about that stands there, and leads to where it is done.
+        stranger.click("main button:text(Add two machines)").await;
+        let second = stranger.paste(1, dir.path(), 2).await;
+        let third = stranger.paste(2, dir.path(), 3).await;
+        // Nothing is pressed for it: the badge of the page that is open says so by itself.
+        stranger.browser.shows("Can lose any one machine").await;
+
+        stranger.click("nav a:text(Data)").await;
+        stranger.click("a.primary:text(Make a bucket)").await;
+        stranger.fill(&[("#name", "mine")], "button:text(Show what that means)").await;
+        stranger.click("button:text(Make this bucket)").await;
+        let put = [("#key", "greeting"), ("#value", "from a stranger")];
+        stranger.click("a:text(New key)").await;
+        stranger.fill(&put, "button:text(Save)").await;
+        stranger.browser.shows("from a stranger").await;
+        for node in [&second, &third] {
+            let read = call(&node.owner(), "GET", "/v1/kv/mine/greeting", &[], "").await;
+            assert_eq!((read.status, read.text()), (200, "from a stranger"));
+        }
+        assert_eq!(stranger.browser.complaints().await, Vec::<String>::new());
+        println!("{} steps: {:#?}", stranger.steps.len(), stranger.steps);
+        assert!(u32::try_from(stranger.steps.len()).unwrap() <= STEPS_MAX, "{:#?}", stranger.steps);
     }
-    assert_eq!(stranger.browser.complaints().await, Vec::<String>::new());
-    println!("{} steps: {:#?}", stranger.steps.len(), stranger.steps);
-    assert!(u32::try_from(stranger.steps.len()).unwrap() <= STEPS_MAX, "{:#?}", stranger.steps);
 }

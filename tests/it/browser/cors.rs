@@ -4,9 +4,9 @@ use axum::Router;
 use axum::response::Html;
 use serde_json::{Value, json};
 
-use crate::browser::driver::Browser;
+use crate::support::browser::driver::Browser;
+use crate::support::wire::prepare;
 use crate::support::{Node, call};
-use crate::wire::prepare;
 
 /// Returns the status of each request, or 0 if the browser blocked it.
 const PAGE: &str = r#"

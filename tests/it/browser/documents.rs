@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::house::House;
+use crate::support::browser::house::House;
 use crate::support::call;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use crate::browser::house::House;
-use crate::browser::inspect::Inspector;
-use crate::indexes::import_airports;
-use crate::maps::{furnish, patch};
-use crate::tasks::get;
+use crate::support::api::get;
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::Inspector;
+use crate::support::indexes::import_airports;
+use crate::support::maps::{furnish, patch};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_column_is_searched_and_indexed_and_a_record_is_edited_by_field() {

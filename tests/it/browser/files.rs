@@ -1,7 +1,7 @@
 //! A person creates a file bucket, and uploads, downloads and deletes a file.
 
-use crate::browser::house::House;
-use crate::browser::inspect::Inspector;
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::Inspector;
 use crate::support::call;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::browser::driver::Browser;
+use crate::support::browser::driver::Browser;
 use crate::support::{BINARY, airports, eventually, spawn_logged};
 
 /// Clicks from the first page to one's own value (issue 3).

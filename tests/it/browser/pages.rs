@@ -3,9 +3,10 @@
 use ringfort::console;
 use serde_json::json;
 
-use crate::browser::house::House;
-use crate::browser::inspect::Inspector;
-use crate::tasks::ask;
+use crate::support::api::ask;
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::Inspector;
+use crate::support::{fleets, maps};
 
 /// Rows that are not asked for by the list of pages, and why.
 const NO_PAGES: [(&str, &str); 16] = [
@@ -179,8 +180,8 @@ async fn every_page_is_quiet_closed_narrow_light_and_accessible() {
     house.furnish().await;
     let sink = json!({ "buckets": ["void"], "to": "pull" });
     assert_eq!(ask(&house.node.owner(), "PUT", "sinks/erp", sink).await.status, 201);
-    crate::fleets::furnish(&house.node.owner()).await;
-    crate::maps::furnish(&house.node.owner()).await;
+    fleets::furnish(&house.node.owner()).await;
+    maps::furnish(&house.node.owner()).await;
     house.sign_in().await;
     for (name, path) in PAGES {
         inspector.page(&house.browser, name, &house.at(path)).await;

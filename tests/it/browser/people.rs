@@ -3,9 +3,9 @@
 use hyper::Method;
 use serde_json::Value;
 
-use crate::browser::driver::Browser;
-use crate::browser::house::{House, KEEPER, PASSWORD};
-use crate::browser::inspect::Inspector;
+use crate::support::browser::driver::Browser;
+use crate::support::browser::house::{House, KEEPER, PASSWORD};
+use crate::support::browser::inspect::Inspector;
 use crate::support::{Ask, call, client};
 
 async fn quiet(browser: &Browser) {

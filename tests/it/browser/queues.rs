@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use crate::browser::house::House;
-use crate::browser::inspect::Inspector;
-use crate::queues::{report, take};
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::Inspector;
+use crate::support::queues::{report, take};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_is_put_dies_with_its_error_and_is_retried() {

@@ -1,9 +1,9 @@
 //! A person finds a refused state, compares it with the present one, restores it, and frees an id.
 
-use crate::browser::house::House;
-use crate::browser::inspect::Inspector;
-use crate::register::{Gate, furnish};
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::Inspector;
 use crate::support::call;
+use crate::support::register::{Gate, furnish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_state_is_compared_restored_and_discarded() {

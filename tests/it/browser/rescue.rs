@@ -2,9 +2,9 @@
 
 use ringfort::console::rescue;
 
-use crate::browser::driver::Browser;
-use crate::browser::inspect::Inspector;
-use crate::rescue::{PASSWORD, Patient};
+use crate::support::browser::driver::Browser;
+use crate::support::browser::inspect::Inspector;
+use crate::support::rescue::{PASSWORD, Patient};
 
 /// Rows that are no pages.
 const NO_PAGES: [&str; 2] = ["/static/{version}/{*file}", "/logs/{file}"];

@@ -2,13 +2,12 @@
 
 use serde_json::Value;
 
-use super::cluster::sign_in;
-use super::driver::Browser;
-use super::inspect::Inspector;
-use crate::cluster_status::{cluster, get, start};
-use crate::mail_and_upload::Site;
-use crate::settings::settled;
+use crate::support::browser::driver::Browser;
+use crate::support::browser::house::sign_in;
+use crate::support::browser::inspect::Inspector;
 use crate::support::eventually;
+use crate::support::mail::Site;
+use crate::support::members::{cluster, get, settled, start};
 
 async fn passes_on(browser: &Browser, group: &str, machines: usize) {
     browser.click(&format!("#test-{group}")).await;

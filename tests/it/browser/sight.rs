@@ -10,8 +10,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-use crate::browser::driver::Browser;
-use crate::browser::inspect::{Inspector, bad_page};
+use crate::support::browser::driver::Browser;
+use crate::support::browser::inspect::{Inspector, bad_page};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_that_is_wrong_in_every_way_is_found_wrong_in_every_way() {

@@ -5,15 +5,15 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::browser::cluster::sign_in;
-use crate::browser::driver::Browser;
-use crate::browser::house::{House, KEEPER, PASSWORD};
-use crate::browser::inspect::Inspector;
-use crate::bundle::unpacked;
-use crate::cluster_status::{cluster, get};
-use crate::documents::run_manual;
-use crate::settings::{run, set};
-use crate::support::{Node, call, client};
+use crate::support::browser::driver::Browser;
+use crate::support::browser::house::{House, KEEPER, PASSWORD, sign_in};
+use crate::support::browser::inspect::Inspector;
+use crate::support::bundle::unpacked;
+use crate::support::cli::run;
+use crate::support::manual::run_manual;
+use crate::support::members::{cluster, get};
+use crate::support::settings::set;
+use crate::support::{self, Node, call, client};
 
 const MANUAL: &str = include_str!("../../../docs/operation/single-sign-on.md");
 /// Its end must be escaped on the way to the provider (RFC 6749, 2.3.1).
@@ -236,7 +236,7 @@ async fn failures_are_throttled(url: &str) {
     for _ in 0..5 {
         assert_eq!(answer().await, 403);
     }
-    crate::support::eventually("the throttle", async || (answer().await == 429).then_some(())).await;
+    support::eventually("the throttle", async || (answer().await == 429).then_some(())).await;
 }
 
 async fn local_ways_in_stay_open(house: &House, manual: &str) {

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::browser::house::House;
-use crate::browser::inspect::Inspector;
-use crate::sinks::receiver::Receiver;
+use crate::support::api::get;
+use crate::support::browser::house::House;
+use crate::support::browser::inspect::Inspector;
 use crate::support::eventually;
-use crate::tasks::get;
+use crate::support::receiver::Receiver;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sink_is_made_mended_changed_and_removed() {

@@ -3,11 +3,12 @@
 use axum::Router;
 use axum::response::Html;
 
-use super::driver::Browser;
-use super::house::House;
+use crate::support::browser::driver::Browser;
+use crate::support::browser::house::House;
+use crate::support::servers::Proxy;
+use crate::support::watch::example;
+use crate::support::wire::prepare;
 use crate::support::{Node, call};
-use crate::watch::others::{Proxy, example};
-use crate::wire::prepare;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_chat_room_of_the_manual_works_directly_and_through_nginx() {

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use crate::support::{Node, call, ended};
-use crate::wire::prepare;
+use crate::support::wire::prepare;
+use crate::support::{Node, call, ended, fixtures};
 
 const VALUE_BYTES: usize = 20_000;
 
@@ -13,7 +13,10 @@ async fn mbed_tls_connects_by_address_and_gets_records_of_the_configured_size() 
     let data = dir.path().join("node");
     let device = dir.path().join("device");
     let mut compile = Command::new("cc");
-    compile.args(["-Wall", "-Wextra", "-Wpedantic", "-Werror", "-o"]).arg(&device).arg(super::source("mbedtls.c"));
+    compile
+        .args(["-Wall", "-Wextra", "-Wpedantic", "-Werror", "-o"])
+        .arg(&device)
+        .arg(fixtures::client_program("mbedtls.c"));
     compile.args(["-lmbedtls", "-lmbedx509", "-lmbedcrypto"]);
     let compiled = ended(compile);
     assert_eq!(compiled.code, 0, "{}", compiled.err);

@@ -6,17 +6,17 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
-use super::{FILE, MIB, get, metric, noise, put, start};
-use crate::cluster::Cluster;
-use crate::support::{BINARY, call, eventually};
-use crate::wire::setting;
-use ringfort_cli::client::Client;
+use crate::support::cluster::Cluster;
+use crate::support::files::{self, FILE, MIB, get, metric, noise, put, start};
+use crate::support::timing::setting;
+use crate::support::{self, BINARY, call, eventually};
 
 /// Watches the memory of a node's worker, without the pages of its program.
 struct Memory {
@@ -73,7 +73,7 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     assert!(shell(&cluster, &dir, &upload).status().unwrap().success());
     // Otherwise a node would still copy or replay the upload while its memory is measured.
     for node in 0..3 {
-        super::sweeps::until_chunks(&cluster.client(node), &ringfort_base::units::size(mib * MIB as u64)).await;
+        files::until_chunks(&cluster.client(node), &ringfort_base::units::size(mib * MIB as u64)).await;
     }
     for node in 0..3 {
         let is_in_tables = async || metric(&cluster.client(node), "ringfort_index_bytes").await >= mib * MIB as u64;
@@ -156,7 +156,7 @@ async fn five_hundred_slow_devices_all_finish_while_key_requests_go_on() {
     call(&owner, "PUT", "/v1/buckets/values", &[], "{}").await;
     let url = node.url().await;
     let token = node.token("devices", &["device:read", "device:write"]).await;
-    let device = crate::support::client(&url, Some(&token));
+    let device = support::client(&url, Some(&token));
     let mut memory = Memory::of(&owner).await;
     let streams = join_all((0..500).map(|_| begin_slowly(url.trim_start_matches("http://"), &token))).await;
     assert_eq!(metric(&owner, "ringfort_file_downloads_open").await, 500);

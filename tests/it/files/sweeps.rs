@@ -4,15 +4,9 @@ use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{FILE, MIB, OpenUpload, get, noise, put};
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
+use crate::support::files::{self, FILE, MIB, OpenUpload, get, noise, put, until_chunks};
 use crate::support::{call, eventually};
-use ringfort_cli::client::Client;
-
-/// Waits until the live chunks have this size. Only the console shows it.
-pub(super) async fn until_chunks(client: &Client, size: &str) {
-    eventually(size, async || get(client, "/data").await.text().contains(&format!(">{size}<")).then_some(())).await;
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_space_of_old_versions_and_of_a_dead_machines_upload_returns() {
@@ -45,11 +39,11 @@ async fn the_sweeper_finds_chunks_that_no_row_names() {
     put(&client, FILE, &bytes).await;
     // The first sweep of a process searches, and would find the chunks below too early.
     cluster.cut("clock=4000");
-    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 1).await;
+    files::until_metric(&client, "ringfort_file_chunks_deleted_total", 1).await;
     let open = OpenUpload::begin(&client, FILE, &[("content-length", "9000000")], noise(MIB)).await;
     until_chunks(&client, "2.0 MiB").await;
     cluster.cut("clock=5000");
-    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 1 + 138).await;
+    files::until_metric(&client, "ringfort_file_chunks_deleted_total", 1 + 138).await;
     // The row has dropped the upload, and its node writes on.
     open.body.send(Ok(hyper::body::Frame::data(noise(2 * MIB)))).await.unwrap();
     until_chunks(&client, "3.0 MiB").await;
@@ -58,7 +52,7 @@ async fn the_sweeper_finds_chunks_that_no_row_names() {
     cluster.start_again(0);
     cluster.ready(0).await;
     cluster.cut("clock=6000");
-    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 32).await;
+    files::until_metric(&client, "ringfort_file_chunks_deleted_total", 32).await;
     assert!(get(&client, FILE).await.body == bytes);
 }
 
@@ -77,7 +71,7 @@ async fn a_sweep_that_expires_and_searches_deletes_each_chunk_once() {
     until_chunks(&client, "3.0 MiB").await;
     cluster.cut("clock=8000");
     until_chunks(&client, "2.0 MiB").await;
-    super::until_metric(&client, "ringfort_file_chunks_deleted_total", 96 + 16).await;
+    files::until_metric(&client, "ringfort_file_chunks_deleted_total", 96 + 16).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,7 +106,7 @@ async fn an_upload_that_broke_during_a_split_is_removed_when_the_split_ends() {
     cluster.cut("requests");
     eventually("the split", async || (get(&client, FILE).await.status == 503).then_some(())).await;
     open.break_off().await;
-    super::until_metric(&client, "ringfort_file_uploads_broken_total", 1).await;
+    files::until_metric(&client, "ringfort_file_uploads_broken_total", 1).await;
     // By the end of this request the first try to abort has failed too.
     assert_eq!(get(&client, FILE).await.status, 503);
     cluster.cut("");
@@ -142,7 +136,7 @@ async fn lost_chunks_raise_an_alarm_until_each_damaged_file_is_gone() {
     for path in &paths {
         let answer = client.send(hyper::Method::GET, path, &[], ringfort_net::client::full("")).await;
         let is_damaged = match answer {
-            Ok(answer) => answer.head.status == 500 || super::rest_of(answer).await.is_none(),
+            Ok(answer) => answer.head.status == 500 || files::rest_of(answer).await.is_none(),
             Err(_broke_off) => true,
         };
         damaged.extend(is_damaged.then_some(path));
@@ -175,8 +169,8 @@ async fn a_machine_below_its_reserve_takes_deletes_but_no_chunks() {
     let bytes = noise(4 * MIB);
     put(&first, FILE, &bytes).await;
     assert!(get(&full, FILE).await.body == bytes);
-    assert!(super::metric(&full, "ringfort_journal_bytes_total").await < MIB as u64 / 4);
+    assert!(files::metric(&full, "ringfort_journal_bytes_total").await < MIB as u64 / 4);
     cluster.signal(1, Signal::KILL);
     assert_eq!(call(&first, "DELETE", FILE, &[], "").await.status, 204);
-    super::until_metric(&first, "ringfort_file_chunks_deleted_total", 64).await;
+    files::until_metric(&first, "ringfort_file_chunks_deleted_total", 64).await;
 }

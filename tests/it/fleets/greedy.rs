@@ -10,9 +10,9 @@ use ringfort::cli::client::Client;
 use ringfort::net::client::full;
 use serde_json::{Value, json};
 
-use super::{definition, device, factory, set_up};
-use crate::support::{Node, PATIENCE, call, send};
-use crate::tasks::ask;
+use crate::support::api::ask;
+use crate::support::fleets::{definition, device, factory, set_up};
+use crate::support::{Node, PATIENCE, call, send, timing};
 
 const LOOPS: u64 = 150;
 /// Rounds of the others that begin after the device was first refused.
@@ -128,7 +128,7 @@ fn memory_mib(pid: &Value) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_device_in_a_loop_over_all_its_routes_stops_nobody() {
-    let seconds = crate::wire::setting("RINGFORT_GREEDY_SECONDS", 6);
+    let seconds = timing::setting("RINGFORT_GREEDY_SECONDS", 6);
     let dir = tempfile::tempdir().unwrap();
     let factory = factory();
     let node = Node::start_with(&dir.path().join("data"), &[], &[("RINGFORT_CONNECTIONS_MAX", "1000")]).await;

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{definition, device, factory, set_up};
-use crate::settings::run;
+use crate::support::api::ask;
+use crate::support::cli::run;
+use crate::support::fleets::{definition, device, factory, set_up};
 use crate::support::{Node, call, client};
-use crate::tasks::ask;
 
 #[tokio::test]
 async fn a_device_reads_only_its_document_and_only_what_is_or_was_in_force() {

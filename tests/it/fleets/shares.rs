@@ -4,12 +4,12 @@ use futures_util::StreamExt;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{definition, device, factory, set_up, write};
-use crate::cluster_status::{cluster, owned_by};
-use crate::settings::run;
-use crate::support::{Node, Reply, call, eventually, send};
-use crate::tasks::{ask, get};
-use crate::transfer::peak_mib;
+use crate::support::api::{ask, get};
+use crate::support::cli::run;
+use crate::support::fleets::{definition, device, factory, set_up, write};
+use crate::support::members::{cluster, owned_by};
+use crate::support::process::peak_mib;
+use crate::support::{self, Node, Reply, call, eventually, send};
 
 async fn metric(node: &Node, name: &str) -> u64 {
     let metrics = call(&node.owner(), "GET", "/metrics", &[], "").await;
@@ -30,7 +30,7 @@ async fn one_device_gets_only_its_share_of_the_watches_with_any_of_its_tokens() 
     let mut open = Vec::new();
     let refused = loop {
         let token = factory.token("meters", "m1", Some(4_000_000_000_000 + 1000 * open.len() as u64)).unwrap();
-        let greedy = crate::support::client(&node.url().await, Some(&token));
+        let greedy = support::client(&node.url().await, Some(&token));
         let stream = send(&greedy, Method::GET, "/v1/changes/config?prefix=m1/", &[], "").await;
         if stream.head.status != 200 {
             break Reply::read(stream).await;

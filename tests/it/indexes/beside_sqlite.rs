@@ -8,10 +8,10 @@ use futures_util::{StreamExt, stream};
 use ringfort::cli::client::{Client, escape};
 use serde_json::{Value, json};
 
-use super::{create, import_airports, keys_of, ready};
-use crate::cluster_faults::invite;
+use crate::support::api::{ask, get};
+use crate::support::indexes::{create, import_airports, keys_of, ready};
+use crate::support::machines::invite;
 use crate::support::{Node, ended, eventually};
-use crate::tasks::{ask, get};
 
 const INDEXES: [(&str, &str); 4] = [("country", "text"), ("name", "text"), ("elevation", "number"), ("lat", "number")];
 /// Of one query.

@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::faults::apart;
-use super::{put, report, take, until_alarm};
-use crate::cluster::Cluster;
-use crate::presence::metric;
+use crate::support::api::{ask, get};
+use crate::support::cluster::Cluster;
+use crate::support::faults::apart;
+use crate::support::metrics::metric;
+use crate::support::queues::{put, report, take, until_alarm};
 use crate::support::{call, eventually};
-use crate::tasks::{ask, get};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_finds_a_job_at_once_an_idle_take_proposes_nothing_and_a_minority_says_so() {

@@ -5,95 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use ringfort::cli::client::{Client, Connection};
-use ringfort::net::client::full;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::cluster::Cluster;
-use crate::converge::kill;
 use crate::support::assert_speed;
-use crate::wire::{Random, setting};
+use crate::support::cluster::Cluster;
+use crate::support::faults::{Roamer, suffer};
+use crate::support::timing::setting;
+use crate::support::wire::Random;
 
 const JOBS_OF_A_GROUP: u64 = 100;
 const TTL: Duration = Duration::from_millis(1500);
-
-/// The cuts that leave a node alone.
-pub fn apart(node: usize) -> String {
-    ["requests", "bulk", "control", "gossip"].map(|lane| format!("{lane}@{} ", node + 1)).concat()
-}
-
-/// Kills and cuts off one node after the other. The clock of the second is an hour ahead or behind.
-pub async fn suffer(cluster: &mut Cluster, is_over: impl Fn() -> bool) -> usize {
-    let mut round = 0;
-    while round < 2 || !is_over() {
-        let node = round % 3;
-        let clock = format!("clock={}@2", if round / 4 % 2 == 0 { -3600 } else { 3600 });
-        // The longest lasts until the others take the node for dead.
-        let span = Duration::from_millis([300, 1500, 1000, 3000, 7000][round % 5]);
-        cluster.cut(&clock);
-        sleep(Duration::from_millis(if round < 2 { 300 } else { 2000 })).await;
-        if round % 2 == 0 {
-            kill(cluster, node).await;
-            sleep(span).await;
-            cluster.start_again(node);
-            cluster.ready(node).await;
-        } else {
-            cluster.cut(&(apart(node) + &clock));
-            sleep(span).await;
-        }
-        round += 1;
-    }
-    cluster.cut("");
-    round
-}
-
-/// Keeps a connection, and goes to the next node after a failure and now and then.
-pub struct Roamer<'r> {
-    nodes: &'r [Client],
-    at: usize,
-    sent: u64,
-    connection: Option<Connection>,
-}
-
-impl<'r> Roamer<'r> {
-    pub fn new(nodes: &'r [Client], at: u64) -> Self {
-        Self { nodes, at: at as usize, sent: 0, connection: None }
-    }
-
-    /// No answer counts as a 504.
-    pub async fn send(&mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &Value) -> (u16, Value) {
-        self.sent += 1;
-        let exchange = async {
-            let mut connection = match self.connection.take().filter(|_| !self.sent.is_multiple_of(50)) {
-                Some(connection) => connection,
-                None => {
-                    self.at += 1;
-                    self.nodes[self.at % self.nodes.len()].open().await.ok()?
-                }
-            };
-            let answer = connection.send(method.parse().unwrap(), path, headers, full(body.to_string())).await.ok()?;
-            let status = answer.head.status.as_u16();
-            let document = answer.json().await.ok().or((status >= 400).then_some(Value::Null))?;
-            self.connection = (status < 500).then_some(connection);
-            Some((status, document))
-        };
-        let answer = Box::pin(exchange).await.unwrap_or((504, Value::Null));
-        if answer.0 >= 500 {
-            assert!([503, 504].contains(&answer.0), "{path}: {answer:?}");
-            sleep(Duration::from_millis(20)).await;
-        }
-        answer
-    }
-
-    async fn insist(&mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &Value) -> (u16, Value) {
-        loop {
-            if let answer @ (..500, _) = self.send(method, path, headers, body).await {
-                return answer;
-            }
-        }
-    }
-}
 
 /// A group, and a place in it.
 type Job = (u64, u64);

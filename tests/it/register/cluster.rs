@@ -4,10 +4,9 @@ use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Gate, Held, ask, create, get, is_refused};
-use crate::cluster::Cluster;
-use crate::support::eventually;
-use crate::tasks;
+use crate::support::cluster::Cluster;
+use crate::support::register::{Gate, Held, ask, create, get, is_refused};
+use crate::support::{api, eventually};
 
 async fn races_have_one_winner(cluster: &Cluster) {
     let clients = [0, 1, 2].map(|node| cluster.client(node));
@@ -71,10 +70,10 @@ async fn one_rival_wins_a_race_and_a_holder_that_is_cut_off_loses_its_ids() {
 async fn refused_states_follow_a_change_of_n() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client(0);
-    tasks::three_vote(&client).await;
+    api::three_vote(&client).await;
     cluster.bucket("devices", json!({ "kind": "register", "n": 1 })).await;
-    assert_eq!(tasks::ask(&client, "PUT", "buckets/devices", json!({ "n": 3 })).await.status, 200);
-    let survives = async || tasks::get(&client, "status").await["survives"]["machines"] == 1;
+    assert_eq!(api::ask(&client, "PUT", "buckets/devices", json!({ "n": 3 })).await.status, 200);
+    let survives = async || api::get(&client, "status").await["survives"]["machines"] == 1;
     eventually("three copies", async || survives().await.then_some(())).await;
     let gate = Gate::begin(&client, "gate", 3600).await;
     let held = join_all((0..12).map(async |id| gate.hold(&format!("d{id}")).await)).await;

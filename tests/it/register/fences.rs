@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::{Gate, ask, create, furnish, get, is_outdated, is_refused, lone_node};
-use crate::damage::accept_loss;
+use crate::support::damage::accept_loss;
+use crate::support::register::{Gate, ask, create, furnish, get, is_outdated, is_refused, lone_node};
 use crate::support::{Node, call, eventually};
 
 #[tokio::test]

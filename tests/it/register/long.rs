@@ -12,9 +12,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{DEVICES, Gate, ask, create, get};
-use crate::cluster::Cluster;
-use crate::support::{PATIENCE, assert_speed, call, spawn_logged};
+use crate::support::cluster::Cluster;
+use crate::support::register::{DEVICES, Gate, ask, create, get};
+use crate::support::{PATIENCE, api, assert_speed, call, spawn_logged};
 
 const CONNECTIONS: usize = 63;
 
@@ -206,7 +206,7 @@ fn drive(cluster: &Cluster, request: &(dyn Fn(usize) -> Option<String> + Sync)) 
 async fn memory_mib(cluster: &Cluster) -> Vec<[u64; 2]> {
     let mut all = Vec::new();
     for node in 0..3 {
-        let pid = crate::tasks::get(&cluster.client(node), "status").await["worker_pid"].clone();
+        let pid = api::get(&cluster.client(node), "status").await["worker_pid"].clone();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let kib = |name| {
             status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB")?.parse::<u64>().ok())

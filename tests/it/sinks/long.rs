@@ -19,12 +19,10 @@ use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::create;
-use super::strong;
-use crate::cluster::{Cluster, free_ports};
-use crate::converge::kill;
+use crate::support::api::get;
+use crate::support::cluster::{Cluster, free_ports, kill};
+use crate::support::sinks::{self, create};
 use crate::support::{self, Ask, Ended, assert_speed, eventually, spawn_logged};
-use crate::tasks::get;
 
 const KILL_EVERY: Duration = Duration::from_secs(20);
 const CHANGES_A_SECOND: u64 = 5000;
@@ -205,7 +203,7 @@ async fn balance_closes(client: &Client, database: &Postgres) -> bool {
 async fn check_receiver(cluster: &Cluster, database: &Postgres) {
     let client = cluster.client(0);
     let dir = cluster.dir.path();
-    let bucket = strong::exported(cluster).await.unwrap();
+    let bucket = sinks::exported(cluster).await.unwrap();
     assert!(bucket.len() as u64 == changes() / 8 && bucket == database.items(), "{} keys", bucket.len());
     assert!(balance_closes(&client, database).await);
 
@@ -280,13 +278,13 @@ async fn strong_writes_reach_postgresql_through_kills_splits_and_a_wrong_clock()
     cluster.bucket("orders", json!({ "kind": "strong" })).await;
     let made = create(&client, "erp", &format!("http://127.0.0.1:{port}/in"), Value::Null).await;
     let _receiver = Program::start(&python(), &database, made["secret"].as_str().unwrap(), port);
-    let strong::Writes { acked, refused, unknown, faults } =
-        strong::write_under_faults(&mut cluster, changes() as usize / 10, 48).await;
+    let sinks::Writes { acked, refused, unknown, faults } =
+        sinks::write_under_faults(&mut cluster, changes() as usize / 10, 48).await;
     let arrived = || -> BTreeSet<u64> {
         database.ask("SELECT value FROM events").lines().map(|it| it.parse().unwrap()).collect()
     };
     eventually("all writes", async || (is_drained(&client).await && arrived().is_superset(&acked)).then_some(())).await;
-    eventually("an equal table", async || (strong::exported(&cluster).await? == database.items()).then_some(())).await;
+    eventually("an equal table", async || (sinks::exported(&cluster).await? == database.items()).then_some(())).await;
     eventually("a closed balance", async || balance_closes(&client, &database).await.then_some(())).await;
     let arrived = arrived();
     let [acked, refused, unknown] = [acked, refused, unknown].map(|it| (it.intersection(&arrived).count(), it.len()));
@@ -355,7 +353,7 @@ async fn a_backlog_takes_no_memory_and_drains_faster_than_writes_come() {
     is_up.store(true, Ordering::SeqCst);
     // That ends the senders' pause.
     for verb in ["pause", "resume"] {
-        super::post(&clients[0], &format!("erp/{verb}"), Value::Null).await;
+        sinks::post(&clients[0], &format!("erp/{verb}"), Value::Null).await;
         sleep(Duration::from_millis(200)).await;
     }
     let began = Instant::now();

@@ -1,26 +1,17 @@
 //! Sinks whose consumers fetch: leases, confirmations, and `ringfort sink pull`.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::Child;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::receiver::table;
-use super::{Shop, create, id, next, post, put, put_many, settled, sum, totals, until};
-use crate::cluster::Cluster;
-use crate::failures::{delay_syncs, worker};
+use crate::support::api::{ask, get, three_vote};
+use crate::support::cluster::Cluster;
+use crate::support::faults::{delay_syncs, worker};
+use crate::support::receiver::table;
+use crate::support::sinks::{Shop, create, files, id, next, post, put, put_many, settled, sum, totals, until};
 use crate::support::{self, Node, eventually};
-use crate::tasks::{ask, get, three_vote};
-
-/// The events in the finished files of a directory.
-pub fn files(directory: &Path) -> Vec<Value> {
-    let paths = std::fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
-    let finished = paths.filter(|path| path.extension().is_some_and(|it| it == "ndjson"));
-    let text: String = finished.map(|path| std::fs::read_to_string(path).unwrap()).collect();
-    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
 
 fn ids(batch: &Value) -> BTreeSet<&str> {
     batch["events"].as_array().unwrap().iter().map(id).collect()
@@ -98,38 +89,6 @@ async fn two_commands_share_the_work_and_a_dead_machine_holds_up_no_consumer() {
 }
 
 #[tokio::test]
-async fn a_sender_with_a_slow_disk_gives_no_event_that_was_just_parked() {
-    let cluster = Cluster::start(3).await;
-    let client = cluster.client(0);
-    three_vote(&client).await;
-    cluster.bucket("orders", json!({ "kind": "lww" })).await;
-    create(&client, "queue", "pull", Value::Null).await;
-    // A sender reads the progress by quorum only before its first event of a partition.
-    put_many(&client, 0..60).await;
-    let mut confirmed = BTreeSet::new();
-    while confirmed.len() < 60 {
-        let batch = next(&client, "queue", "").await;
-        post(&client, "queue/done", receipt(&batch)).await;
-        confirmed.extend(ids(&batch).into_iter().map(str::to_owned));
-    }
-    put_many(&client, 0..60).await;
-    until(&client, "queue", "the backlog", |sink| sink["waiting"] == 60).await;
-    let waiting = get(&client, "sinks/queue/waiting?limit=100").await;
-    let waiting: Vec<_> = waiting["waiting"].as_array().unwrap().iter().map(id).collect();
-
-    let slow = worker(&cluster).await;
-    let _strace = Running(delay_syncs(slow));
-    let is_traced = |thread: std::io::Result<std::fs::DirEntry>| {
-        let status = std::fs::read_to_string(thread.unwrap().path().join("status")).unwrap_or_default();
-        !status.contains("TracerPid:\t0")
-    };
-    let threads = format!("/proc/{}/task", slow.as_raw_nonzero());
-    eventually("the slow disk", async || std::fs::read_dir(&threads).unwrap().all(is_traced).then_some(())).await;
-    assert_eq!(post(&client, "queue/park", json!({ "ids": waiting })).await["events"], 60);
-    assert_eq!(post(&client, "queue/next?wait=0s", Value::Null).await["events"], json!([]));
-}
-
-#[tokio::test]
 async fn the_command_follows_across_a_restart_and_confirms_nothing_that_it_cannot_write() {
     let mut shop = Shop::start().await;
     create(&shop.client, "queue", "pull", Value::Null).await;
@@ -151,4 +110,41 @@ async fn the_command_follows_across_a_restart_and_confirms_nothing_that_it_canno
     let arrived = async || Some(files(&shop.dir.path().join("in"))).filter(|events| table(events).len() >= 2);
     let events = eventually("both keys", arrived).await;
     assert_eq!(json!(table(&events)), json!({ "a": [1], "b": 2 }));
+}
+
+mod root {
+    use super::*;
+
+    /// Needs root: it attaches strace to a running process.
+    #[tokio::test]
+    async fn a_sender_with_a_slow_disk_gives_no_event_that_was_just_parked() {
+        let cluster = Cluster::start(3).await;
+        let client = cluster.client(0);
+        three_vote(&client).await;
+        cluster.bucket("orders", json!({ "kind": "lww" })).await;
+        create(&client, "queue", "pull", Value::Null).await;
+        // A sender reads the progress by quorum only before its first event of a partition.
+        put_many(&client, 0..60).await;
+        let mut confirmed = BTreeSet::new();
+        while confirmed.len() < 60 {
+            let batch = next(&client, "queue", "").await;
+            post(&client, "queue/done", receipt(&batch)).await;
+            confirmed.extend(ids(&batch).into_iter().map(str::to_owned));
+        }
+        put_many(&client, 0..60).await;
+        until(&client, "queue", "the backlog", |sink| sink["waiting"] == 60).await;
+        let waiting = get(&client, "sinks/queue/waiting?limit=100").await;
+        let waiting: Vec<_> = waiting["waiting"].as_array().unwrap().iter().map(id).collect();
+
+        let slow = worker(&cluster).await;
+        let _strace = Running(delay_syncs(slow));
+        let is_traced = |thread: std::io::Result<std::fs::DirEntry>| {
+            let status = std::fs::read_to_string(thread.unwrap().path().join("status")).unwrap_or_default();
+            !status.contains("TracerPid:\t0")
+        };
+        let threads = format!("/proc/{}/task", slow.as_raw_nonzero());
+        eventually("the slow disk", async || std::fs::read_dir(&threads).unwrap().all(is_traced).then_some(())).await;
+        assert_eq!(post(&client, "queue/park", json!({ "ids": waiting })).await["events"], 60);
+        assert_eq!(post(&client, "queue/next?wait=0s", Value::Null).await["events"], json!([]));
+    }
 }

@@ -8,11 +8,11 @@ use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::receiver::{Receiver, table};
-use super::{Shop, create, id, post, put, put_many, settled, sum, totals, until};
-use crate::cluster::Cluster;
+use crate::support::api::{ask, get, three_vote};
+use crate::support::cluster::Cluster;
+use crate::support::receiver::{Receiver, table};
+use crate::support::sinks::{Shop, create, id, post, put, put_many, settled, sum, totals, until};
 use crate::support::{Node, call, eventually};
-use crate::tasks::{ask, get, three_vote};
 
 fn assert_signed(receiver: &Receiver, secret: &str, content_type: &str) {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &codec::from_base64(secret.strip_prefix("whsec_").unwrap()).unwrap());

@@ -6,13 +6,13 @@ use ringfort::base::codec;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::receiver::{Receiver, table};
-use super::{Shop, create, id, next, park_one, post, put, put_many, settled, totals, until};
-use crate::cluster::Cluster;
-use crate::console::Browser;
-use crate::maps::patch;
+use crate::support::api::{ask, get, three_vote};
+use crate::support::cluster::Cluster;
+use crate::support::console::Browser;
+use crate::support::maps::{self, patch};
+use crate::support::receiver::{Receiver, table};
+use crate::support::sinks::{Shop, create, id, next, park_one, post, put, put_many, settled, totals, until};
 use crate::support::{call, eventually};
-use crate::tasks::{ask, get, three_vote};
 
 fn says(sink: &Value, text: &str) -> bool {
     sink["last_error"].as_str().is_some_and(|error| error.contains(text))
@@ -188,7 +188,7 @@ async fn an_unreadable_map_does_not_starve_the_other_buckets() {
 #[tokio::test]
 async fn a_delete_that_a_full_log_refuses_keeps_the_strong_fields() {
     let shop = Shop::start_with(&[("RINGFORT_LOG_BYTES_MAX", "1MiB")]).await;
-    crate::maps::furnish(&shop.client).await;
+    maps::furnish(&shop.client).await;
     create(&shop.client, "queue", "pull", json!({ "buckets": ["orders", "visitors"] })).await;
     let before = get(&shop.client, "kv/visitors/ann").await;
     // The key of an entry fills the log in steps that leave no room for a small one.

@@ -1,60 +1,17 @@
 //! Sinks of strong buckets. `long` sends the same writes to PostgreSQL.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::receiver::{Receiver, table};
-use super::{create, next, post, put, settled};
-use crate::cluster::Cluster;
-use crate::presence::metric;
-use crate::queues::faults::{Roamer, suffer};
+use crate::support::api::ask;
+use crate::support::cluster::Cluster;
+use crate::support::faults::Roamer;
+use crate::support::metrics::metric;
+use crate::support::receiver::{Receiver, table};
+use crate::support::sinks::{create, exported, next, post, put, settled, write_under_faults};
 use crate::support::{Node, call, eventually};
-use crate::tasks::ask;
-
-/// Each write has a number of its own as its value.
-#[derive(Default)]
-pub struct Writes {
-    pub acked: BTreeSet<u64>,
-    pub refused: BTreeSet<u64>,
-    pub unknown: BTreeSet<u64>,
-    pub faults: usize,
-}
-
-/// Every fourth write goes to one of five busy keys, and every fifth needs its key to be absent.
-pub async fn write_under_faults(cluster: &mut Cluster, count: usize, writers: u64) -> Writes {
-    let nodes = [0, 1, 2].map(|node| cluster.client(node));
-    let writes = RefCell::new(Writes::default());
-    let is_over = || writes.borrow().acked.len() >= count;
-    let write = async |writer: u64| {
-        let mut roamer = Roamer::new(&nodes, writer);
-        for nth in (0..).take_while(|_| !is_over()) {
-            let value = nth * writers + writer;
-            let path = format!("/v1/kv/orders/k{}", value % if nth % 4 == 0 { 5 } else { 10_000 });
-            let headers = [("content-type", "application/json"), ("if-none-match", "*")];
-            match roamer.send("PUT", &path, &headers[..1 + usize::from(nth % 5 == 0)], &json!(value)).await.0 {
-                200 => writes.borrow_mut().acked.insert(value),
-                412 | 503 => writes.borrow_mut().refused.insert(value),
-                504 => writes.borrow_mut().unknown.insert(value),
-                status => panic!("{path}: {status}"),
-            };
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let (_, faults) = tokio::join!(join_all((0..writers).map(write)), suffer(cluster, is_over));
-    Writes { faults, ..writes.into_inner() }
-}
-
-pub async fn exported(cluster: &Cluster) -> Option<BTreeMap<String, Value>> {
-    let export =
-        crate::support::send(&cluster.client(0), hyper::Method::GET, "/v1/buckets/orders/export", &[], "").await;
-    let lines = String::from_utf8(export.bytes().await.ok()?).unwrap();
-    let rows = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    Some(rows.filter_map(|row| Some((row["key"].as_str()?.to_owned(), row["value"].clone()))).collect())
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_acknowledged_write_arrives_under_faults_and_no_refused_one() {

@@ -3,11 +3,12 @@
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
-use super::linking::{assert_refused, start};
-use super::{arrives, create, link_buckets, reaches, write};
-use crate::maps::patch;
+use crate::support::api::{ask, get};
+use crate::support::http::assert_refused;
+use crate::support::maps::patch;
+use crate::support::node::start_nodes;
+use crate::support::site::{arrives, create, link_buckets, reaches, write};
 use crate::support::{Node, call};
-use crate::tasks::{ask, get};
 
 const KEYS: usize = 20;
 
@@ -24,7 +25,7 @@ async fn remove(site: &Client, bucket: &str) {
 #[tokio::test]
 async fn a_bucket_that_is_removed_and_linked_again_keeps_new_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     let buckets = ["map", "siblings"];
     let write_all = async |round: u64| {
@@ -59,7 +60,7 @@ async fn a_bucket_that_is_removed_and_linked_again_keeps_new_writes() {
 #[tokio::test]
 async fn a_bucket_with_only_deleted_keys_is_not_linked_to_one_with_values() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     for site in [&office, &plant] {
         create(site, "prices", "lww").await;
@@ -80,7 +81,7 @@ async fn a_bucket_with_only_deleted_keys_is_not_linked_to_one_with_values() {
 #[tokio::test]
 async fn a_copied_counter_is_not_merged_with_its_original() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     for site in [&office, &plant] {
         create(site, "visitors", "map").await;
@@ -99,7 +100,7 @@ async fn a_copied_counter_is_not_merged_with_its_original() {
 #[tokio::test]
 async fn a_linked_map_has_no_ttl() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     let with_ttl = json!({ "kind": "map", "ttl": "1h" });
     let add = json!({ "n": { "add": 1 } });
@@ -123,7 +124,7 @@ async fn a_linked_map_has_no_ttl() {
 #[tokio::test]
 async fn a_retry_through_the_other_site_counts_once() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     // The map then has another number on each site.
     create(&plant, "local", "lww").await;

@@ -2,33 +2,20 @@
 
 use std::process::Command;
 
-use super::line::{Line, State};
-use ringfort::proto::site::exchange::{self, Call, Frame, Wanted};
-use ringfort::proto::site::invite::Code;
 use serde_json::{Value, json};
 
-use super::{create, has_alarm, invite, link, metric, reaches, write};
-use crate::console::Browser;
-use crate::support::{self, Node, Reply, call, eventually};
-use crate::tasks::{ask, get};
-
-#[track_caller]
-pub fn assert_refused(reply: &Reply, status: u16, why: &str) {
-    assert!(reply.status == status && reply.text().contains(why), "{why}: {reply:?}");
-}
-
-pub async fn start<const N: usize>(dir: &tempfile::TempDir, names: [&str; N]) -> [Node; N] {
-    let mut nodes = names.map(|name| Node::spawn(&dir.path().join(name), &[], &[]));
-    for node in &mut nodes {
-        node.get_ready().await;
-    }
-    nodes
-}
+use crate::support::api::{ask, get};
+use crate::support::console::Browser;
+use crate::support::http::assert_refused;
+use crate::support::line::{Line, State};
+use crate::support::node::start_nodes;
+use crate::support::site::{create, invite, link, metric, reaches, write};
+use crate::support::{self, Node, bundle, call, eventually};
 
 #[tokio::test]
 async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant", "third"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant", "third"]).await;
     let [office, plant, third] = nodes.each_ref().map(Node::owner);
     for (document, why) in [
         (json!({ "buckets": [] }), "buckets"),
@@ -79,7 +66,7 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
 #[tokio::test]
 async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     create(&office, "orders", "lww").await;
     assert_eq!(ask(&office, "PUT", "sinks/erp", json!({ "buckets": ["orders"], "to": "pull" })).await.status, 201);
@@ -115,69 +102,20 @@ async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() 
     assert_refused(&ask(&office, "POST", "site/copy", Value::Null).await, 409, "only receives");
 
     let backup = ask(&plant, "GET", "backup", Value::Null).await;
-    let [restored] = start(&dir, ["restored"]).await;
+    let [restored] = start_nodes(&dir, ["restored"]).await;
     assert_eq!(call(&restored.owner(), "POST", "/v1/restore", &[], backup.body).await.status, 200);
     assert_eq!(ask(&restored.owner(), "GET", "kv/orders/brief", Value::Null).await.status, 200);
     assert_eq!(get(&restored.owner(), "site").await["link"], Value::Null);
     assert_eq!(ask(&restored.owner(), "DELETE", "buckets/orders", Value::Null).await.status, 204, "it has no log");
-    let (_, files) = crate::bundle::unpacked(&nodes[1], json!({})).await;
+    let (_, files) = bundle::unpacked(&nodes[1], json!({})).await;
     let (_, site) = files.iter().find(|(name, _)| name.ends_with("site.json")).unwrap();
     assert!(String::from_utf8_lossy(site).contains("\"outgoing\""));
-}
-
-/// The test plays the calling site, whose secret opens only the linked buckets.
-pub async fn a_late_parcel_is_read_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let [node] = start(&dir, ["office"]).await;
-    let office = node.owner();
-    let url = node.url().await;
-    for bucket in ["orders", "private"] {
-        create(&office, bucket, "lww").await;
-        write(&office, bucket, "k", json!(1)).await;
-    }
-    let line = invite(&office, json!({ "buckets": ["orders"] })).await;
-    let first = Code::parse(invite::split_line(&line).unwrap().2).unwrap().dial.secret;
-    let say = async |secret: &str, cluster, body: Call| {
-        let frame = Frame { cluster: ringfort::base::id::ClusterId(cluster), level: Default::default(), body };
-        call(&support::client(&url, Some(secret)), "POST", exchange::PATH, &[], frame.encode()).await
-    };
-    let reply = async |body| Frame::<exchange::Reply>::decode(&say("lasting", 2, body).await.body).unwrap().body;
-    let read = |bucket: &str| {
-        let key = ringfort::base::codec::Blob("k".into());
-        Call::Read(vec![Wanted { bucket: bucket.to_owned(), key, dots: Vec::new() }])
-    };
-    assert_eq!(say(first.reveal(), 2, read("orders")).await.status, 403);
-    let accept = Call::Accept { hash: invite::hash("lasting"), theirs: Default::default(), is_new: true };
-    assert_eq!(say(first.reveal(), 2, accept).await.status, 200);
-    assert_eq!(say(first.reveal(), 2, Call::Offer).await.status, 401);
-    assert_eq!(say("lasting", 3, read("orders")).await.status, 409);
-    assert_eq!(say("lasting", 2, read("private")).await.status, 403);
-    assert_eq!(call(&support::client(&url, Some("lasting")), "GET", "/v1/kv/orders/k", &[], "").await.status, 401);
-    assert_eq!(call(&support::client(&url, Some("lasting")), "POST", exchange::PATH, &[], "x").await.status, 422);
-    reply(Call::Beat(exchange::Report { skew_ms: 60_000, ..Default::default() })).await;
-    eventually("the alarm", async || has_alarm(&office, "site_clock_skew").await.then_some(())).await;
-
-    let exchange::Reply::Delivered { floors, .. } = reply(Call::Deliver(None)).await else { panic!() };
-    let exchange::Reply::Parcel { parcel, .. } = reply(read("orders")).await else { panic!() };
-    write(&office, "orders", "k", Value::Null).await;
-    let mut done = None;
-    eventually("the purge", async || {
-        let exchange::Reply::Parcel { batch, .. } = reply(Call::Fetch { done: done.take(), lease_ms: 60_000 }).await
-        else {
-            panic!()
-        };
-        done = batch;
-        (metric(std::slice::from_ref(&office), "ringfort_purged_graves_total").await == 1).then_some(())
-    })
-    .await;
-    let exchange::Reply::Delivered { again, .. } = reply(Call::Deliver(Some((floors, parcel)))).await else { panic!() };
-    assert_eq!((again.len(), ask(&office, "GET", "kv/orders/k", Value::Null).await.status), (1, 404));
 }
 
 #[tokio::test]
 async fn the_console_links_compares_and_unlinks() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     create(&nodes[0].owner(), "orders", "lww").await;
     let office = Browser::signed_in(&nodes[0], "operator", &["operate", "data"]).await;
     let plant = Browser::signed_in(&nodes[1], "operator", &["operate", "data"]).await;
@@ -198,7 +136,7 @@ async fn the_console_links_compares_and_unlinks() {
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let mut script = String::new();
     for (name, node) in ["office", "plant"].iter().zip(&nodes) {
         let url = node.url().await;

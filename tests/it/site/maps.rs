@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::{create, invite, link, reaches};
-use crate::maps::{drain, patch};
+use crate::support::api::{ask, get};
+use crate::support::maps::{drain, patch};
+use crate::support::site::{create, invite, link, reaches};
 use crate::support::{Node, eventually};
-use crate::tasks::{ask, get};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_of_both_sites_add_up() {

@@ -4,12 +4,12 @@ use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::line::{Line, State};
-use super::linking::start;
-use super::{arrives, create, invite, link, reaches, write};
-use crate::cluster::Cluster;
+use crate::support::api::{ask, get, three_vote};
+use crate::support::cluster::Cluster;
+use crate::support::line::{Line, State};
+use crate::support::node::start_nodes;
+use crate::support::site::{arrives, create, invite, link, reaches, write};
 use crate::support::{Node, call, eventually};
-use crate::tasks::{ask, get, three_vote};
 
 const ROWS: usize = 200;
 
@@ -22,7 +22,7 @@ async fn import(site: &Client, prefix: &str) {
 #[tokio::test]
 async fn batches_shrink_until_they_fit_the_line_in_both_directions() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     let line = Line::to(&[nodes[0].url().await]).await;
     line.set(State::Narrow);
@@ -45,7 +45,7 @@ async fn batches_shrink_until_they_fit_the_line_in_both_directions() {
 #[tokio::test]
 async fn a_key_that_never_fits_the_line_holds_up_no_other() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = start(&dir, ["office", "plant"]).await;
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     let line = Line::to(&[nodes[0].url().await]).await;
     line.set(State::Narrow);

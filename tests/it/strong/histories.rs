@@ -11,13 +11,14 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::judge::{Entry, is_linearizable};
-use super::recorder::{Recorder, Recording, read_all};
-use crate::apps::Vendor;
-use crate::cluster::{Cluster, free_ports};
-use crate::cluster_faults::invite;
-use crate::support::{Ask, Node, call, client, eventually};
-use crate::wire::{Random, setting};
+use crate::support::apps::Vendor;
+use crate::support::cluster::{Cluster, free_ports};
+use crate::support::machines::invite;
+use crate::support::strong::checker::{Entry, is_linearizable};
+use crate::support::strong::recorder::{Recorder, Recording, read_all};
+use crate::support::timing::setting;
+use crate::support::wire::Random;
+use crate::support::{Ask, Node, call, client, eventually, metrics, strong};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
@@ -78,7 +79,7 @@ impl Trial {
         let first_port = free_ports(10);
         let mut first = spawn(&dir, first_port, 0, &[]);
         first.get_ready().await;
-        super::create(&first.owner(), "h").await;
+        strong::create(&first.owner(), "h").await;
         let (base, scopes) = if let Some(vendor) = vendor {
             vendor.be_trusted_by(&first.owner()).await;
             deploy(vendor, &first, 1).await;
@@ -199,7 +200,7 @@ impl Trial {
     async fn purged(&self) -> u64 {
         let mut purged = 0;
         for node in &self.nodes {
-            purged += crate::presence::metric(&node.owner(), "ringfort_purged_graves_total").await;
+            purged += metrics::metric(&node.owner(), "ringfort_purged_graves_total").await;
         }
         purged
     }
@@ -256,46 +257,6 @@ async fn a_history_from_one_node_to_five_under_faults_is_linearizable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_history_under_faults_is_linearizable() {
-    use Fault::{Freeze, Kill, KillAll, Loss, OtherCopies, Split, Wipe, WrongClock};
-    let mut trial = Trial::begin(None).await;
-    let wanted = setting("RINGFORT_OPERATIONS", 100_000);
-    trial.grow().await;
-    trial.grow().await;
-    trial.rest().await;
-    // Each size of the cluster gets its share of the operations, and every fault at least once.
-    for size in 3..=5 {
-        while trial.nodes.len() < size {
-            trial.grow().await;
-        }
-        let until = trial.recorder.recording.completed() + wanted.div_ceil(3);
-        let mut faults = vec![Freeze, Kill, WrongClock, Split, Wipe, Loss, KillAll];
-        faults.extend((size == 5).then_some(OtherCopies));
-        for (count, fault) in faults.iter().copied().cycle().enumerate() {
-            if count >= faults.len() && trial.recorder.recording.completed() >= until {
-                break;
-            }
-            // The longer ones last until the others take the victim for dead.
-            let span = Duration::from_millis([300, 1000, 3000, 7000][trial.random.below(4) as usize]);
-            trial.suffer(fault, span).await;
-        }
-    }
-    trial.clocks.clear();
-    trial.cut("");
-    // The clients return to old keys, so they now write to keys that were deleted and purged.
-    let deadline = Instant::now() + Duration::from_secs(300);
-    while trial.purged().await == 0 {
-        assert!(Instant::now() < deadline, "no deleted key was purged");
-        sleep(Duration::from_secs(1)).await;
-    }
-    for _ in 0..wanted.div_ceil(10_000) {
-        trial.recorder.after(1000).await;
-    }
-    eprintln!("purged tombstones: {}", trial.purged().await);
-    trial.judge().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_checker_rejects_a_history_of_a_siblings_bucket() {
     let cluster = Cluster::start(3).await;
     let mut round = 0;
@@ -335,4 +296,48 @@ async fn calls_of_objects_under_faults_and_upgrades_are_linearizable() {
         }
     }
     trial.judge().await;
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_long_history_under_faults_is_linearizable() {
+        use Fault::{Freeze, Kill, KillAll, Loss, OtherCopies, Split, Wipe, WrongClock};
+        let mut trial = Trial::begin(None).await;
+        let wanted = setting("RINGFORT_OPERATIONS", 100_000);
+        trial.grow().await;
+        trial.grow().await;
+        trial.rest().await;
+        // Each size of the cluster gets its share of the operations, and every fault at least once.
+        for size in 3..=5 {
+            while trial.nodes.len() < size {
+                trial.grow().await;
+            }
+            let until = trial.recorder.recording.completed() + wanted.div_ceil(3);
+            let mut faults = vec![Freeze, Kill, WrongClock, Split, Wipe, Loss, KillAll];
+            faults.extend((size == 5).then_some(OtherCopies));
+            for (count, fault) in faults.iter().copied().cycle().enumerate() {
+                if count >= faults.len() && trial.recorder.recording.completed() >= until {
+                    break;
+                }
+                // The longer ones last until the others take the victim for dead.
+                let span = Duration::from_millis([300, 1000, 3000, 7000][trial.random.below(4) as usize]);
+                trial.suffer(fault, span).await;
+            }
+        }
+        trial.clocks.clear();
+        trial.cut("");
+        // The clients return to old keys, so they now write to keys that were deleted and purged.
+        let deadline = Instant::now() + Duration::from_secs(300);
+        while trial.purged().await == 0 {
+            assert!(Instant::now() < deadline, "no deleted key was purged");
+            sleep(Duration::from_secs(1)).await;
+        }
+        for _ in 0..wanted.div_ceil(10_000) {
+            trial.recorder.after(1000).await;
+        }
+        eprintln!("purged tombstones: {}", trial.purged().await);
+        trial.judge().await;
+    }
 }

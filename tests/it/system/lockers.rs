@@ -5,9 +5,9 @@ use std::fs;
 use ringfort::base::time;
 use serde_json::json;
 
-use super::{EXAMPLES, Example, output_of, program, shell};
-use crate::apps::Vendor;
-use crate::cluster::{Cluster, free_ports};
+use crate::support::apps::Vendor;
+use crate::support::cluster::{Cluster, free_ports};
+use crate::support::examples::{EXAMPLES, Example, output_of, program, shell};
 use crate::support::{call, ended, eventually, spawn_logged};
 
 #[test]

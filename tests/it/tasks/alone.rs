@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 
-use super::{bound, get, order, rounds, rows, three_vote};
-use crate::cluster_faults::{invite, start};
-use crate::machines::Machines;
-use crate::support;
-use crate::support::{Node, eventually};
+use crate::support::api::{get, three_vote};
+use crate::support::machines::{Machines, invite, start};
+use crate::support::tasks::{bound, order, rounds, rows};
+use crate::support::{self, Node, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -190,60 +189,66 @@ async fn input_reaches_the_command_and_an_inherited_child_survives_it() {
     assert_eq!(support::ended(shell).out, "2\n1\n");
 }
 
-#[tokio::test]
-async fn one_command_runs_when_the_active_machine_is_killed_cut_off_or_frozen() {
-    let temporary = tempfile::tempdir().unwrap();
-    let net = Machines::apart(3);
-    let dir = temporary.path();
-    let mut nodes = vec![start(&net, dir, 1, None).await];
-    for number in 2..=3 {
-        let token = invite(&nodes[0]).await;
-        nodes.push(start(&net, dir, number, Some(&token)).await);
-    }
-    let mut all = [0, 1, 2].map(|machine| Alone::spawn(&nodes[machine].data, machine, STUBBORN));
-    for fault in ["killed", "cut off", "frozen"].repeat(rounds().div_ceil(5) as usize) {
-        for node in &nodes {
-            three_vote(&node.owner()).await;
+mod root {
+    use super::*;
+
+    /// Needs root: it makes network namespaces.
+    #[tokio::test]
+    async fn one_command_runs_when_the_active_machine_is_killed_cut_off_or_frozen() {
+        let temporary = tempfile::tempdir().unwrap();
+        let net = Machines::apart(3);
+        let dir = temporary.path();
+        let mut nodes = vec![start(&net, dir, 1, None).await];
+        for number in 2..=3 {
+            let token = invite(&nodes[0]).await;
+            nodes.push(start(&net, dir, number, Some(&token)).await);
         }
-        std::fs::write(dir.join("acts"), "").unwrap();
-        let old = successor(dir, 0).await;
-        let leader = get(&nodes[old.machine].owner(), "status").await["control"]["leader"].clone();
-        let groups = [
-            Pid::from_raw(nodes[old.machine].pid()).unwrap(),
-            Pid::from_child(&all[old.machine].0),
-            getpgid(Some(old.pid)).unwrap(),
-        ];
-        let signal_machine = |signal| groups.map(|group| kill_process_group(group, signal).is_ok());
-        match fault {
-            "killed" => assert!(signal_machine(Signal::KILL)[0]),
-            "frozen" => assert_eq!(signal_machine(Signal::STOP), [true; 3]),
-            _ => {
-                net.silence(old.machine + 1);
-                net.deafen(old.machine + 1);
+        let mut all = [0, 1, 2].map(|machine| Alone::spawn(&nodes[machine].data, machine, STUBBORN));
+        for fault in ["killed", "cut off", "frozen"].repeat(rounds().div_ceil(5) as usize) {
+            for node in &nodes {
+                three_vote(&node.owner()).await;
             }
-        }
-        let thaw = tokio::time::sleep(Duration::from_secs(30));
-        let new = successor(dir, old.fence).await;
-        let seen = acts(dir);
-        if fault == "frozen" {
-            if rounds() > 1 {
-                thaw.await;
+            std::fs::write(dir.join("acts"), "").unwrap();
+            let old = successor(dir, 0).await;
+            let leader = get(&nodes[old.machine].owner(), "status").await["control"]["leader"].clone();
+            let groups = [
+                Pid::from_raw(nodes[old.machine].pid()).unwrap(),
+                Pid::from_child(&all[old.machine].0),
+                getpgid(Some(old.pid)).unwrap(),
+            ];
+            let signal_machine = |signal| groups.map(|group| kill_process_group(group, signal).is_ok());
+            match fault {
+                "killed" => assert!(signal_machine(Signal::KILL)[0]),
+                "frozen" => assert_eq!(signal_machine(Signal::STOP), [true; 3]),
+                _ => {
+                    net.silence(old.machine + 1);
+                    net.deafen(old.machine + 1);
+                }
             }
-            signal_machine(Signal::CONT);
-        }
-        assert!(seen.is_sorted_by_key(|act| act.fence) && new.machine != old.machine, "{fault}: {seen:?}");
-        let gap = new.at - seen.iter().rfind(|act| act.fence == old.fence).unwrap().at;
-        eventually("the old command ends", async || std::fs::read_link(format!("/proc/{}/exe", old.pid)).err()).await;
-        let late = acts(dir).iter().skip(seen.len()).filter(|act| act.fence == old.fence).count();
-        println!(
-            "node {} {fault}, leader {leader}: no command for {gap:.2?}; {late} acts with the old fence afterwards",
-            old.machine + 1
-        );
-        assert!(gap <= bound(PATIENCE + Duration::from_secs(2)), "{fault}: {gap:?}");
-        net.heal();
-        if fault == "killed" {
-            nodes[old.machine] = start(&net, dir, old.machine + 1, None).await;
-            all[old.machine] = Alone::spawn(&nodes[old.machine].data, old.machine, STUBBORN);
+            let thaw = tokio::time::sleep(Duration::from_secs(30));
+            let new = successor(dir, old.fence).await;
+            let seen = acts(dir);
+            if fault == "frozen" {
+                if rounds() > 1 {
+                    thaw.await;
+                }
+                signal_machine(Signal::CONT);
+            }
+            assert!(seen.is_sorted_by_key(|act| act.fence) && new.machine != old.machine, "{fault}: {seen:?}");
+            let gap = new.at - seen.iter().rfind(|act| act.fence == old.fence).unwrap().at;
+            eventually("the old command ends", async || std::fs::read_link(format!("/proc/{}/exe", old.pid)).err())
+                .await;
+            let late = acts(dir).iter().skip(seen.len()).filter(|act| act.fence == old.fence).count();
+            println!(
+                "node {} {fault}, leader {leader}: no command for {gap:.2?}; {late} acts with the old fence afterwards",
+                old.machine + 1
+            );
+            assert!(gap <= bound(PATIENCE + Duration::from_secs(2)), "{fault}: {gap:?}");
+            net.heal();
+            if fault == "killed" {
+                nodes[old.machine] = start(&net, dir, old.machine + 1, None).await;
+                all[old.machine] = Alone::spawn(&nodes[old.machine].data, old.machine, STUBBORN);
+            }
         }
     }
 }

@@ -3,9 +3,9 @@
 
 use serde_json::json;
 
-use super::paths::succeeds;
-use super::{counts, get, import, start};
-use crate::support::{airports, call};
+use crate::support::http::get;
+use crate::support::transfer::{counts, import, start, succeeds};
+use crate::support::{self, airports, call};
 
 const XLSX: &str = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet";
 
@@ -101,5 +101,5 @@ async fn the_api_and_the_console_take_a_workbook_with_its_options() {
     }
     assert_eq!(upload("Parts", "0").await.status, 303);
     let stored = async || (get(&data, "/v1/kv/a/A-1").await.status == 200).then_some(());
-    crate::support::eventually("the sheet's row is stored", stored).await;
+    support::eventually("the sheet's row is stored", stored).await;
 }

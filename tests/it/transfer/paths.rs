@@ -1,35 +1,7 @@
 //! Commands take the paths that people give Unix tools, and files that were compressed or unpacked on their way.
 
-use std::process::Command;
-
-use crate::support;
-use crate::support::Node;
-
-/// `fails TEXT COMMAND…` expects a failure with that text. `holds BUCKET` compares a bucket with `in.csv`.
-const PRELUDE: &str = r#"
-    exec 9>&2; BASH_XTRACEFD=9
-    set -euxo pipefail
-    r() { timeout 60 "$0" "$@"; }
-    fails() { if "${@:2}" 2> said; then return 1; fi; grep -F -- "$1" said || { cat said; return 1; }; }
-    holds() { r export "$1" --format csv | cmp - want.csv; }
-    odd=$'caf\xe9' long=$(printf %0251d 0)
-    printf 'id,site\na,north\nb,south\n' > in.csv
-    r import parts in.csv
-    r export parts want.csv
-    grep south want.csv
-"#;
-
-/// Runs a bash script beside a node. Every line must succeed.
-pub(super) async fn succeeds(script: &str) {
-    let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(&dir.path().join("data")).await;
-    let mut shell = Command::new("bash");
-    shell.args(["-c", &format!("{PRELUDE}{script}"), support::BINARY]).current_dir(dir.path());
-    shell.env("RINGFORT_DATA", &node.data).env("URL", node.url().await);
-    shell.env("FIXTURES", support::airports().parent().unwrap());
-    let ended = support::ended(shell);
-    assert_eq!(ended.code, 0, "{}{}", ended.err, ended.out);
-}
+use crate::support::cluster;
+use crate::support::transfer::succeeds;
 
 #[tokio::test]
 async fn output_goes_through_links_pipes_and_descriptors() {
@@ -64,19 +36,6 @@ async fn a_file_in_a_closed_directory_is_written_in_place() {
         limited=(); if test "$EUID" = 0; then limited=(setpriv --bounding-set -dac_override --inh-caps -dac_override); fi
         fails nothing "${limited[@]}" "$0" export nothing closed/out.csv; cmp closed/out.csv <(seq 1000)
         "${limited[@]}" "$0" export parts closed/out.csv; cmp closed/out.csv want.csv
-        "#,
-    )
-    .await;
-}
-
-#[tokio::test]
-async fn a_link_that_another_user_planted_is_refused() {
-    succeeds(
-        r#"
-        ln -s in.csv planted; chown -h 65534 planted
-        fails "another user's link" r backup planted; grep south in.csv
-        mkdir guarded; ln -s guarded way; chown -h 12345 way
-        fails "another user's link" r backup way/file; test ! -e guarded/file
         "#,
     )
     .await;
@@ -148,5 +107,23 @@ async fn dev_imports_from_a_named_pipe_and_from_a_name_with_a_colon() {
         until test -e dev/dev.json; do kill -0 $!; sleep 0.2; done
         kill $!; wait $!; grep 'a: 2 stored' log; grep 'b: 2 stored' log
     "#;
-    succeeds(&format!("port={}{script}", crate::cluster::free_ports(4))).await;
+    succeeds(&format!("port={}{script}", cluster::free_ports(4))).await;
+}
+
+mod root {
+    use super::*;
+
+    /// Needs root: it gives files to another user.
+    #[tokio::test]
+    async fn a_link_that_another_user_planted_is_refused() {
+        succeeds(
+            r#"
+        ln -s in.csv planted; chown -h 65534 planted
+        fails "another user's link" r backup planted; grep south in.csv
+        mkdir guarded; ln -s guarded way; chown -h 12345 way
+        fails "another user's link" r backup way/file; test ! -e guarded/file
+        "#,
+        )
+        .await;
+    }
 }

@@ -13,8 +13,8 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
+use crate::support::update::{ends, release, trusted};
 use crate::support::{Node, call, eventually};
-use crate::update::{ends, release, trusted};
 
 /// Serves files by their paths, and redirects `/moved` to `/new/list.json`. Returns its port.
 async fn server(files: BTreeMap<String, Vec<u8>>) -> u16 {

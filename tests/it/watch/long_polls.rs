@@ -5,8 +5,8 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::{done, lone_node, metric};
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
+use crate::support::watch::{done, lone_node, metric};
 use crate::support::{assert_speed, call, eventually};
 
 #[tokio::test]

@@ -1,50 +1,11 @@
 //! The manual's examples, with clients and a proxy that others wrote.
 
-use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
-use super::lone_node;
-use crate::cluster::free_ports;
-use crate::documents::run_manual;
-use crate::support::{ended, eventually, spawn_logged};
-
-const MANUAL: &str = include_str!("../../../docs/guides/watch.md");
-
-pub fn example(language: &str) -> &'static str {
-    MANUAL.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next()).unwrap()
-}
-
-/// nginx with `proxy_pass` and its defaults.
-pub struct Proxy {
-    pub url: String,
-    nginx: Child,
-}
-
-impl Proxy {
-    pub async fn start(dir: &Path, to: &str) -> Self {
-        let address = format!("127.0.0.1:{}", free_ports(1));
-        let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-            .map(|kind| format!("{kind}_temp_path {kind};"))
-            .concat();
-        let server = format!("server {{ listen {address}; location / {{ proxy_pass {to}; }} }}");
-        let config = format!(
-            "daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; {paths} {server} }}"
-        );
-        std::fs::write(dir.join("nginx.conf"), config).unwrap();
-        let mut command = Command::new("/usr/sbin/nginx");
-        command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
-        let nginx = spawn_logged(command, &dir.join("nginx.log"));
-        let proxy = Self { url: format!("http://{address}"), nginx };
-        eventually("nginx", async || std::net::TcpStream::connect(&address).ok()).await;
-        proxy
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ended = self.nginx.kill().and_then(|()| self.nginx.wait());
-    }
-}
+use crate::support::ended;
+use crate::support::manual::run_manual;
+use crate::support::servers::Proxy;
+use crate::support::watch::{MANUAL, example, lone_node};
 
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {

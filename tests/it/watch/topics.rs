@@ -7,8 +7,8 @@ use ringfort::base::time;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{change, done, watch};
-use crate::cluster::Cluster;
+use crate::support::cluster::Cluster;
+use crate::support::watch::{change, done, watch};
 use crate::support::{Ask, call, eventually};
 
 const TOPIC: &str = "/v1/kv/b?prefix=room-7/";

@@ -1,0 +1,207 @@
+//! Data of every feature of release 0.3.0 passes an update, a rollback, a second update and the new format level.
+
+use std::collections::BTreeMap;
+
+use ringfort::cli::client::Client;
+use ringfort::proto::site::invite;
+use serde_json::{Value, json};
+
+use crate::support::api::{ask, get};
+use crate::support::apps::{Vendor, apply};
+use crate::support::maps::{self, drain, patch};
+use crate::support::register::{self, Held};
+use crate::support::tasks::RARELY;
+use crate::support::update::ends;
+use crate::support::update::old_release::{AS_OLD, OWN, finish_and_raise, old};
+use crate::support::update::site::Site;
+use crate::support::{Node, Reply, call, eventually, fleets, sinks, sources};
+
+/// Their answers stay the same.
+const READS: [&str; 16] = [
+    "kv/prices?values=true",
+    "kv/prices?index=name&starts=A",
+    "kv/notes/both",
+    "kv/accounts/balance",
+    "kv/visitors/ann",
+    "kv/feed?values=true",
+    "register/devices/a/refused",
+    "documents/tariff",
+    "documents/tariff/versions",
+    "routes",
+    "cache/quotes/a?of=prices/a",
+    "tasks/nightly/runs",
+    "sinks/erp/parked",
+    "fleets/airports",
+    "users",
+    "buckets/tries",
+];
+
+/// The reads that return a user's bytes.
+const STORED_VALUES: [&str; 4] =
+    ["kv/accounts/balance", "kv/visitors/ann", "documents/tariff", "cache/quotes/a?of=prices/a"];
+
+async fn done(client: &Client, method: &str, path: &str, document: Value) -> Reply {
+    let reply = ask(client, method, path, document).await;
+    assert!(reply.status < 300, "{method} {path}: {reply:?}");
+    reply
+}
+
+async fn furnish(client: &Client, url: &str) -> Held {
+    for (path, document) in [
+        ("buckets/prices", json!({})),
+        ("buckets/prices/indexes/name", json!({ "field": "/name" })),
+        ("buckets/notes", json!({ "kind": "siblings", "ttl": "30d" })),
+        ("buckets/accounts", json!({ "kind": "strong" })),
+        ("buckets/tries", json!({ "kind": "map", "ttl": "1d" })),
+        ("buckets/quotes", json!({})),
+        ("kv/prices/a", json!({ "name": "Ann" })),
+        ("kv/accounts/balance", json!(100)),
+        ("presence/prices/a?ttl=1h", json!(1)),
+        ("documents/tariff", json!({ "cents": 29 })),
+        ("documents/tariff", json!({ "cents": 31 })),
+        ("routes", json!({ "rules": [{ "path": "/prices/*", "to": "bucket:prices" }] })),
+        ("tasks/nightly", json!({ "every": RARELY })),
+        ("sources/feed", json!({ "from": url, "bucket": "feed", "every": RARELY })),
+        ("sinks/erp", json!({ "buckets": ["prices"], "to": "pull" })),
+        ("settings/backup_keep", json!({ "value": 3 })),
+        ("users/ann", json!({ "password": "correct horse battery", "scopes": ["data:read"] })),
+    ] {
+        done(client, "PUT", path, document).await;
+    }
+    for (path, document) in [
+        ("tasks/nightly/run", Value::Null),
+        ("tasks/nightly/take?as=1.3600000.worker&wait=9s", Value::Null),
+        ("tasks/nightly/done", json!({ "fence": 1, "outcome": "ok" })),
+    ] {
+        done(client, "POST", path, document).await;
+    }
+    for value in ["1", "2"] {
+        assert_eq!(call(client, "PUT", "/v1/kv/notes/both", &[("ringfort-context", "none")], value).await.status, 200);
+    }
+    let miss = ask(client, "GET", "cache/quotes/a?of=prices/a", Value::Null).await;
+    let ticket = [("ringfort-ticket", miss.header("ringfort-ticket").unwrap())];
+    assert_eq!(call(client, "PUT", "/v1/cache/quotes/a?of=prices/a", &ticket, "62").await.status, 200);
+    sources::settled(client, "feed", 1).await;
+    sinks::park_one(client, "erp").await;
+    maps::furnish(client).await;
+    fleets::furnish(client).await;
+    done(client, "PUT", "sinks/queue", json!({ "buckets": ["tries"], "to": "pull" })).await;
+    let ready = async || ask(client, "GET", READS[1], Value::Null).await.status == 200;
+    eventually("the index", async || ready().await.then_some(())).await;
+    register::furnish(client, "a").await.0
+}
+
+async fn link(caller: &Client, inviter: &Client, buckets: &[&str]) -> Reply {
+    let line = done(inviter, "POST", "site/invite", json!({ "buckets": buckets })).await.json()["line"].take();
+    let (buckets, direction, code) = invite::split_line(line.as_str().unwrap()).unwrap();
+    ask(caller, "POST", "site/link", json!({ "invite": code, "buckets": buckets, "direction": direction })).await
+}
+
+async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String>, String)> {
+    let mut all = BTreeMap::new();
+    for path in READS {
+        let reply = ask(client, "GET", path, Value::Null).await;
+        assert!(reply.status <= 300, "{path}: {reply:?}");
+        let mut text = reply.text().to_owned();
+        if path.starts_with("fleets/") {
+            // Release 0.4.0 adds two fields, and gives an older fleet no volume.
+            let mut fleet = reply.json();
+            let fields = fleet.as_object_mut().unwrap();
+            assert!(fields.remove("volume").is_none_or(|volume| volume == 0), "{reply:?}");
+            fields.remove("warnings");
+            text = fleet.to_string();
+        } else if !STORED_VALUES.contains(&path) {
+            // Releases write the fields of their own JSON objects in different orders.
+            text = reply.json().to_string();
+            // Release 0.4.0 adds this to each user.
+            text = text.replace(r#","single_sign_on":false"#, "");
+        }
+        all.insert(path, (reply.status, reply.header("etag").map(str::to_owned), text));
+    }
+    all
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
+    let site = Site::start(&AS_OLD).await;
+    let dir = tempfile::tempdir().unwrap();
+    let other = Node::start_with(&dir.path().join("plant"), &AS_OLD, &[]).await;
+    let office = site.nodes[0].owner();
+    let plant = other.owner();
+    let feed = sources::server_that_says("HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\nid,name\nk,row\n".to_owned());
+    let mut held = furnish(&office, &feed.await).await;
+    assert_eq!(link(&office, &plant, &["tries"]).await.status, 201);
+    let before = read_all(&office).await;
+
+    let mut count = 0;
+    let mut table = BTreeMap::new();
+    let mut all_works = async |when: &str| {
+        for (path, now) in read_all(&office).await {
+            assert_eq!(now, before[path], "{path} {when}");
+        }
+        assert_eq!(ask(&office, "GET", "presence/prices/a", Value::Null).await.status, 200, "{when}");
+        assert!(get(&office, "settings").await.to_string().contains("backup_keep"), "{when}");
+        held.save(&office, &json!(when).to_string()).await;
+        // The link was made before a TTL on a linked map was refused.
+        for client in [&office, &plant] {
+            patch(client, "tries/ann?ttl=1h", json!({ "n": { "add": 1 } })).await;
+        }
+        count += 2;
+        let sum = json!({ "n": count });
+        for client in [&office, &plant] {
+            eventually(when, async || (get(client, "kv/tries/ann").await == sum).then_some(())).await;
+        }
+        eventually(when, async || (drain(&office, "queue", &mut table).await["ann"] == sum).then_some(())).await;
+    };
+    all_works("before the update").await;
+    let writers = site.write();
+    site.update(OWN).await;
+    all_works("after the update").await;
+    let unfinished = (409, "update_not_finished".to_owned());
+    assert_eq!(ask(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await.problem(), unfinished);
+    let backup = ask(&office, "GET", "backup", Value::Null).await.body;
+    let rolled_back = Node::start_with(&dir.path().join("restored"), &AS_OLD, &[]).await;
+    assert_eq!(call(&rolled_back.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
+
+    assert_eq!(site.order("rollback").await.status, 200);
+    site.until_they_run(&[0, 1, 2], &old()).await;
+    ends(&site.nodes[0], &["finished"]).await;
+    all_works("after the rollback").await;
+    site.update(OWN).await;
+    finish_and_raise(&site).await;
+    all_works("at level 2").await;
+    runs_an_app(&site).await;
+    all_works("beside an app").await;
+    assert_eq!(site.none_is_lost(writers).await, Vec::<String>::new());
+    done(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await;
+    new_links_need_the_new_release(&office, &plant).await;
+}
+
+async fn new_links_need_the_new_release(office: &Client, plant: &Client) {
+    done(plant, "PUT", "buckets/counts", json!({ "kind": "map" })).await;
+    let refused = link(office, plant, &["counts"]).await;
+    assert!(refused.text().contains("update it to release 0.4.0"), "{refused:?}");
+    done(plant, "PUT", "buckets/prices", json!({})).await;
+    let refused = link(plant, office, &["prices"]).await;
+    assert!(refused.text().contains("update the calling site"), "{refused:?}");
+    assert_eq!(link(office, plant, &["quotes"]).await.status, 201);
+}
+
+/// An object counts its calls through each machine, and the app works on its jobs.
+async fn runs_an_app(site: &Site) {
+    let vendor = Vendor::new();
+    let code = "export const Tally = { initial: 0, add(me) { me.enqueue('work', ++me.state); return me.state; } };
+        export const note = ({ value }, ctx) => ctx.put('noted', String(value), value);
+        export default { fetch() {} };";
+    vendor.write("app.js", code);
+    vendor.pack_setup("1", "buckets.noted = {}\nobjects.Tally.bucket = 'tallies'\nqueues.work.to = 'app:note'");
+    let owner = site.nodes[0].owner();
+    // The machines' own files name the key of releases, which would override that of this vendor.
+    done(&owner, "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
+    apply(&owner, vendor.pack_with(&["--unsigned"])).await;
+    for (count, node) in (1..).zip(&site.nodes) {
+        done(&node.owner(), "POST", "app/call", json!({ "class": "Tally", "id": "a", "method": "add" })).await;
+        let is_noted = async || ask(&owner, "GET", &format!("kv/noted/{count}"), Value::Null).await.status == 200;
+        eventually("the job", async || is_noted().await.then_some(())).await;
+    }
+}
