@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::support::apps::{PROBE, SETUP, Vendor, apply, ctx, probe, reports};
 use crate::support::cluster::free_ports;
 use crate::support::http::get;
-use crate::support::manual::run_manual;
+use crate::support::manual::{code_blocks, run_manual};
 use crate::support::timing::assert_within;
 use crate::support::{self, Node, call, client, ended, eventually, fleets, spawn_logged};
 
@@ -44,8 +44,7 @@ async fn the_manuals_app_with_typescript_hono_and_zod_runs_and_reports_its_own_l
     let vendor = Vendor::new();
     assert_eq!(vendor.run(&["app", "new", "."]).code, 0);
     std::os::unix::fs::symlink(npm_project().join("node_modules"), vendor.path("node_modules")).unwrap();
-    let example =
-        include_str!("../../../docs/guides/apps.md").split("```ts\n").nth(1).unwrap().split("```").next().unwrap();
+    let example = code_blocks(include_str!("../../../docs/guides/apps.md"), "ts")[0];
     vendor.write("main.ts", format!("{example}app.get('/app/bug', () => {{ throw new RangeError('zu groß'); }});\n"));
     check_types(vendor.dir.path());
     let node = vendor.site("data").await;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::apps::{self, SETUP, Vendor, apply, ctx, reports, set};
 use crate::support::http::get;
-use crate::support::manual::run_manual;
+use crate::support::manual::{code_blocks, run_manual};
 use crate::support::objects::{pack, run, start, until};
 use crate::support::{Node, bundle, call, client, eventually};
 
@@ -197,7 +197,7 @@ async fn a_foreign_value_a_lost_bucket_or_a_lost_wake_harms_nothing_else() {
 #[tokio::test]
 async fn the_app_of_the_readme_counts_reports() {
     let example = include_str!("../../../docs/examples/sensors/app.js");
-    let shown = include_str!("../../../README.md").split("```").find_map(|block| block.strip_prefix("js\n")).unwrap();
+    let shown = code_blocks(include_str!("../../../README.md"), "js")[0];
     assert!(example.lines().filter(|line| !line.is_empty() && !line.starts_with("/**")).eq(shown.lines()));
     let vendor = Vendor::new();
     let node = vendor.site("data").await;

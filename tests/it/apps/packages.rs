@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::apps::{PROBE, Vendor, apply, ctx, probe, set};
 use crate::support::http::get;
+use crate::support::manual::code_blocks;
 use crate::support::objects::until;
 use crate::support::{Node, call, command, ended, eventually, fleets};
 
@@ -131,13 +132,7 @@ fn files_as_editors_on_windows_save_them_give_the_same_package() {
 
 #[tokio::test]
 async fn the_manuals_manifest_is_planned_applied_and_repeated_and_nothing_is_ever_deleted() {
-    let example = include_str!("../../../docs/reference/app-manifest.md")
-        .split("```toml\n")
-        .nth(1)
-        .unwrap()
-        .split("```")
-        .next()
-        .unwrap();
+    let example = code_blocks(include_str!("../../../docs/reference/app-manifest.md"), "toml")[0];
     let vendor = Vendor::new();
     vendor.write("app.toml", example);
     vendor.write("stations.csv", "id,town\ns1,Cork\n");

@@ -8,6 +8,7 @@ use crate::support::api::ask;
 use crate::support::apps::{Vendor, apply};
 use crate::support::cluster::Cluster;
 use crate::support::http::get;
+use crate::support::manual::code_blocks;
 use crate::support::objects::until;
 use crate::support::queues::{MANUAL, put, report, take};
 use crate::support::{Node, Reply, call, eventually};
@@ -28,7 +29,7 @@ async fn send(owner: &Client, argument: Value) -> Reply {
 
 #[tokio::test]
 async fn the_example_of_the_manual_runs_and_the_state_reaches_a_sink() {
-    let block = |language| MANUAL.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
+    let block = |language| code_blocks(MANUAL, language)[0];
     let setup = "sinks.office = { buckets = ['invoices'], to = 'pull' }\n".to_owned() + block("toml");
     let (_vendor, _node, owner) = start(&setup, &format!("{}export default {{ fetch() {{}} }};", block("js"))).await;
     assert_eq!(send(&owner, json!(77)).await.status, 200);

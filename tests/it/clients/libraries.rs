@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::cluster::{Cluster, free_ports};
+use crate::support::manual::code_blocks;
 use crate::support::{BINARY, ended, python};
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
@@ -24,7 +25,7 @@ fn shell(dir: &Path, script: &str, cluster: Option<&Cluster>) -> String {
 
 fn examples(readme: &str, language: &str) -> Vec<String> {
     let readme = fs::read_to_string(Path::new(CLIENTS).join(readme)).unwrap();
-    readme.split(&format!("```{language}\n")).skip(1).map(|rest| rest.split("```").next().unwrap().to_owned()).collect()
+    code_blocks(&readme, language).into_iter().map(str::to_owned).collect()
 }
 
 #[test]

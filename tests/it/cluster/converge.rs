@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
 use crate::support::damage::copy;
+use crate::support::metrics::metric_sum;
 use crate::support::timing::setting;
 use crate::support::{Ask, assert_speed, call, eventually};
 
@@ -247,13 +248,7 @@ async fn owners_are_equal_after_half_of_all_messages_was_lost() {
 
 /// How many tombstones all nodes have let go.
 async fn purged(cluster: &Cluster) -> u64 {
-    let mut sum = 0;
-    for node in 0..3 {
-        let text = call(&cluster.client(node), "GET", "/metrics", &[], "").await;
-        let line = text.text().lines().find(|line| line.starts_with("ringfort_purged_graves_total "));
-        sum += line.and_then(|line| line.split(' ').nth(1)).unwrap().parse::<u64>().unwrap();
-    }
-    sum
+    metric_sum(&[0, 1, 2].map(|node| cluster.client(node)), "ringfort_purged_graves_total").await
 }
 
 /// What owners hold of a key, as operators see it; none where one cannot say.

@@ -6,10 +6,9 @@ use hyper::Method;
 use ringfort_base::{checksum, codec};
 use serde_json::json;
 
-use crate::support::files::{
-    self, FILE, MIB, OpenUpload, get, metric, noise, put, rest_of, sha256, start, until_metric,
-};
+use crate::support::files::{self, FILE, MIB, OpenUpload, get, noise, put, rest_of, sha256, start, until_metric};
 use crate::support::manual::run_manual;
+use crate::support::metrics::metric;
 use crate::support::{self, Ended, Node, call, client, fleets, send};
 
 #[tokio::test]

@@ -5,7 +5,8 @@ use std::io::Read;
 use flate2::read::GzDecoder;
 use hyper::Method;
 
-use crate::support::files::{FILE, MIB, get, metric, noise, put, rest_of, start, until_metric};
+use crate::support::files::{FILE, MIB, get, noise, put, rest_of, start, until_metric};
+use crate::support::metrics::metric;
 use crate::support::{Node, call, eventually, send};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

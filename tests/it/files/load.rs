@@ -14,7 +14,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
 use crate::support::cluster::Cluster;
-use crate::support::files::{self, FILE, MIB, get, metric, noise, put, start};
+use crate::support::files::{self, FILE, MIB, get, noise, put, start};
+use crate::support::metrics::metric;
 use crate::support::timing::setting;
 use crate::support::{self, BINARY, call, eventually};
 

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::files::{self, FILE, MIB, OpenUpload, get, noise, put, until_chunks};
+use crate::support::metrics::metric;
 use crate::support::{call, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,7 +170,7 @@ async fn a_machine_below_its_reserve_takes_deletes_but_no_chunks() {
     let bytes = noise(4 * MIB);
     put(&first, FILE, &bytes).await;
     assert!(get(&full, FILE).await.body == bytes);
-    assert!(files::metric(&full, "ringfort_journal_bytes_total").await < MIB as u64 / 4);
+    assert!(metric(&full, "ringfort_journal_bytes_total").await < MIB as u64 / 4);
     cluster.signal(1, Signal::KILL);
     assert_eq!(call(&first, "DELETE", FILE, &[], "").await.status, 204);
     files::until_metric(&first, "ringfort_file_chunks_deleted_total", 64).await;

@@ -8,14 +8,9 @@ use crate::support::api::{ask, get};
 use crate::support::cli::run;
 use crate::support::fleets::{definition, device, factory, set_up, write};
 use crate::support::members::{cluster, owned_by};
+use crate::support::metrics::metric;
 use crate::support::process::peak_mib;
 use crate::support::{self, Node, Reply, call, eventually, send};
-
-async fn metric(node: &Node, name: &str) -> u64 {
-    let metrics = call(&node.owner(), "GET", "/metrics", &[], "").await;
-    let line = metrics.text().lines().find(|line| line.starts_with(name)).unwrap();
-    line.rsplit(' ').next().unwrap().parse().unwrap()
-}
 
 async fn make_bucket(node: &Node, name: &str, definition: Value) {
     assert_eq!(ask(&node.owner(), "PUT", &format!("buckets/{name}"), definition).await.status, 201);
@@ -40,7 +35,7 @@ async fn one_device_gets_only_its_share_of_the_watches_with_any_of_its_tokens() 
     assert_eq!((open.len(), refused.problem()), (47, (429, "share_used_up".to_owned())));
     let other = device(&node, &factory, "m2").await;
     assert_eq!(send(&other, Method::GET, "/v1/changes/config?prefix=m2/", &[], "").await.head.status, 200);
-    assert_eq!(metric(&node, "ringfort_share_refusals_total").await, 1);
+    assert_eq!(metric(&node.owner(), "ringfort_share_refusals_total").await, 1);
 }
 
 #[tokio::test]
@@ -86,7 +81,7 @@ async fn a_device_invents_no_life_and_its_refused_states_are_few() {
         assert_eq!(call(&m1, "PUT", "/v1/register/devices/m1", &stale, format!("state {number}")).await.status, 409);
     }
     assert_eq!(get(&node.owner(), "register/devices/m1/refused").await["refused"].as_array().unwrap().len(), 16);
-    assert_eq!(metric(&node, "ringfort_register_dropped_total").await, 4);
+    assert_eq!(metric(&node.owner(), "ringfort_register_dropped_total").await, 4);
 
     let gateway = ask(&node.owner(), "PUT", "programs/gateway", json!({ "patience": "1m" })).await.json();
     let take = format!("register/devices/m1?as={}", gateway["life"].as_str().unwrap());

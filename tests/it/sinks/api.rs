@@ -7,6 +7,7 @@ use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
+use crate::support::manual::fenced_blocks;
 use crate::support::sinks::{self, Shop, create, id, park_one, put, settled, totals, until};
 use crate::support::{self, Reply, call, client, receiver};
 
@@ -134,8 +135,7 @@ async fn the_examples_of_the_manual_run() {
     let url = shop.node.url().await;
     let token = shop.node.token("manual", &["operate", "data"]).await;
     let mut printed = String::new();
-    for block in include_str!("../../../docs/guides/sinks.md").split("```").skip(1).step_by(2) {
-        let (language, script) = block.split_once('\n').unwrap();
+    for (language, script) in fenced_blocks(include_str!("../../../docs/guides/sinks.md")) {
         let (program, flag) = match language {
             "sh" => ("sh", "-ec"),
             "python" => ("python3", "-c"),

@@ -8,8 +8,10 @@ use crate::support::api::{ask, get};
 use crate::support::console::Browser;
 use crate::support::http::assert_refused;
 use crate::support::line::{Line, State};
+use crate::support::manual::code_blocks;
+use crate::support::metrics::metric;
 use crate::support::node::start_nodes;
-use crate::support::site::{create, invite, link, metric, reaches, write};
+use crate::support::site::{create, invite, link, reaches, write};
 use crate::support::{self, Node, bundle, call, eventually};
 
 #[tokio::test]
@@ -93,7 +95,7 @@ async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() 
     }
     let exported = async |site| ask(site, "GET", "buckets/orders/export?prefix=brief", Value::Null).await.body;
     assert_eq!(exported(&office).await, exported(&plant).await);
-    assert_eq!(metric(std::slice::from_ref(&office), "ringfort_site_keys_sent_total").await, 0);
+    assert_eq!(metric(&office, "ringfort_site_keys_sent_total").await, 0);
     let waiting = get(&office, "sinks/erp").await["waiting"].as_u64().unwrap();
     assert!(waiting >= 5, "{waiting}");
     assert_eq!(ask(&plant, "POST", "site/copy", Value::Null).await.status, 200);
@@ -143,9 +145,7 @@ async fn the_examples_of_the_manual_run() {
         let token = node.token("manual", &["operate", "data"]).await;
         script += &format!("{name}() {{ RINGFORT_URL={url} RINGFORT_TOKEN={token} {} \"$@\"; }}\n", support::BINARY);
     }
-    script.extend(
-        include_str!("../../../docs/guides/sites.md").split("```sh\n").skip(1).filter_map(|it| it.split("```").next()),
-    );
+    script.extend(code_blocks(include_str!("../../../docs/guides/sites.md"), "sh"));
     let mut shell = Command::new("timeout");
     shell.args(["60", "bash", "-euo", "pipefail", "-c", &script]).current_dir(dir.path());
     let ran = support::ended(shell);

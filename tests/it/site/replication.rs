@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
 use crate::support::line::{Line, State};
-use crate::support::site::{self, create, has_alarm, invite, link, metric, reaches, write};
+use crate::support::metrics::metric_sum;
+use crate::support::site::{self, create, has_alarm, invite, link, reaches, write};
 use crate::support::{Node, PATIENCE, eventually};
 
 /// A bucket of each kind.
@@ -71,9 +72,11 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
 
     // The cut comes while changes cross the line.
     let cut = async {
-        let before = metric(&all, "ringfort_site_keys_sent_total").await;
-        eventually("traffic", async || (metric(&all, "ringfort_site_keys_sent_total").await > before).then_some(()))
-            .await;
+        let before = metric_sum(&all, "ringfort_site_keys_sent_total").await;
+        eventually("traffic", async || {
+            (metric_sum(&all, "ringfort_site_keys_sent_total").await > before).then_some(())
+        })
+        .await;
         line.set(State::Cut);
     };
     tokio::join!(cut, write_many(office, "office", count, json!(1)), write_many(plant, "plant", count, json!(2)));
@@ -93,15 +96,15 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
     for (site, nodes) in [(office, offices), (plant, plants)] {
         create(site, "local", "lww").await;
         write(site, "local", "k", Value::Null).await;
-        assert_eq!(metric(nodes, "ringfort_purged_graves_total").await, 0);
+        assert_eq!(metric_sum(nodes, "ringfort_purged_graves_total").await, 0);
     }
     for nodes in [offices, plants] {
         eventually("a purge", async || {
-            (metric(nodes, "ringfort_purged_graves_total").await >= nodes.len() as u64).then_some(())
+            (metric_sum(nodes, "ringfort_purged_graves_total").await >= nodes.len() as u64).then_some(())
         })
         .await;
     }
-    assert_eq!(metric(&all, "ringfort_purged_graves_total").await, all.len() as u64, "waiting tombstones stay");
+    assert_eq!(metric_sum(&all, "ringfort_purged_graves_total").await, all.len() as u64, "waiting tombstones stay");
 
     line.set(State::Up);
     let healed = Instant::now();
@@ -114,14 +117,14 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
     assert!(says("lww/both0", "plant") && !says("lww/both0", "office") && says("lww/revived0", "again"), "{values:?}");
     assert!(says("siblings/both0", "plant") && says("siblings/both0", "office") && says("siblings/revived0", "again"));
 
-    let sent = metric(&all, "ringfort_site_keys_sent_total").await;
+    let sent = metric_sum(&all, "ringfort_site_keys_sent_total").await;
     let tombstones = (all.len() * (4 * count + 1)) as u64;
     eventually("the purge of all tombstones", async || {
-        (metric(&all, "ringfort_purged_graves_total").await >= tombstones).then_some(())
+        (metric_sum(&all, "ringfort_purged_graves_total").await >= tombstones).then_some(())
     })
     .await;
     assert_eq!(settle(office, plant).await, values, "nothing deleted comes back");
-    assert_eq!(metric(&all, "ringfort_site_keys_sent_total").await, sent, "equal sites send no change");
+    assert_eq!(metric_sum(&all, "ringfort_site_keys_sent_total").await, sent, "equal sites send no change");
     assert!(!has_alarm(office, "site_failing").await && !has_alarm(plant, "site_failing").await);
 }
 
@@ -187,10 +190,10 @@ async fn two_sites_of_three_machines(count: usize) {
     let line = Line::to(&offices.urls()).await;
     cut_and_heal(&clients(&offices), &clients(&plants), &line, count).await;
     lose_a_machine_on_each_site(&offices, &plants, count).await;
-    let sent = metric(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await;
+    let sent = metric_sum(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(10) {
         settle(&offices.client(1), &plants.client(1)).await;
     }
-    assert_eq!(metric(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await, sent);
+    assert_eq!(metric_sum(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await, sent);
 }

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::support::api::{ask, get, three_vote};
 use crate::support::cgroups::Group;
 use crate::support::cluster::Cluster;
+use crate::support::manual::code_blocks;
 use crate::support::nginx::{Nginx, TOKEN};
 use crate::support::sources::{server_that_says, settled};
 use crate::support::tasks::RARELY;
@@ -415,8 +416,8 @@ async fn the_examples_of_the_manual_run() {
     let url = site.node.url().await;
     let token = site.node.token("manual", &["operate", "data"]).await;
     let mut printed = String::new();
-    for block in include_str!("../../../docs/guides/sources.md").split("```sh\n").skip(1) {
-        let script = block.split("```").next().unwrap().replace("/prices.csv", "/private/prices.csv");
+    for block in code_blocks(include_str!("../../../docs/guides/sources.md"), "sh") {
+        let script = block.replace("/prices.csv", "/private/prices.csv");
         if script.contains("approve") {
             site.nginx.serve("stations.csv", "icao,name\nEDDF,Frankfurt\n");
             assert_fails(&order(&site.client, "stations", "run", Value::Null).await, "lacks 2 of 3");

@@ -11,6 +11,7 @@ use ringfort_base::{checksum, codec, rng};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::support::metrics::metric;
 use crate::support::{Node, Reply, call, eventually};
 
 pub const FILE: &str = "/v1/files/firmware/a.img";
@@ -43,11 +44,6 @@ pub async fn put(client: &Client, path: &str, bytes: &Bytes) -> String {
     let reply = call(client, "PUT", path, &[], bytes.clone()).await;
     assert_eq!(reply.header("etag"), Some(&*format!("\"{}\"", sha256(bytes))), "{reply:?}");
     reply.header("etag").unwrap().to_owned()
-}
-
-pub async fn metric(client: &Client, name: &str) -> u64 {
-    let all = get(client, "/metrics").await;
-    all.text().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
 }
 
 pub async fn until_metric(client: &Client, name: &str, value: u64) {

@@ -5,9 +5,22 @@ use std::process::Command;
 
 use crate::support::{BINARY, Node, ended};
 
+/// Returns the language and the code of each fenced block, in page order.
+pub fn fenced_blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
+    page.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').expect("a newline after the fence"))
+}
+
+/// Returns the blocks in one language. Panics if there are none, so that a test cannot pass by running nothing.
+#[track_caller]
+pub fn code_blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
+    let blocks: Vec<_> = fenced_blocks(page).filter(|(tag, _)| *tag == language).map(|(_, code)| code).collect();
+    assert!(!blocks.is_empty(), "the page has no `{language}` block");
+    blocks
+}
+
 /// Runs the `sh` blocks of a page of the manual as one script, and returns what it printed.
 pub async fn run_manual(page: &str, node: &Node) -> String {
-    let script: String = page.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect();
+    let script = code_blocks(page, "sh").concat();
     let dir = tempfile::tempdir().unwrap();
     let bin = std::path::Path::new(BINARY).parent().unwrap();
     let mut shell = Command::new("bash");
@@ -17,11 +30,6 @@ pub async fn run_manual(page: &str, node: &Node) -> String {
     let ran = ended(shell);
     assert_eq!(ran.code, 0, "{ran:?}");
     ran.out
-}
-
-/// The fenced blocks of a page that are in this language.
-pub fn code_blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
-    page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
 
 /// Runs a script as the node's owner, beside its data directory. Expects this exit code, and returns all output.

@@ -8,6 +8,7 @@ use ringfort::proto::site::invite::{self, Code};
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
+use crate::support::metrics::metric;
 use crate::support::node::start_nodes;
 use crate::support::{self, PATIENCE, Reply, call, eventually};
 
@@ -51,15 +52,6 @@ pub async fn write(site: &Client, bucket: &str, key: &str, value: Value) {
     let method = if value.is_null() { "DELETE" } else { "PUT" };
     let path = format!("kv/{bucket}/{key}");
     eventually(&path, async || (ask(site, method, &path, value.clone()).await.status < 300).then_some(())).await;
-}
-
-pub async fn metric(nodes: &[Client], name: &str) -> u64 {
-    let mut sum = 0;
-    for node in nodes {
-        let metrics = call(node, "GET", "/metrics", &[], "").await;
-        sum += metrics.text().lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok()).unwrap();
-    }
-    sum
 }
 
 pub async fn has_alarm(site: &Client, code: &str) -> bool {
@@ -126,7 +118,7 @@ pub async fn a_late_parcel_is_read_again() {
             panic!()
         };
         done = batch;
-        (metric(std::slice::from_ref(&office), "ringfort_purged_graves_total").await == 1).then_some(())
+        (metric(&office, "ringfort_purged_graves_total").await == 1).then_some(())
     })
     .await;
     let exchange::Reply::Delivered { again, .. } = reply(Call::Deliver(Some((floors, parcel)))).await else { panic!() };

@@ -7,6 +7,7 @@ use ringfort::cli::event_stream::{Event, EventStream};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::support::manual::code_blocks;
 use crate::support::{Node, call};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -51,17 +52,8 @@ pub async fn lone_node() -> (tempfile::TempDir, Node, Client) {
     (dir, node, admin)
 }
 
-pub async fn metric(client: &Client, name: &str) -> u64 {
-    let all = call(client, "GET", "/metrics", &[], "").await;
-    all.text()
-        .lines()
-        .find(|line| line.starts_with(name))
-        .and_then(|line| line.rsplit(' ').next()?.parse().ok())
-        .expect(name)
-}
-
 pub const MANUAL: &str = include_str!("../../../docs/guides/watch.md");
 
 pub fn example(language: &str) -> &'static str {
-    MANUAL.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next()).unwrap()
+    code_blocks(MANUAL, language)[0]
 }

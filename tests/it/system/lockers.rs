@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::support::apps::Vendor;
 use crate::support::cluster::{Cluster, free_ports};
 use crate::support::examples::{EXAMPLES, Example, output_of, program, shell};
+use crate::support::manual::code_blocks;
 use crate::support::{call, ended, eventually, spawn_logged};
 
 #[test]
@@ -37,7 +38,7 @@ async fn the_example_outlives_a_bad_release_and_a_second_start_keeps_that_releas
     until_it_says(&mut example, "first", "parcel 1 is deposited").await;
 
     let readme = fs::read_to_string(format!("{EXAMPLES}/lockers/README.md")).unwrap();
-    let apply = readme.split("```").find_map(|block| block.strip_prefix("sh\n")).unwrap();
+    let apply = code_blocks(&readme, "sh")[0];
     let spoil = r#"sed -i 's/^  collect(me, order) {/& throw new Error("broken");/' app/app.js"#;
     output_of(shell(&data, &format!("{spoil}\n{apply}")));
     until_it_says(&mut example, "first", "is not collected: 500 method_failed").await;

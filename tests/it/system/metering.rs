@@ -8,12 +8,13 @@ use ringfort::base::time;
 
 use crate::support::cluster::free_ports;
 use crate::support::examples::{EXAMPLES, Example, output_of, program, shell, sql};
+use crate::support::manual::code_blocks;
 use crate::support::{Ended, ended, eventually, spawn_logged};
 
 /// The `sh` blocks of the tutorial.
 fn tutorial() -> Vec<String> {
     let text = fs::read_to_string(format!("{EXAMPLES}/metering/README.md")).unwrap();
-    text.split("```sh\n").skip(1).map(|rest| rest.split_once("```").unwrap().0.to_owned()).collect()
+    code_blocks(&text, "sh").into_iter().map(str::to_owned).collect()
 }
 
 async fn until_it_prints(dir: &Path, script: &str, text: &str) {

@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
+use crate::support::manual::code_blocks;
 use crate::support::tasks::{RARELY, bound, order, rounds, rows};
 use crate::support::{self, Node, PATIENCE, call, eventually};
 
@@ -379,8 +380,7 @@ async fn the_worker_of_the_manual_takes_a_run() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
     define(&node.owner(), "report", json!({ "every": RARELY })).await;
-    let code =
-        include_str!("../../../docs/guides/tasks.md").split("```python").nth(1).unwrap().split("```").next().unwrap();
+    let code = code_blocks(include_str!("../../../docs/guides/tasks.md"), "python")[0];
     let mut python = tokio::process::Command::new("python3");
     python
         .args(["-c", code])

@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::watch::{change, done, lone_node, metric, next, watch};
+use crate::support::metrics::metric;
+use crate::support::watch::{change, done, lone_node, next, watch};
 use crate::support::{Ask, call, client, eventually};
 
 #[tokio::test]

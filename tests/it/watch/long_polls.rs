@@ -6,7 +6,8 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::watch::{done, lone_node, metric};
+use crate::support::metrics::metric;
+use crate::support::watch::{done, lone_node};
 use crate::support::{assert_speed, call, eventually};
 
 #[tokio::test]
