@@ -23,7 +23,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::support::{self, Ask, BINARY, Ended, Node, command, ended, eventually, process, ringfort_in, timing};
+use crate::support::{
+    self, Ask, BINARY, Ended, Node, assert_speed, command, ended, eventually, process, ringfort_in, timing,
+};
 
 /// A network of its own with one address more, and then the program behind it.
 const IN_A_NETWORK: [&str; 5] =
@@ -217,15 +219,34 @@ async fn both_versions_and_both_protocols_are_spoken_and_nothing_older() {
     let before = shown(&url, &ca).await;
     let data = node.data.clone();
     let mut node = node;
-    // Nor does who is in the middle of a handshake hold up a stop.
-    let mut silent = TcpStream::connect(url.strip_prefix("https://").unwrap()).await.unwrap();
-    let asked = std::time::Instant::now();
-    assert!(node.stop().success());
-    assert!(asked.elapsed().as_secs() < 8, "{:?}", asked.elapsed());
-    assert_eq!(silent.read(&mut [0]).await.unwrap_or(0), 0);
+    stop_during_a_handshake(&mut node, &url).await;
     drop(node);
     let node = Node::start_saying(&data, &[], &["--listen", "https://127.0.0.1:0"]).await;
     assert_eq!(shown(&node.url().await, &ca).await, before);
+}
+
+/// Stops the node, and asserts that it does not wait for an unfinished handshake to time out.
+async fn stop_during_a_handshake(node: &mut Node, url: &str) {
+    let mut silent = TcpStream::connect(url.strip_prefix("https://").unwrap()).await.unwrap();
+    let mut in_flight = tokio::net::UnixStream::connect(node.data.join("ctl.sock")).await.unwrap();
+    let head = "PUT /v1/buckets/b HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n";
+    in_flight.write_all(head.as_bytes()).await.unwrap();
+    let mut status = [0; 12];
+    in_flight.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 100");
+
+    let began = std::time::Instant::now();
+    let pid = rustix::process::Pid::from_raw(node.pid()).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    assert_eq!(silent.read(&mut [0]).await.unwrap_or(0), 0);
+
+    // The handshake timeout is as long as the shutdown grace period. If it was the timeout that closed the
+    // connection, a request that stays open a little longer outlasts the grace period.
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    drop(in_flight);
+    assert!(node.wait().success());
+    node.assert_drained();
+    assert_speed(began.elapsed().as_secs() < 8, format!("the stop took {:?}", began.elapsed()));
 }
 
 #[tokio::test]
@@ -243,7 +264,10 @@ async fn who_does_not_shake_hands_is_closed_in_time_and_holds_up_nobody() {
     }
     let started = std::time::Instant::now();
     assert!(Kept::open(&url, &ca).await.answers().await);
-    assert!(started.elapsed().as_secs() < 5, "{:?}", started.elapsed());
+    assert_speed(started.elapsed().as_secs() < 5, format!("{:?}", started.elapsed()));
+    let oldest = silent[0].try_read(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(oldest, Err(std::io::ErrorKind::WouldBlock), "the request waited for a handshake to time out");
+
     // What is no TLS at all is told so, or closed, at once.
     for (sent, told) in
         [(&b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"[..], true), (b"\x16\x03\x01\xff\xff garbage", false), (b"\0\0", true)]

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, free_ports, rounds};
-use crate::support::{self, Ask, call, client, eventually};
+use crate::support::{self, Ask, assert_speed, call, client, eventually};
 
 /// After so long a device asks the next node.
 const OP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -263,7 +263,7 @@ async fn a_killed_node_costs_its_devices_one_timeout_and_no_acked_write() {
         println!("killed n{}: {} acked, gap {:?}, {} unknown", victim + 1, told.acked.len(), told.gap, told.unknown);
         let others: Vec<usize> = (0..3).filter(|node| *node != victim).collect();
         all_there(&cluster, &told, &others).await;
-        assert!(told.gap <= at_most(Duration::from_millis(750)), "{:?}", told.gap);
+        assert_speed(told.gap <= at_most(Duration::from_millis(750)), format!("{:?}", told.gap));
         cluster.start_again(victim);
         cluster.ready(victim).await;
         all_there(&cluster, &told, &[victim]).await;
@@ -284,13 +284,15 @@ async fn a_frozen_node_costs_its_devices_one_timeout_and_applies_nothing_twice_w
         // Longer than the gap that is allowed below, or a cluster that waits for it would pass.
         let span = Duration::from_secs(if rounds() > 1 { 8 } else { 6 });
         eventually("the end of the frost", async || (frozen.elapsed() > span).then_some(())).await;
+        // The other two must keep acknowledging writes while it is still frozen.
+        devices.after(100).await;
         cluster.signal(victim, Signal::CONT);
         devices.after(300).await;
         let told = devices.end().await;
         println!("froze n{}: {} acked, gap {:?}, {} unknown", victim + 1, told.acked.len(), told.gap, told.unknown);
         cluster.ready(victim).await;
         all_there(&cluster, &told, &[0, 1, 2]).await;
-        assert!(told.gap <= at_most(Duration::from_secs(1)), "{:?}", told.gap);
+        assert_speed(told.gap <= at_most(Duration::from_secs(1)), format!("{:?}", told.gap));
     }
 }
 

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{self, Cluster};
-use crate::support::{Reply, call, client, eventually};
+use crate::support::{Reply, assert_speed, call, client, eventually};
 
 /// A change that cannot be made is refused within this.
 const REFUSED_WITHIN: Duration = Duration::from_secs(2);
@@ -83,7 +83,7 @@ impl Cluster {
 /// A refusal that says what happened, that nothing was changed, and what to do.
 fn is_full_refusal(reply: &Reply, code: &str, took: Duration) {
     assert_eq!(reply.problem(), (503, code.to_owned()), "{reply:?}");
-    assert!(took <= REFUSED_WITHIN + BUSY, "{took:?}");
+    assert_speed(took <= REFUSED_WITHIN + BUSY, format!("{took:?}"));
     let detail = reply.json()["detail"].as_str().unwrap().to_owned();
     let said = ["settings", "nothing was changed", "ringfort members"].map(|part| detail.contains(part));
     assert_eq!(said, [true; 3], "{detail}");

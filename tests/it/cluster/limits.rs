@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::support::cgroups::Group;
 use crate::support::cluster::{Cluster, rounds};
 use crate::support::wire::{self, Wire};
-use crate::support::{Ask, Reply, call, eventually};
+use crate::support::{Ask, Reply, assert_speed, call, eventually};
 
 /// Time for the answer itself, on a machine that does other things too.
 const SLACK: Duration = Duration::from_secs(5);
@@ -50,10 +50,10 @@ async fn ask_each(cluster: &Cluster, nodes: &[usize], when: &str) -> Vec<(String
         let key = format!("{when}-{node}");
         let began = Instant::now();
         let put = call(&client, "PUT", &format!("/v1/kv/nine/{key}"), &[], key.clone()).await;
-        assert!(began.elapsed() < OPERATION_BUDGET + SLACK, "put {key}: {:?}", began.elapsed());
+        assert_speed(began.elapsed() < OPERATION_BUDGET + SLACK, format!("put {key}: {:?}", began.elapsed()));
         let began = Instant::now();
         let got = call(&client, "GET", "/v1/kv/nine/before-0", &[], "").await;
-        assert!(began.elapsed() < OPERATION_BUDGET + SLACK, "get {key}: {:?}", began.elapsed());
+        assert_speed(began.elapsed() < OPERATION_BUDGET + SLACK, format!("get {key}: {:?}", began.elapsed()));
         (key, put, got)
     };
     futures_util::future::join_all(nodes.iter().map(|node| ask(*node))).await
@@ -179,7 +179,7 @@ async fn a_death_is_soon_known_to_all() {
         let middle = took[took.len() / 2];
         let last = took[took.len() - 1];
         println!("{size} nodes, {} observations: p50 {middle:?}, last {last:?}", took.len());
-        assert!(last <= Duration::from_secs(if rounds() > 1 { 6 } else { 10 }), "{took:?}");
+        assert_speed(last <= Duration::from_secs(if rounds() > 1 { 6 } else { 10 }), format!("{took:?}"));
     }
 }
 

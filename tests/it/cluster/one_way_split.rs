@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::rounds;
 use crate::support::machines::{Machines, invite, start};
-use crate::support::{Node, Reply, call, eventually};
+use crate::support::{Node, Reply, assert_speed, call, eventually};
 
 /// Time for the answer itself, on a machine that does other things too.
 const SLACK: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ fn is_synced(ring: &Value, owners: usize) -> bool {
 async fn within_budget(node: &Node, method: &str, path: &str, body: &'static str) -> Reply {
     let began = Instant::now();
     let reply = call(&node.owner(), method, path, &[], body).await;
-    assert!(began.elapsed() < OPERATION_BUDGET + SLACK, "{method} {path}: {:?}", began.elapsed());
+    assert_speed(began.elapsed() < OPERATION_BUDGET + SLACK, format!("{method} {path}: {:?}", began.elapsed()));
     eprintln!("cut off: {method} {path}: {} after {:?}", reply.status, began.elapsed());
     reply
 }

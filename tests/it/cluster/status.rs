@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 
 use crate::support::members::{cluster, get, invite, owned_by, start, states};
-use crate::support::{Ended, Node, call, eventually, ringfort_in};
+use crate::support::{Ended, Node, assert_speed, call, eventually, ringfort_in};
 
 /// The command line against a node, as its owner's token sees it.
 struct Cli<'d> {
@@ -228,7 +228,7 @@ async fn put_on_one_is_read_on_each_other_and_where_names_the_owners_and_what_ea
     freeze(&nodes[2]).await;
     let began = Instant::now();
     let found = get(&nodes[0], "/v1/where/b/k").await;
-    assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
+    assert_speed(began.elapsed() < Duration::from_secs(15), format!("{:?}", began.elapsed()));
     assert!(of(&found, 3)["holds"].is_null() && of(&found, 3)["why"].is_string(), "{found}");
     eventually("the other one answers", async || {
         (of(&get(&nodes[0], "/v1/where/b/k").await, 2)["holds"]["values"] == 1).then_some(())

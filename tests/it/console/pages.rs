@@ -10,7 +10,7 @@ use ringfort::console;
 use serde_json::json;
 
 use crate::support::console::{Browser, FORM, HTML, PASSWORD, SAME_ORIGIN, until_it_says};
-use crate::support::{self, Ask, Node, Reply, call};
+use crate::support::{self, Ask, Node, Reply, assert_speed, call};
 
 /// What any page with all it loads may weigh (issue: 150 KiB).
 const PAGE_BYTES_MAX: usize = 150 * 1024;
@@ -428,7 +428,10 @@ async fn an_open_page_lives_beats_and_ends_with_its_session() {
     let begun = std::time::Instant::now();
     text.clear();
     until_it_says(&mut stream, &mut text, "event: beat").await;
-    assert!(begun.elapsed() < std::time::Duration::from_secs(10));
+    assert_speed(
+        begun.elapsed() < std::time::Duration::from_secs(10),
+        format!("a heartbeat after {:?}", begun.elapsed()),
+    );
     let with_line = async || Some(ann.page("/").await).filter(|html| html.contains("class=\"line m1\""));
     let html = support::eventually("a line in the machine's colour", with_line).await;
     for drawn in ["<span>0 B</span>", "data-form=\"second\""] {
@@ -464,7 +467,8 @@ async fn streams_are_bounded_and_end_when_the_node_stops() {
     assert_eq!(ann.get("/live?view=nothing").await.status, 400);
     let begun = std::time::Instant::now();
     assert!(node.stop().success());
-    assert!(begun.elapsed() < std::time::Duration::from_secs(8), "open pages do not hold up a stop");
+    assert_speed(begun.elapsed() < std::time::Duration::from_secs(8), format!("the stop took {:?}", begun.elapsed()));
+    node.assert_drained();
 }
 
 #[tokio::test]

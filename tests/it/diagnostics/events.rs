@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::support::members::{cluster, owned_by};
-use crate::support::{Node, PATIENCE, call, command, eventually, ringfort_in, send};
+use crate::support::{Node, PATIENCE, assert_speed, call, command, eventually, ringfort_in, send};
 
 /// All that a node keeps, and whether it says that there was more.
 async fn kept(node: &Node, after: Option<&str>) -> (bool, Vec<Value>) {
@@ -168,6 +168,7 @@ async fn streams_are_bounded_and_keep_nobody_out() {
     assert_eq!(call(&observer, "GET", "/v1/status", &[], "").await.status, 200);
     let begun = Instant::now();
     assert!(node.stop().success());
-    assert!(begun.elapsed() < Duration::from_secs(8), "open streams do not hold up a stop");
+    assert_speed(begun.elapsed() < Duration::from_secs(8), format!("the stop took {:?}", begun.elapsed()));
+    node.assert_drained();
     drop((theirs, owners));
 }

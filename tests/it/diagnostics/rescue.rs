@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::support::cgroups::Group;
 use crate::support::cluster::Cluster;
 use crate::support::rescue::{FORM, PASSWORD, Patient, sign_in};
-use crate::support::{Ask, Node, call, client, command, ended, eventually, ringfort_in};
+use crate::support::{Ask, Node, assert_speed, call, client, command, ended, eventually, ringfort_in};
 
 /// From the first failure to the console (the figure of the wish).
 const RESCUED_WITHIN: Duration = Duration::from_secs(60);
@@ -92,7 +92,7 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
 
     let took = patient.loops().await;
     eprintln!("from the first failure to the rescue console: {:.1} s", took.as_secs_f64());
-    assert!(took < RESCUED_WITHIN, "{took:?}");
+    assert_speed(took < RESCUED_WITHIN, format!("{took:?}"));
     eventually("no crash sender is on its way", async || {
         let crashes = std::fs::read_dir(patient.node.data.join("crashes")).unwrap();
         let waits = crashes.into_iter().any(|file| file.unwrap().path().extension().is_some_and(|end| end == "todo"));
@@ -312,7 +312,9 @@ async fn a_rescue_console_stops_in_order_and_gives_way_at_sighup() {
     let began = Instant::now();
     let reports = patient.reports().len();
     assert!(patient.node.stop().success());
-    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    assert_speed(began.elapsed() < Duration::from_secs(3), format!("{:?}", began.elapsed()));
+    // The supervisor kills a console that ignores SIGTERM, which would leave the socket behind.
+    assert!(!patient.node.data.join("ctl.sock").exists(), "the console did not shut down by itself");
     assert!(std::net::TcpStream::connect(patient.url.trim_start_matches("http://")).is_err(), "nobody listens");
     assert_eq!(patient.reports().len(), reports, "a stop is no crash");
     patient.heals();

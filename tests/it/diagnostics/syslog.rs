@@ -18,7 +18,7 @@ use crate::support::manual::{code_blocks, shell};
 use crate::support::servers::Daemon;
 use crate::support::settings::set;
 use crate::support::sinks::park_one;
-use crate::support::{Node, eventually, spawn_logged};
+use crate::support::{Node, assert_speed, eventually, spawn_logged};
 
 const MANUAL: &str = include_str!("../../../docs/operation/syslog.md");
 /// Half of the time for which a sender waits for a frozen server.
@@ -142,7 +142,16 @@ async fn a_server_that_was_frozen_and_killed_ends_up_with_every_audit_number() {
     }
 
     let mut took = Vec::new();
+    let send_failures = |node: &Node| node.log().matches("syslog messages wait for their server").count();
+    let failures_before = nodes.each_ref().map(send_failures);
     kill_process(Pid::from_child(&server.process.as_ref().unwrap().0), Signal::STOP).unwrap();
+
+    // A request that waited for the frozen server would return only after the sender had timed out.
+    for node in &nodes {
+        set(node, "cors_origins", "https://frozen.example").await;
+    }
+    assert_eq!(nodes.each_ref().map(send_failures), failures_before);
+
     keep_asking(&nodes, outage / 3, &mut took).await;
     for (node, name) in nodes.iter_mut().zip(NAMES) {
         node.stop();
@@ -172,7 +181,7 @@ async fn a_server_that_was_frozen_and_killed_ends_up_with_every_audit_number() {
     took.sort();
     let slowest = took[took.len() - 1];
     eprintln!("{} requests in {outage:?}: median {:?}, slowest {slowest:?}", took.len(), took[took.len() / 2]);
-    assert!(slowest < REQUEST_TIME_MAX);
+    assert_speed(slowest < REQUEST_TIME_MAX, format!("{slowest:?}"));
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use ringfort::store::partition::open::{self, Owner};
 
 use crate::support::damage::{accept_loss, doctor, text};
 use crate::support::wire::{self, Random, Readings, Wire};
-use crate::support::{Ask, Node, timing};
+use crate::support::{Ask, Node, PATIENCE, timing};
 
 /// The first bucket made.
 const BUCKET: BucketId = BucketId(1);
@@ -176,7 +176,7 @@ async fn a_flipped_bit_in_the_index_files_is_never_silent() {
 /// The node refuses to start with 65 and names `named`.
 fn refuses(data: &Path, named: &str) {
     let mut node = Node::spawn(data, &[], &[]);
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + PATIENCE;
     let ended = node.wait_until(deadline);
     assert_eq!(ended.and_then(|status| status.code()), Some(65), "{}", node.log());
     assert!(node.log().contains(named), "{named} is not in:\n{}", node.log());

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::support::wire::{self, Random, Readings, Wire};
-use crate::support::{BINARY, Node, airports, process, timing};
+use crate::support::{BINARY, Node, PATIENCE, airports, assert_speed, process, timing};
 
 const WRITERS: usize = 64;
 /// Rows of airports.csv.
@@ -264,7 +264,8 @@ async fn a_stop_finishes_what_is_in_flight_and_leaves_nothing_to_replay() {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     let ended = node.wait();
     assert!(ended.success(), "{ended}: {}", node.log());
-    assert!(asked.elapsed() < Duration::from_secs(8), "it took {:?}", asked.elapsed());
+    node.assert_drained();
+    assert_speed(asked.elapsed() < Duration::from_secs(8), format!("it took {:?}", asked.elapsed()));
     for writer in writers {
         writer.await.unwrap();
     }
@@ -292,7 +293,7 @@ mod root {
         std::fs::create_dir(&data).unwrap();
         std::os::unix::fs::chown(&data, Some(12_345), None).unwrap();
         let mut node = Node::spawn(&data, &[], &[]);
-        let ended = node.wait_until(Instant::now() + Duration::from_secs(20));
+        let ended = node.wait_until(Instant::now() + PATIENCE);
         assert_eq!(ended.and_then(|status| status.code()), Some(77), "{}", node.log());
         assert!(node.log().contains("belongs to user 12345"), "{}", node.log());
     }

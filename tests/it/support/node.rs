@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 
 use crate::support::{Ask, BINARY, PATIENCE, client};
 
+/// What a node logs when connections outlast its shutdown grace period.
+pub const GRACE_EXPIRED: &str = "some requests did not finish in time";
+
 /// Starts a process in a group of its own, with everything it prints at the end of a file.
 pub fn spawn_logged(mut command: Command, log: &Path) -> Child {
     use std::os::unix::process::CommandExt;
@@ -134,6 +137,13 @@ impl Node {
         let pid = rustix::process::Pid::from_raw(self.pid()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         self.child.wait().unwrap()
+    }
+
+    /// Asserts that a stopped node closed all connections before its shutdown grace period expired.
+    #[track_caller]
+    pub fn assert_drained(&self) {
+        let log = self.log();
+        assert!(!log.contains(GRACE_EXPIRED), "a connection held up the shutdown:\n{log}");
     }
 
     /// Waits for its end until then; `None` where it still runs.

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 use crate::support::api::{get, three_vote};
 use crate::support::machines::{Machines, invite, start};
 use crate::support::tasks::{bound, order, rounds, rows};
-use crate::support::{self, Node, eventually};
+use crate::support::{self, Node, assert_speed, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -243,7 +243,7 @@ mod root {
                 "node {} {fault}, leader {leader}: no command for {gap:.2?}; {late} acts with the old fence afterwards",
                 old.machine + 1
             );
-            assert!(gap <= bound(PATIENCE + Duration::from_secs(2)), "{fault}: {gap:?}");
+            assert_speed(gap <= bound(PATIENCE + Duration::from_secs(2)), format!("{fault}: {gap:?}"));
             net.heal();
             if fault == "killed" {
                 nodes[old.machine] = start(&net, dir, old.machine + 1, None).await;

@@ -15,7 +15,7 @@ use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
 use crate::support::manual::code_blocks;
 use crate::support::tasks::{RARELY, bound, order, rounds, rows};
-use crate::support::{self, Node, PATIENCE, call, eventually};
+use crate::support::{self, Node, PATIENCE, assert_speed, call, eventually};
 
 /// The vendor's program, played by the test.
 struct Program(TcpListener);
@@ -207,7 +207,7 @@ async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
     }
     gaps.sort();
     println!("the next try began after {gaps:.2?}");
-    assert!(gaps.iter().all(|gap| *gap <= bound(Duration::from_secs(7))), "{gaps:?}");
+    assert_speed(gaps.iter().all(|gap| *gap <= bound(Duration::from_secs(7))), format!("{gaps:?}"));
 }
 
 #[tokio::test]

@@ -13,6 +13,8 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
+use crate::support::node::GRACE_EXPIRED;
+use crate::support::timing::assert_within;
 use crate::support::update::{ends, release, trusted};
 use crate::support::{Node, call, eventually};
 
@@ -71,6 +73,15 @@ async fn an_error_shows_no_secret_of_the_address() {
     assert!(!failed.text().contains("S3cret") && !node.log().contains("S3cret"), "{failed:?}");
 }
 
+/// Sends a first line that never ends, so that no read timeout frees an HTTP or SMTP client.
+async fn stall(mut stream: tokio::net::TcpStream) -> std::io::Result<()> {
+    stream.write_all(b"HTTP/1.1 200 ").await?;
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        stream.write_all(b".").await?;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_vendor_and_a_stalled_relay_hold_up_neither_an_upload_nor_a_stop() {
     let dir = tempfile::tempdir().unwrap();
@@ -79,10 +90,9 @@ async fn a_silent_vendor_and_a_stalled_relay_hold_up_neither_an_upload_nor_a_sto
     let address = silent.local_addr().unwrap();
     let counted = Arc::clone(&calls);
     tokio::spawn(async move {
-        let mut open = Vec::new();
         loop {
-            open.push(silent.accept().await.unwrap());
-            counted.store(open.len(), Ordering::Relaxed);
+            tokio::spawn(stall(silent.accept().await.unwrap().0));
+            counted.fetch_add(1, Ordering::Relaxed);
         }
     });
     let url = format!("http://{address}/list.json");
@@ -102,7 +112,9 @@ async fn a_silent_vendor_and_a_stalled_relay_hold_up_neither_an_upload_nor_a_sto
     assert_eq!(looked.status, 202, "{looked:?}");
     let began = Instant::now();
     kill_process(Pid::from_raw(node.pid()).unwrap(), Signal::TERM).unwrap();
-    let status = node.wait_until(began + Duration::from_secs(15));
-    println!("stopped after {:?}", began.elapsed());
+    // Give up before the request to the vendor reaches its own timeout of a minute.
+    let status = node.wait_until(began + Duration::from_secs(45));
     assert!(status.is_some_and(|status| status.success()), "{status:?}\n{}", node.log());
+    assert!(node.log().contains(GRACE_EXPIRED), "the requests ended before the stop:\n{}", node.log());
+    assert_within(15, began.elapsed(), "the stop");
 }

@@ -7,8 +7,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::bad_input::{Bench, MIB, WellBehaved};
-use crate::support::call;
 use crate::support::timing::until;
+use crate::support::{PATIENCE, assert_speed, call};
 
 const EACH: usize = 1000;
 /// If they connect one by one, a busy machine cuts the first clients before the last are there.
@@ -113,9 +113,10 @@ pub async fn slow_clients(bench: &Bench) {
             // Silent, in the head and in the body: cut after at most twenty seconds, whatever trickles.
             for (stops, client) in slow {
                 if [Stops::Silent, Stops::InTheHead, Stops::InTheBody].contains(&stops) {
-                    assert!(client.is_finished(), "a client that stops {stops:?} is still there");
-                    let lasted = client.await.unwrap();
-                    assert!(lasted < Duration::from_secs(25), "{stops:?} for {lasted:?}");
+                    let closed = tokio::time::timeout(PATIENCE, client).await;
+                    let lasted =
+                        closed.unwrap_or_else(|_| panic!("a client that stops {stops:?} is still there")).unwrap();
+                    assert_speed(lasted < Duration::from_secs(25), format!("{stops:?} for {lasted:?}"));
                 } else {
                     client.abort();
                 }
@@ -148,9 +149,13 @@ pub async fn stalled_exports(bench: &Bench) {
             for reader in &readers {
                 reader.readable().await.unwrap();
             }
+            let began = Instant::now();
             let listed = call(&bench.client, "GET", "/v1/kv/l", &[], "");
-            let listed = tokio::time::timeout(Duration::from_secs(5), listed).await.expect("a list is answered");
+            let listed = tokio::time::timeout(PATIENCE, listed).await.expect("a list is answered");
             assert_eq!(listed.status, 200);
+            assert_speed(began.elapsed() < Duration::from_secs(5), format!("the list took {:?}", began.elapsed()));
+
+            // The exports still hold their slots, so the list did not wait for them to time out.
             let refused = call(&bench.client, "GET", "/v1/buckets/l/export", &[], "").await;
             assert_eq!(refused.problem(), (503, "busy".to_owned()));
             drop(readers);
