@@ -101,6 +101,7 @@ mod cluster {
     mod converge;
     mod data_loss;
     mod device_nodes;
+    mod fan_out;
     mod handoff;
     mod joins_unused;
     mod limits;

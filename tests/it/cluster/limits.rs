@@ -1,5 +1,5 @@
-//! Figures of a cluster of real processes: nine owners of which too many stand still, what five owners cost beside two,
-//! how soon a death is known, and that a slow node is not taken for a dead one. Long forms behind flags of `tests/run`.
+//! Figures of a cluster of real processes: nine owners of which too many stand still, how soon a death is known,
+//! and that a slow node is not taken for a dead one. Long forms behind flags of `tests/run`.
 
 use std::time::{Duration, Instant};
 
@@ -123,11 +123,6 @@ async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() 
             assert_eq!((got.status, got.text()), (200, key.as_str()), "on node {}", node + 1);
         }
     }
-}
-
-fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort_unstable();
-    times[times.len() / 2]
 }
 
 /// What a node says of each other.
@@ -321,36 +316,5 @@ mod root {
         assert!(cause.contains("may use only 5 % of one processor, and needed more for"), "{told}");
         assert!(told["alarm"]["to_do"].as_str().unwrap().contains("CPUQuota="), "{told}");
         println!("{cause} Held back {} times", held_back(&cap));
-    }
-}
-
-mod long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn timed_five_owners_cost_little_more_than_two() {
-        let cluster = Cluster::start(5).await;
-        at_rest(&cluster, 5).await;
-        bucket(&cluster, "five", json!({ "n": 5, "r": 3, "w": 3 })).await;
-        bucket(&cluster, "two", json!({ "n": 2, "r": 2, "w": 2 })).await;
-        let clients: Vec<Client> = (0..5).map(|node| cluster.client(node)).collect();
-        let mut took: [[Vec<Duration>; 2]; 2] = Default::default();
-        for time in 0..2_000 {
-            for (bucket, took) in ["five", "two"].into_iter().zip(&mut took) {
-                for (method, took) in ["PUT", "GET"].into_iter().zip(took) {
-                    let path = format!("/v1/kv/{bucket}/k{}", time % 200);
-                    let began = Instant::now();
-                    let answer = call(&clients[time % 5], method, &path, &[], "a value of a usual size").await;
-                    took.push(began.elapsed());
-                    assert!(matches!(answer.status, 200 | 300), "{method} {path}: {answer:?}");
-                }
-            }
-        }
-        let [[five_put, five_get], [two_put, two_get]] = took.map(|bucket| bucket.map(median));
-        let ratio = |five: Duration, two: Duration| five.as_secs_f64() / two.as_secs_f64();
-        let puts = ratio(five_put, two_put);
-        let gets = ratio(five_get, two_get);
-        println!("p50 put {five_put:?} to {two_put:?}: {puts:.2}; get {five_get:?} to {two_get:?}: {gets:.2}");
-        assert!(puts <= 1.3 && gets <= 1.3, "{puts:.2} {gets:.2}");
     }
 }

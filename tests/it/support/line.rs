@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-/// One way. A round trip takes 100 ms.
+/// The default one-way delay. A round trip takes 100 ms.
 const DELAY: Duration = Duration::from_millis(50);
 const NARROW_BYTES: u64 = 100_000;
 
@@ -22,6 +22,7 @@ pub enum State {
 
 pub struct Line {
     state: watch::Sender<State>,
+    one_way: watch::Sender<Duration>,
     /// One for each URL that it leads to.
     pub urls: Vec<String>,
 }
@@ -29,6 +30,7 @@ pub struct Line {
 impl Line {
     pub async fn to(targets: &[String]) -> Self {
         let state = watch::Sender::new(State::Up);
+        let one_way = watch::Sender::new(DELAY);
         let mut urls = Vec::new();
         for target in targets {
             let (scheme, address) = target.split_once("://").unwrap();
@@ -36,13 +38,19 @@ impl Line {
             urls.push(format!("{scheme}://{}", listener.local_addr().unwrap()));
             let address = address.to_owned();
             let state = state.subscribe();
+            let one_way = one_way.subscribe();
             tokio::spawn(async move {
                 while let Ok((near, _)) = listener.accept().await {
-                    tokio::spawn(carry(near, address.clone(), state.clone()));
+                    tokio::spawn(carry(near, address.clone(), state.clone(), one_way.clone()));
                 }
             });
         }
-        Self { state, urls }
+        Self { state, one_way, urls }
+    }
+
+    /// Changes the delay of open and future connections.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.one_way.send_replace(round_trip / 2);
     }
 
     pub fn set(&self, state: State) {
@@ -50,7 +58,12 @@ impl Line {
     }
 }
 
-async fn carry(near: TcpStream, address: String, mut state: watch::Receiver<State>) {
+async fn carry(
+    near: TcpStream,
+    address: String,
+    mut state: watch::Receiver<State>,
+    one_way: watch::Receiver<Duration>,
+) {
     let Ok(far) = TcpStream::connect(address).await else { return };
     let _both = (near.set_nodelay(true), far.set_nodelay(true));
     let (near_in, near_out) = near.into_split();
@@ -59,17 +72,18 @@ async fn carry(near: TcpStream, address: String, mut state: watch::Receiver<Stat
     tokio::select! {
         biased;
         _ = state.wait_for(|state| *state == State::Cut) => {}
-        () = delay(near_in.take(bytes_max), far_out) => {}
-        () = delay(far_in.take(bytes_max), near_out) => {}
+        () = delay(near_in.take(bytes_max), far_out, &one_way) => {}
+        () = delay(far_in.take(bytes_max), near_out, &one_way) => {}
     }
 }
 
-async fn delay(mut from: Take<OwnedReadHalf>, mut to: OwnedWriteHalf) {
+async fn delay(mut from: Take<OwnedReadHalf>, mut to: OwnedWriteHalf, one_way: &watch::Receiver<Duration>) {
     let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
     let read = async move {
         let mut piece = vec![0; 64 * 1024];
         while let Ok(len @ 1..) = from.read(&mut piece).await {
-            let _ended = queue.send((Instant::now() + DELAY, piece[..len].to_vec())).await;
+            let due = Instant::now() + *one_way.borrow();
+            let _ended = queue.send((due, piece[..len].to_vec())).await;
         }
     };
     let write = async {
