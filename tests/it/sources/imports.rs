@@ -443,7 +443,7 @@ async fn the_examples_of_the_manual_run() {
 }
 
 /// Mirrors the airports `copies` times over on a new node, then the same with 100 rows changed and 100 removed. Returns
-/// the microseconds per row of both runs, and the worker's peak memory in MiB.
+/// the worker's processor time in microseconds per row for both runs, and its peak memory in MiB.
 async fn measure(copies: u64) -> ([f64; 2], u64) {
     // The block cache follows the machine's memory, and only the larger file fills it. This limit gives it 16 MiB everywhere.
     let group = Group::of("memory");
@@ -456,11 +456,18 @@ async fn measure(copies: u64) -> ([f64; 2], u64) {
     let more: String = (1..copies).flat_map(prefixed).collect();
     assert!(header.starts_with("\"icao\""), "the key is the first field, in quotes");
     site.nginx.serve("s.csv", format!("{first}{more}"));
+
+    // Wall time would mostly measure the disk.
+    let worker = site.node.status().await["worker_pid"].as_u64().unwrap();
+    let at_start = process::cpu_time(worker);
     let made = create(&site.client, "s", &site.nginx.url("s.csv"), json!({ "key": "icao" })).await;
+    let after_first = process::cpu_time(worker);
     let changed = site.offer(format!("{edited}{more}")).await;
+    let after_second = process::cpu_time(worker);
+
     let rows = AIRPORTS * copies;
     assert_eq!([counts(&made), counts(&changed)], [[rows, 0, 0, 0, 0], [0, 100, 100, rows - 200, 0]]);
-    let per_row = [made, changed].map(|source| source["runs"][0]["took_ms"].as_f64().unwrap() * 1000.0 / rows as f64);
+    let per_row = [after_first - at_start, after_second - after_first].map(|cpu| cpu.as_secs_f64() * 1e6 / rows as f64);
     let peak = process::peak_mib(&site.node).await;
     eprintln!(
         "{rows} rows: first run {:.1} µs a row, second run {:.1} µs a row, peak {peak} MiB",
