@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use ringfort::cli::client::Client;
+use ringfort::proto::control::format::Level;
 use ringfort::runtime::program::TARGET;
 use serde_json::Value;
 use zipsign_api::SigningKey;
@@ -65,4 +66,9 @@ pub async fn level_once_upgraded(owner: &Client, machine: &str) -> Value {
     })
     .await;
     call(owner, "GET", "/v1/update", &[], "").await.json()["level"].take()
+}
+
+/// The oldest release that can open data at this build's highest format level.
+pub fn required_release() -> String {
+    Level::NEWEST.format().unwrap().release
 }

@@ -2,9 +2,9 @@
 
 use crate::support::cli::run;
 use crate::support::eventually;
-use crate::support::update::ends;
 use crate::support::update::scenarios::{crash_loop, level_waits_for_finish};
 use crate::support::update::site::{Fault, Site};
+use crate::support::update::{ends, required_release};
 
 const OWN: &str = env!("CARGO_PKG_VERSION");
 /// This program as a release below the format level.
@@ -19,7 +19,7 @@ async fn a_rolling_update_fails_no_write_and_new_formats_wait_for_its_finish() {
     level_waits_for_finish(&site).await;
     let mut older = site.spawn(3, &["--join".to_owned(), site.invite().await]);
     assert_eq!(older.wait().code(), Some(77));
-    assert!(older.log().contains("this cluster needs release 0.4.0"), "{}", older.log());
+    assert!(older.log().contains(&format!("this cluster needs release {}", required_release())), "{}", older.log());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

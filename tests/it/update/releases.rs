@@ -10,7 +10,7 @@ use hyper::Method;
 use ringfort::net::client::full;
 
 use crate::support::cli::run;
-use crate::support::update::{ends, release, trusted};
+use crate::support::update::{ends, release, required_release, trusted};
 use crate::support::{self, Ask, BINARY, Node, call};
 
 async fn machine(dir: &Path) -> Node {
@@ -198,6 +198,10 @@ async fn a_program_below_the_level_of_its_data_stops_with_a_clear_sentence() {
     node.stop();
     let mut older = Node::spawn(&node.data, &[], &[("RINGFORT_TEST_RELEASE", "0.2.9")]);
     assert_eq!(older.wait().code(), Some(78));
-    assert!(older.log().contains("is intact, but it needs release 0.4.0"), "{}", older.log());
+    assert!(
+        older.log().contains(&format!("is intact, but it needs release {}", required_release())),
+        "{}",
+        older.log()
+    );
     machine(dir.path()).await;
 }

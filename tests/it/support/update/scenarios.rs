@@ -1,6 +1,7 @@
 //! Update scenarios that run both from this build and from an earlier release.
 
 use futures_util::future::join_all;
+use ringfort::proto::control::format::Level;
 use serde_json::json;
 
 use crate::support::update::site::{Fault, Site};
@@ -59,7 +60,8 @@ pub async fn level_waits_for_finish(site: &Site) {
     }
     assert_eq!(site.order("finish").await.json()["level"], 0);
     // A machine that has just restarted may not count as up yet.
-    eventually("the level", async || (site.order("raise").await.json()["level"] == 2).then_some(())).await;
+    eventually("the level", async || (site.order("raise").await.json()["level"] == Level::NEWEST.0).then_some(()))
+        .await;
     assert_eq!(set().await.status, 200);
     let unpinned = async || call(&owner, "GET", "/v1/ca/status", &[], "").await.json()["unpinned"].take();
     eventually("the pins", async || (unpinned().await == json!([])).then_some(())).await;

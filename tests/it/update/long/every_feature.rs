@@ -1,8 +1,9 @@
-//! Data of every feature of release 0.3.0 passes an update, a rollback, a second update and the new format level.
+//! Data of every feature of the old release passes an update, a rollback, a second update and the newest format level.
 
 use std::collections::BTreeMap;
 
 use ringfort::cli::client::Client;
+use ringfort::proto::control::format::Level;
 use ringfort::proto::site::invite;
 use serde_json::{Value, json};
 
@@ -12,9 +13,9 @@ use crate::support::maps::{self, drain, patch};
 use crate::support::register::{self, Held};
 use crate::support::tasks::RARELY;
 use crate::support::update::ends;
-use crate::support::update::old_release::{AS_OLD, OWN, finish_and_raise, old};
+use crate::support::update::old_release::{OWN, as_old, finish_and_raise, old, old_level};
 use crate::support::update::site::Site;
-use crate::support::{Node, Reply, call, eventually, fleets, sinks, sources};
+use crate::support::{Node, Reply, call, eventually, fleets, queues, sinks, sources};
 
 /// Their answers stay the same.
 const READS: [&str; 16] = [
@@ -47,12 +48,14 @@ async fn done(client: &Client, method: &str, path: &str, document: Value) -> Rep
 }
 
 async fn furnish(client: &Client, url: &str) -> Held {
+    // Since level 2, a map with a TTL cannot be linked.
+    let tries = if old_level() < Level::TWO { json!({ "kind": "map", "ttl": "1d" }) } else { json!({ "kind": "map" }) };
     for (path, document) in [
         ("buckets/prices", json!({})),
         ("buckets/prices/indexes/name", json!({ "field": "/name" })),
         ("buckets/notes", json!({ "kind": "siblings", "ttl": "30d" })),
         ("buckets/accounts", json!({ "kind": "strong" })),
-        ("buckets/tries", json!({ "kind": "map", "ttl": "1d" })),
+        ("buckets/tries", tries),
         ("buckets/quotes", json!({})),
         ("kv/prices/a", json!({ "name": "Ann" })),
         ("kv/accounts/balance", json!(100)),
@@ -103,7 +106,7 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
         let reply = ask(client, "GET", path, Value::Null).await;
         assert!(reply.status <= 300, "{path}: {reply:?}");
         let mut text = reply.text().to_owned();
-        if path.starts_with("fleets/") {
+        if path.starts_with("fleets/") && old_level() < Level::TWO {
             // Release 0.4.0 adds two fields, and gives an older fleet no volume.
             let mut fleet = reply.json();
             let fields = fleet.as_object_mut().unwrap();
@@ -123,14 +126,18 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
-    let site = Site::start(&AS_OLD).await;
+    let site = Site::start(&as_old()).await;
     let dir = tempfile::tempdir().unwrap();
-    let other = Node::start_with(&dir.path().join("plant"), &AS_OLD, &[]).await;
+    let other = Node::start_with(&dir.path().join("plant"), &as_old(), &[]).await;
     let office = site.nodes[0].owner();
     let plant = other.owner();
     let feed = sources::server_that_says("HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\nid,name\nk,row\n".to_owned());
     let mut held = furnish(&office, &feed.await).await;
     assert_eq!(link(&office, &plant, &["tries"]).await.status, 201);
+    let began_at_level_two = old_level() >= Level::TWO;
+    if began_at_level_two {
+        furnish_level_two(&office).await;
+    }
     let before = read_all(&office).await;
 
     let mut count = 0;
@@ -142,9 +149,13 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
         assert_eq!(ask(&office, "GET", "presence/prices/a", Value::Null).await.status, 200, "{when}");
         assert!(get(&office, "settings").await.to_string().contains("backup_keep"), "{when}");
         held.save(&office, &json!(when).to_string()).await;
-        // The link was made before a TTL on a linked map was refused.
+        // A link of release 0.3.0 was made before a TTL on a linked map was refused.
+        let record = if began_at_level_two { "tries/ann" } else { "tries/ann?ttl=1h" };
         for client in [&office, &plant] {
-            patch(client, "tries/ann?ttl=1h", json!({ "n": { "add": 1 } })).await;
+            patch(client, record, json!({ "n": { "add": 1 } })).await;
+        }
+        if began_at_level_two {
+            level_two_works(&site, count / 2).await;
         }
         count += 2;
         let sum = json!({ "n": count });
@@ -157,10 +168,12 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     let writers = site.write();
     site.update(OWN).await;
     all_works("after the update").await;
-    let unfinished = (409, "update_not_finished".to_owned());
-    assert_eq!(ask(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await.problem(), unfinished);
+    if !began_at_level_two {
+        let unfinished = (409, "update_not_finished".to_owned());
+        assert_eq!(ask(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await.problem(), unfinished);
+    }
     let backup = ask(&office, "GET", "backup", Value::Null).await.body;
-    let rolled_back = Node::start_with(&dir.path().join("restored"), &AS_OLD, &[]).await;
+    let rolled_back = Node::start_with(&dir.path().join("restored"), &as_old(), &[]).await;
     assert_eq!(call(&rolled_back.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
 
     assert_eq!(site.order("rollback").await.status, 200);
@@ -169,12 +182,19 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     all_works("after the rollback").await;
     site.update(OWN).await;
     finish_and_raise(&site).await;
-    all_works("at level 2").await;
-    runs_an_app(&site).await;
-    all_works("beside an app").await;
+    all_works("at the newest level").await;
+    if !began_at_level_two {
+        furnish_level_two(&office).await;
+        level_two_works(&site, 0).await;
+        all_works("beside an app").await;
+    }
     assert_eq!(site.none_is_lost(writers).await, Vec::<String>::new());
     done(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await;
-    new_links_need_the_new_release(&office, &plant).await;
+    if began_at_level_two {
+        assert_eq!(link(&office, &plant, &["quotes"]).await.status, 201);
+    } else {
+        new_links_need_the_new_release(&office, &plant).await;
+    }
 }
 
 async fn new_links_need_the_new_release(office: &Client, plant: &Client) {
@@ -187,19 +207,37 @@ async fn new_links_need_the_new_release(office: &Client, plant: &Client) {
     assert_eq!(link(office, plant, &["quotes"]).await.status, 201);
 }
 
-/// An object counts its calls through each machine, and the app works on its jobs.
-async fn runs_an_app(site: &Site) {
+/// Creates what format level 2 added: a file, a queue with a waiting job, and an app.
+async fn furnish_level_two(owner: &Client) {
+    done(owner, "PUT", "buckets/firmware", json!({ "kind": "file" })).await;
+    done(owner, "PUT", "files/firmware/a.img", json!("image")).await;
+    done(owner, "PUT", "buckets/q", json!({ "kind": "queue" })).await;
+    queues::put(owner, "", "waiting").await;
+
     let vendor = Vendor::new();
     let code = "export const Tally = { initial: 0, add(me) { me.enqueue('work', ++me.state); return me.state; } };
         export const note = ({ value }, ctx) => ctx.put('noted', String(value), value);
         export default { fetch() {} };";
     vendor.write("app.js", code);
     vendor.pack_setup("1", "buckets.noted = {}\nobjects.Tally.bucket = 'tallies'\nqueues.work.to = 'app:note'");
-    let owner = site.nodes[0].owner();
     // The machines' own files name the key of releases, which would override that of this vendor.
-    done(&owner, "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
-    apply(&owner, vendor.pack_with(&["--unsigned"])).await;
-    for (count, node) in (1..).zip(&site.nodes) {
+    done(owner, "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
+    apply(owner, vendor.pack_with(&["--unsigned"])).await;
+}
+
+/// Uses the data of [`furnish_level_two`]. `round` is the number of earlier calls.
+async fn level_two_works(site: &Site, round: usize) {
+    let owner = site.nodes[0].owner();
+    assert_eq!(get(&owner, "files/firmware/a.img").await, "image");
+
+    // Each round completes the previous round's job, so that one is waiting during every update.
+    let job =
+        eventually("the waiting job", async || Some(queues::take(&owner, "").await).filter(Value::is_object)).await;
+    assert!(queues::report(&owner, "done", &job, json!({})).await < 300);
+    queues::put(&owner, "", "waiting").await;
+
+    // The object counts its calls through each machine, and the app works on its jobs.
+    for (count, node) in (round * site.nodes.len() + 1..).zip(&site.nodes) {
         done(&node.owner(), "POST", "app/call", json!({ "class": "Tally", "id": "a", "method": "add" })).await;
         let is_noted = async || ask(&owner, "GET", &format!("kv/noted/{count}"), Value::Null).await.status == 200;
         eventually("the job", async || is_noted().await.then_some(())).await;

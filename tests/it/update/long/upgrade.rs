@@ -1,15 +1,17 @@
 //! Updates from a real earlier release. `tests/run --upgrade` builds each, and names it in `RINGFORT_OLD` and
 //! `RINGFORT_OLD_RELEASE`.
 
-use crate::support::update::ends;
-use crate::support::update::old_release::{AS_OLD, OWN, finish_and_raise, old};
+use ringfort::proto::control::format::Level;
+
+use crate::support::update::old_release::{OWN, as_old, finish_and_raise, old, old_level};
 use crate::support::update::scenarios::{crash_loop, level_waits_for_finish};
 use crate::support::update::site::{Fault, Site};
+use crate::support::update::{ends, required_release};
 use crate::support::{Node, Reply, call, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
-    let mut site = Site::start(&AS_OLD).await;
+    let mut site = Site::start(&as_old()).await;
     let writers = site.write();
     site.update(OWN).await;
     assert_eq!(site.order("rollback").await.status, 200);
@@ -28,13 +30,24 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     assert_eq!(site.none_is_lost(writers).await, Vec::<String>::new());
 
     let mut joiner = site.spawn(3, &["--join".to_owned(), site.invite().await]);
-    assert!(!joiner.wait().success() && joiner.log().contains("needs release 0.4.0"), "{}", joiner.log());
+    if old_level() == Level::NEWEST {
+        // Only a new format level locks the old release out.
+        joiner.get_ready().await;
+        return;
+    }
+
+    assert!(
+        !joiner.wait().success() && joiner.log().contains(&format!("needs release {}", required_release())),
+        "{}",
+        joiner.log()
+    );
     // Without its slots the machine starts the program that was installed.
     site.nodes[2].stop();
     std::fs::remove_file(site.nodes[2].data.join("slots/state.json")).unwrap();
     let mut old = site.spawn(2, &[]);
     assert!(!old.wait().success());
-    let is_advice = |line: &str| line.contains("is intact") && line.contains("release 0.4.0");
+    let is_advice =
+        |line: &str| line.contains("is intact") && line.contains(&format!("release {}", required_release()));
     assert!(old.log().lines().any(is_advice), "{}", old.log());
     Node::start_saying(
         &old.data,
@@ -47,7 +60,7 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_keeps_crashing_goes_back_under_the_old_launcher() {
     for machines in [&[1][..], &[0, 1, 2]] {
-        let site = Site::start(&AS_OLD).await;
+        let site = Site::start(&as_old()).await;
         site.update(OWN).await;
         crash_loop(&site, (OWN, &old()), machines, Fault::Worker).await;
     }
@@ -57,7 +70,7 @@ async fn a_worker_that_keeps_crashing_goes_back_under_the_old_launcher() {
 async fn lists_waiting_events(site: &Site, all_are_upgraded: bool) {
     let ask = async || call(&site.nodes[0].owner(), "GET", "/v1/sinks/erp/waiting", &[], "").await;
     let is_right = |reply: Reply| {
-        if all_are_upgraded {
+        if all_are_upgraded || old_level() >= Level::TWO {
             return reply.status == 200;
         }
         reply.status == 409 && reply.text().contains("still runs 0.3.0")
@@ -67,7 +80,7 @@ async fn lists_waiting_events(site: &Site, all_are_upgraded: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_is_upgraded_by_hand_reaches_the_level() {
-    let mut site = Site::start(&AS_OLD).await;
+    let mut site = Site::start(&as_old()).await;
     let writers = site.write();
     writers.have_written(100).await;
     let has_sinks = old() != "0.2.0";
@@ -80,7 +93,9 @@ async fn a_cluster_that_is_upgraded_by_hand_reaches_the_level() {
         site.nodes[at].stop();
         site.nodes[at] = site.spawn(at, &[]);
         site.until_they_run(&[at], OWN).await;
-        assert!(at == 2 || site.order("raise").await.text().contains(&format!("still runs {}", old())));
+        if at < 2 && old_level() < Level::NEWEST {
+            assert!(site.order("raise").await.text().contains(&format!("still runs {}", old())));
+        }
         if has_sinks {
             lists_waiting_events(&site, at == 2).await;
         }
