@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::free_ports;
 use crate::support::console::Browser;
 use crate::support::peers::RecordingInbox;
+use crate::support::timing::throttle;
 use crate::support::{Ended, Node, call, client, command, ended, eventually};
 
 /// Machines with HTTPS that come back at their addresses, and with their first join tokens, as containers do.
@@ -202,6 +203,7 @@ async fn write(devices: &[Client], writer: usize, written: &Cell<usize>, stops: 
             put(writer + nth + 1).await.unwrap_or_else(|second| panic!("failed twice: {first:?}, {second:?}"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
+        throttle().await;
     }
     retried
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::support::apps::{PROBE, ctx, probe, reports, set};
 use crate::support::http::get;
-use crate::support::timing::assert_within;
+use crate::support::timing::{assert_within, throttle};
 use crate::support::{bundle, call, eventually, mail};
 
 async fn engine(owner: &Client) -> Pid {
@@ -27,6 +27,7 @@ async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
     let keys = async {
         while call(&office, "PUT", "/v1/kv/readings/a", &[], "1").await.status == 200 {
             tokio::time::sleep(Duration::from_millis(5)).await;
+            throttle().await;
         }
     };
     let cases = [

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::support::apps::{PROBE, SETUP, Vendor, apply, ctx, start_cluster};
 use crate::support::http::get;
-use crate::support::timing::assert_within;
+use crate::support::timing::{assert_within, catch_transient, throttle};
 use crate::support::{Node, call, eventually};
 
 async fn until_all_run(devices: &[Client], version: &str) {
@@ -30,6 +30,7 @@ async fn twenty_deployments_fail_no_request_and_a_throwing_version_goes_by_itsel
             let reply = get(&devices[lane % 3], if lane < 3 { "/app/version" } else { "/app/slow" }).await;
             assert_eq!(reply.status, 200, "{}", reply.text());
             calls.update(|calls| calls + 1);
+            throttle().await;
         }
     }));
     let mut slowest = Duration::ZERO;
@@ -93,7 +94,7 @@ async fn an_interrupted_deployment_is_finished_elsewhere_and_late_machines_follo
     let dying = cluster.client(2);
     let interrupted = dying.send(hyper::Method::PUT, "/v1/app", &[], ringfort_net::client::full(package.clone()));
     let _no_answer = tokio::join!(interrupted, async {
-        eventually("its first step", async || (get(&admin, "/v1/buckets/b100").await.status == 200).then_some(()))
+        catch_transient("its first step", async || (get(&admin, "/v1/buckets/b100").await.status == 200).then_some(()))
             .await;
         cluster.signal(2, Signal::KILL);
     });

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
 use crate::support::damage::{copy, damage};
+use crate::support::timing::{catch_transient, throttle};
 use crate::support::{self, PATIENCE, call, client, eventually};
 
 /// The one that loses something.
@@ -50,6 +51,7 @@ impl Writer {
                 if sent.is_ok_and(|answer| answer.head.status == 200) {
                     acked.lock().unwrap().insert(key, value);
                 }
+                throttle().await;
             }
         });
         Self { stop, task }
@@ -78,7 +80,7 @@ async fn says_that_it_lost_something(cluster: &Cluster) -> String {
     let victim = cluster.client(VICTIM);
     let mut seen = false;
     let mut why = None;
-    eventually("a node that recovers and says why", async || {
+    catch_transient("a node that recovers and says why", async || {
         let members = get(&other, "/v1/members").await?;
         seen |= members["members"][VICTIM]["serving"] == "recovering";
         if let Some(status) = get(&victim, "/v1/status").await {

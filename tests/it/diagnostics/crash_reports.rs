@@ -19,6 +19,7 @@ use crate::support::cgroups::Memory;
 use crate::support::cluster::Cluster;
 use crate::support::console::{Browser, until_it_says};
 use crate::support::faults::fail_syncs;
+use crate::support::timing::throttle;
 use crate::support::{Ask, Ended, Node, assert_speed, call, command, ended, eventually, rescue};
 
 /// From the supervisor's look to the file on another machine.
@@ -70,6 +71,7 @@ impl Others {
                 let put = call(&clients[count % 2], "PUT", &path, &[], "x").await;
                 assert_eq!(put.status, 200, "{put:?}");
                 count += 1;
+                throttle().await;
             }
             count
         });

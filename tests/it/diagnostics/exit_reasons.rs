@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, peer_address, stopped};
 use crate::support::crash_reports::{reason, reports};
+use crate::support::timing::throttle;
 use crate::support::{self, Ask, assert_speed, call, eventually, process, spawn_logged};
 
 /// The node that fails.
@@ -56,6 +57,7 @@ fn write_on(cluster: &Cluster, stop: &Arc<AtomicBool>) -> tokio::task::JoinHandl
             assert_eq!(put.status, 200, "{put:?}");
             slowest = slowest.max(began.elapsed());
             count += 1;
+            throttle().await;
         }
         eprintln!("{count} writes");
         slowest

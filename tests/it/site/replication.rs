@@ -13,6 +13,7 @@ use crate::support::cluster::Cluster;
 use crate::support::line::{Line, State};
 use crate::support::metrics::metric_sum;
 use crate::support::site::{self, create, has_alarm, invite, link, reaches, write};
+use crate::support::timing::{catch_transient, throttle};
 use crate::support::{Node, PATIENCE, eventually};
 
 /// A bucket of each kind.
@@ -39,6 +40,7 @@ async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<St
             break;
         }
         assert!(began.elapsed() < PATIENCE, "{compared} {} {}", get(office, "site").await, get(plant, "site").await);
+        throttle().await;
     }
     let mut values = BTreeMap::<_, BTreeSet<_>>::new();
     for bucket in BUCKETS {
@@ -73,7 +75,7 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
     // The cut comes while changes cross the line.
     let cut = async {
         let before = metric_sum(&all, "ringfort_site_keys_sent_total").await;
-        eventually("traffic", async || {
+        catch_transient("traffic", async || {
             (metric_sum(&all, "ringfort_site_keys_sent_total").await > before).then_some(())
         })
         .await;
@@ -194,6 +196,7 @@ async fn two_sites_of_three_machines(count: usize) {
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(10) {
         settle(&offices.client(1), &plants.client(1)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(metric_sum(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await, sent);
 }

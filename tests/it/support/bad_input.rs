@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::support::timing::throttle;
 use crate::support::wire::Wire;
 use crate::support::{self, Node, assert_speed, call, client};
 
@@ -176,6 +177,7 @@ impl WellBehaved {
                 () = tokio::time::sleep(support::PATIENCE) => panic!("round {round} has no answer"),
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
+            throttle().await;
         }
         seen.micros.sort_unstable();
         seen

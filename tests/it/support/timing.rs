@@ -5,22 +5,56 @@ use std::time::{Duration, Instant};
 /// Nothing here takes longer, even on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The shortest and the longest pause between two polls.
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(250);
+
+/// Whether the test has the machine to itself, as in the long runs of `tests/run`.
+pub fn is_timed() -> bool {
+    std::env::var_os("RINGFORT_TIMED").is_some()
+}
+
 /// Asserts how fast this machine did something, but only where `RINGFORT_TIMED` is set: in the check, beside other tests,
 /// a time says nothing about the product. List each test that calls this in the profile `timed` of `.config/nextest.toml`.
 #[track_caller]
 pub fn assert_speed(holds: bool, measured: impl std::fmt::Display) {
-    assert!(holds || std::env::var_os("RINGFORT_TIMED").is_none(), "too slow: {measured}");
+    assert!(holds || !is_timed(), "too slow: {measured}");
 }
 
-/// Asks until there is an answer, and panics after [`PATIENCE`].
-pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls with [`backoff`] until `probe` returns a value. Panics after [`PATIENCE`].
+pub async fn eventually<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
+    poll(what, backoff, probe).await
+}
+
+/// Like [`eventually`], but without backoff, for a state that lasts only a moment.
+pub async fn catch_transient<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
+    poll(what, |_| POLL_MIN, probe).await
+}
+
+async fn poll<T>(what: &str, pause: fn(Duration) -> Duration, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+    let began = Instant::now();
     loop {
-        if let Some(found) = ask().await {
+        if let Some(found) = probe().await {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited in vain: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+
+        assert!(began.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        tokio::time::sleep(pause(began.elapsed())).await;
+    }
+}
+
+/// Returns the pause before the next poll: a tenth of the time waited so far.
+///
+/// Most waits are for a node's timer, and polling those at full rate starves the other tests. Timed runs do not back
+/// off, because they measure the wait.
+pub fn backoff(waited: Duration) -> Duration {
+    if is_timed() { POLL_MIN } else { (waited / 10).clamp(POLL_MIN, POLL_MAX) }
+}
+
+/// Limits a loop of background load to 50 rounds a second in the check. Timed runs apply the full load.
+pub async fn throttle() {
+    if !is_timed() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
