@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::support::apps::{PROBE, SETUP, Vendor, apply, ctx, start_cluster};
 use crate::support::http::get;
-use crate::support::timing::{assert_within, catch_transient, throttle};
+use crate::support::timing::{assert_within, catch_transient, is_timed, throttle};
 use crate::support::{Node, call, eventually};
 
 async fn until_all_run(devices: &[Client], version: &str) {
@@ -20,9 +20,11 @@ async fn until_all_run(devices: &[Client], version: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_deployments_fail_no_request_and_a_throwing_version_goes_by_itself() {
+async fn repeated_deployments_fail_no_request_and_a_throwing_version_goes_by_itself() {
     let (vendor, cluster, devices) = start_cluster().await;
-    let packages: Vec<_> = (1..=20).map(|version| vendor.pack(&version.to_string(), PROBE)).collect();
+    let deployments = if is_timed() { 20 } else { 6 };
+    let last_good = deployments.to_string();
+    let packages: Vec<_> = (1..=deployments).map(|version| vendor.pack(&version.to_string(), PROBE)).collect();
     let is_over = Cell::new(false);
     let calls = Cell::new(0);
     let load = join_all((0..18).map(async |lane| {
@@ -48,13 +50,14 @@ async fn twenty_deployments_fail_no_request_and_a_throwing_version_goes_by_itsel
     let admin = cluster.client(0);
     let began = Instant::now();
     apply(&admin, vendor.pack("bad", "export default { fetch() { throw new Error('no tariff') } }")).await;
-    join_all(devices.chunks(1).map(|device| until_all_run(device, "20"))).await;
+    join_all(devices.chunks(1).map(|device| until_all_run(device, &last_good))).await;
     assert_within(15, began.elapsed(), "the rollback");
     let says_why = |text: &str| {
-        text.contains("rolls the app back from bad to 20") && text.contains("most often it threw Error: no tariff")
+        text.contains(&format!("rolls the app back from bad to {last_good}"))
+            && text.contains("most often it threw Error: no tariff")
     };
     eventually("the timeline", async || says_why(get(&admin, "/v1/timeline").await.text()).then_some(())).await;
-    assert_eq!(get(&admin, "/v1/app").await.json()["versions"][0]["version"], "20");
+    assert_eq!(get(&admin, "/v1/app").await.json()["versions"][0]["version"], last_good);
     eventually("the alarm", async || get(&admin, "/v1/alarms").await.text().contains("was rolled back").then_some(()))
         .await;
 }

@@ -13,15 +13,18 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
 use crate::support::damage::{copy, damage};
-use crate::support::timing::{catch_transient, throttle};
+use crate::support::timing::{catch_transient, is_timed, throttle};
 use crate::support::{self, PATIENCE, call, client, eventually};
 
 /// The one that loses something.
 const VICTIM: usize = 2;
 /// Of the node that is asked, and of no other.
 const LOCAL: &str = "?consistency=local";
-/// Writes that are acked before it does.
-const WRITES: usize = 300;
+
+/// Writes that are acknowledged before each loss. `tests/run --faults` uses the larger number.
+fn writes() -> usize {
+    if is_timed() { 300 } else { 60 }
+}
 
 type Acked = Arc<Mutex<BTreeMap<String, String>>>;
 
@@ -149,7 +152,7 @@ async fn written_to() -> (Cluster, Writer, Acked, PathBuf) {
     let acked = Acked::default();
     let kept = cluster.dir.path().join("kept");
     let writer = Writer::begin(&cluster, "first", &acked);
-    writer.after(&acked, WRITES / 3).await;
+    writer.after(&acked, writes() / 3).await;
     kill(&cluster, VICTIM).await;
     copy(&cluster.data(VICTIM), &kept);
     cluster.start_again(VICTIM);
@@ -171,7 +174,7 @@ async fn whatever_one_node_lost_is_noticed_said_and_brought_back_while_devices_w
         ("put back from a copy", "is another one than that of which others know"),
     ];
     for (how, expected) in lost {
-        writer.after(&acked, WRITES).await;
+        writer.after(&acked, writes()).await;
         kill(&cluster, VICTIM).await;
         damage(how, &cluster.data(VICTIM), &kept);
         cluster.start_again(VICTIM);
@@ -206,7 +209,7 @@ async fn has_noted(cluster: &Cluster, node: usize, acked: &Acked) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_three_nodes_that_start_together_the_one_that_went_back_is_noticed() {
     let (mut cluster, writer, acked, kept) = written_to().await;
-    writer.after(&acked, WRITES).await;
+    writer.after(&acked, writes()).await;
     writer.end().await;
     for node in [0, 1] {
         has_noted(&cluster, node, &acked).await;

@@ -139,7 +139,6 @@ fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_bit_in_the_index_files_is_never_silent() {
-    let flips = timing::setting("RINGFORT_FLIPS", 60);
     let dir = tempfile::tempdir().unwrap();
     let whole = dir.path().join("node");
     let damaged = dir.path().join("damaged");
@@ -148,6 +147,8 @@ async fn a_flipped_bit_in_the_index_files_is_never_silent() {
     assert_eq!(read_store(&damaged).await, Ok((false, 0)), "undamaged");
     let mut candidates = files(&whole.join("index/db"));
     candidates.retain(|file| std::fs::metadata(file).unwrap().len() > 0);
+    // The check damages each file once.
+    let flips = timing::setting("RINGFORT_FLIPS", candidates.len() as u64);
     let mut random = Random(timing::setting("RINGFORT_SEED", 0x5eed_0004));
     let mut outcomes = Outcomes::default();
     for turn in 0..flips {

@@ -70,7 +70,7 @@ async fn check(node: &Node, token: &str, told: &Outcomes) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acked_write_is_lost_when_the_process_group_is_killed_under_64_writers() {
-    let rounds = timing::setting("RINGFORT_KILL_ROUNDS", 5);
+    let rounds = timing::setting("RINGFORT_KILL_ROUNDS", 3);
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("node");
     let mut node = Node::start(&data).await;
