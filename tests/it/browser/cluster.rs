@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::support::browser::driver::Browser;
 use crate::support::browser::house::{PASSWORD, sign_in};
-use crate::support::browser::inspect::Inspector;
+use crate::support::browser::inspect::{Inspector, all_views};
 use crate::support::machines::Machines;
 use crate::support::members::{get, invite, owned_by, start};
 use crate::support::{Node, call, eventually};
@@ -50,6 +50,10 @@ async fn look_at_all(inspector: &mut Inspector, browser: &Browser, url: &str, ma
         ("ring-what-if".to_owned(), "/ring?if=lost&machine=1".to_owned()),
     ];
     for (name, path) in pages {
+        // With more than three machines, the check repeats only the main pages that list them all.
+        if machines > 3 && !all_views() && !["members", "ring", "convergence"].contains(&name.as_str()) {
+            continue;
+        }
         inspector.page(browser, &format!("{machines}-{name}"), &format!("{url}{path}")).await;
     }
 }

@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
 use crate::support::browser::driver::Browser;
-use crate::support::browser::inspect::{Inspector, bad_page};
+use crate::support::browser::inspect::{Inspector, all_views, bad_page};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_that_is_wrong_in_every_way_is_found_wrong_in_every_way() {
@@ -32,9 +32,14 @@ async fn a_page_that_is_wrong_in_every_way_is_found_wrong_in_every_way() {
     let mut inspector = Inspector::new();
     inspector.page(&browser, "bad", &url).await;
     for expected in bad_page().1 {
-        // What a policy stops is stopped while the page loads.
-        let views =
-            if expected.starts_with("policy") { &["bad-light-1440"][..] } else { &["bad-light-1440", "bad-dark-390"] };
+        let views: &[&str] = if expected.starts_with("policy") {
+            // Violations occur while the page loads, so only the first view reports them.
+            &["bad-light"]
+        } else if expected.starts_with("axe") && !all_views() {
+            &["bad-light-1440"]
+        } else {
+            &["bad-light-1440", "bad-dark-390"]
+        };
         for view in views {
             let found = inspector.wrong().iter().any(|line| line.starts_with(view) && line.contains(expected));
             assert!(found, "{view}: {expected} was not noticed in {:#?}", inspector.wrong());

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use crate::support::PATIENCE;
+use crate::support::timing::backoff;
 
 /// How WebDriver names a reference to an element in JSON (W3C WebDriver, 12.1).
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -219,14 +220,14 @@ impl Browser {
     async fn wait(&self, what: &str, script: &str, arguments: &[Value], will_do: impl Fn(&Value) -> bool) -> Value {
         let body = json!({ "script": script, "args": arguments });
         let path = format!("/session/{}/execute/sync", self.session);
-        let deadline = Instant::now() + PATIENCE / 2;
-        while Instant::now() < deadline {
+        let began = Instant::now();
+        while began.elapsed() < PATIENCE / 2 {
             // While a page changes there may be none to ask.
             let (failed, value) = self.try_request(Method::POST, &path, &body).await;
             if !failed && will_do(&value) {
                 return value;
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(backoff(began.elapsed()).max(Duration::from_millis(20))).await;
         }
         let picture = self.shot(&format!("failed-{}", std::process::id())).await;
         panic!("waited in vain for {what}; {} and {}:\n{}", self.here().await, picture.display(), self.text().await);

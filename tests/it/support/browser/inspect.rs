@@ -1,6 +1,9 @@
-//! What every page must be, in both themes and at both widths (`tests/run --views`: in each theme at each width): silent in
-//! the console, within its policy, no wider than the window, light, and without a serious finding of axe-core. Findings are
-//! collected, so that one run shows all.
+//! Checks that a page logs no error, keeps to its content security policy, fits the window, is small, and has no serious
+//! axe-core finding. Findings are collected, so that one run shows them all.
+//!
+//! A view is a page in one theme at one width. The check inspects two views of each page, which cover both themes and
+//! both widths. Audits and screenshots are expensive, so it runs axe-core on one of the two, and takes a screenshot
+//! only after a finding. `tests/run --views` audits all four views and keeps a screenshot of each.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -11,7 +14,7 @@ use crate::support::browser::driver::{Browser, artefacts};
 pub const SIZES: [(u32, u32); 2] = [(390, 844), (1440, 900)];
 pub const THEMES: [&str; 2] = ["light", "dark"];
 
-/// Bytes of a page with everything it loads (issue 3).
+/// Bytes of a page with everything it loads.
 const PAGE_BYTES_MAX: u64 = 150 * 1024;
 
 /// The page is loaded, and script has done its part.
@@ -66,10 +69,15 @@ fn axe() -> String {
         .unwrap_or_else(|error| panic!("{}: {error}; run tests/browser-tools, which fetches axe-core", path.display()))
 }
 
+/// Whether this run inspects every view in full.
+pub fn all_views() -> bool {
+    std::env::var_os("RINGFORT_VIEWS").is_some()
+}
+
 /// Looks at pages and remembers what is wrong.
 pub struct Inspector {
-    /// Which theme meets which width next.
-    crossed: bool,
+    /// The number of pages inspected so far.
+    pages: usize,
     axe: String,
     wrong: Vec<String>,
     minor: Vec<String>,
@@ -78,7 +86,7 @@ pub struct Inspector {
 
 impl Inspector {
     pub fn new() -> Self {
-        Self { crossed: false, axe: axe(), wrong: Vec::new(), minor: Vec::new(), seen: Vec::new() }
+        Self { pages: 0, axe: axe(), wrong: Vec::new(), minor: Vec::new(), seen: Vec::new() }
     }
 
     /// A page that is refused with this status, which the browser's console always mentions.
@@ -106,16 +114,30 @@ impl Inspector {
 
     /// What the browser shows now, in both themes and at both widths, without loading it anew.
     pub async fn state(&mut self, browser: &Browser, name: &str) {
-        self.crossed = !self.crossed;
-        let crossed = self.crossed;
-        let all = std::env::var_os("RINGFORT_VIEWS").is_some();
-        for (theme, size) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-            if all || (theme != size) == crossed {
-                let theme = THEMES[theme];
-                let (width, height) = SIZES[size];
-                browser.prefers(theme).await;
-                browser.size(width, height).await;
-                self.view(browser, &format!("{name}-{theme}-{width}")).await;
+        // Indexes into `THEMES` and `SIZES`. Rotating them audits the shared layout in all four views.
+        let audited = [(0, 1), (0, 0), (1, 0), (1, 1)][self.pages % 4];
+        let opposite = (1 - audited.0, 1 - audited.1);
+        self.pages += 1;
+
+        for view in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+            let is_audited = all_views() || view == audited;
+            if !is_audited && view != opposite {
+                continue;
+            }
+
+            let theme = THEMES[view.0];
+            let (width, height) = SIZES[view.1];
+            browser.prefers(theme).await;
+            browser.size(width, height).await;
+
+            let label = format!("{name}-{theme}-{width}");
+            let findings_before = self.wrong.len();
+            self.view(browser, &label).await;
+            if is_audited {
+                self.audit(browser, &label).await;
+            }
+            if all_views() || self.wrong.len() > findings_before {
+                browser.shot(&label).await;
             }
         }
     }
@@ -133,7 +155,8 @@ impl Inspector {
 
     async fn view(&mut self, browser: &Browser, view: &str) {
         browser.until("a loaded page", SETTLED).await;
-        browser.shot(view).await;
+        // Resize handlers run with the next frame.
+        browser.run_async("requestAnimationFrame(arguments[0])").await;
         self.seen.push(view.to_owned());
         for complaint in browser.complaints().await {
             self.wrong.push(format!("{view}: {complaint}"));
@@ -150,7 +173,6 @@ impl Inspector {
         if !(1..=PAGE_BYTES_MAX).contains(&bytes) {
             self.wrong.push(format!("{view}: {bytes} bytes"));
         }
-        self.audit(browser, view).await;
     }
 
     async fn audit(&mut self, browser: &Browser, view: &str) {
