@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::source::{Source, WITHHELD};
-use ringfort_base::{schema, time};
+use ringfort_base::{schema, sort, time};
 use ringfort_runtime::cluster::questions::Unanswered;
 
 const LINES_MAX: usize = 1000;
@@ -124,7 +124,7 @@ impl LogView {
     pub(crate) fn merge(mut cursor: Cursor, pages: Vec<Page>, unanswered: Vec<Unanswered>) -> Self {
         cursor.extend(pages.iter().map(|page| (page.node, page.last)));
         let mut lines: Vec<_> = pages.into_iter().flat_map(|page| page.lines).collect();
-        lines.sort_by(|one, other| one.at.cmp(&other.at));
+        sort::by(&mut lines, |one, other| one.at.cmp(&other.at));
         let next: Vec<_> = cursor.iter().map(|(node, number)| format!("{node}.{number}")).collect();
         Self { lines, next: next.join("_"), unanswered }
     }

@@ -27,6 +27,7 @@ pub mod rng;
 pub mod schema;
 pub mod shared;
 pub mod size;
+pub mod sort;
 pub mod tasks;
 pub mod tick;
 pub mod time;

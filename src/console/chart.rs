@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use crate::chart::axis::Tick;
-use ringfort_base::units;
+use ringfort_base::{sort, units};
 
 pub mod axis;
 
@@ -142,7 +142,7 @@ impl Chart {
     pub fn of_line(id: &'static str, title: &'static str, unit: Unit, points: &[(u64, f64)]) -> Self {
         let mut points = points.to_vec();
         // The wall clock may have been set back.
-        points.sort_by_key(|(at_ms, _)| *at_ms);
+        sort::by_key(&mut points, |(at_ms, _)| *at_ms);
         let instants: Vec<u64> = points.iter().map(|(at_ms, _)| *at_ms).collect();
         let end_ms = instants.last().copied().unwrap_or_default();
         let span_ms = instants.first().map_or(0, |first| end_ms - first).max(SPAN_MS_MIN);

@@ -10,6 +10,7 @@ use crate::documents::rules::{RuleForm, Rules};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
+use ringfort_base::sort;
 use ringfort_features::documents::view::{DocumentView, VersionView};
 use ringfort_features::documents::{Terms, content, need_to_change};
 use ringfort_http::path;
@@ -195,7 +196,7 @@ impl One {
         self.older = if page.next.is_some() { latest_before(page.next).await? } else { None };
         self.line = page.versions;
         self.line.extend(current.iter().chain(staged.iter().take(VERSIONS_SHOWN)).cloned());
-        self.line.sort_by_key(|it| (parse_time("from", &it.from).unwrap_or(0), it.version));
+        sort::by_key(&mut self.line, |it| (parse_time("from", &it.from).unwrap_or(0), it.version));
         self.line.dedup();
         self.chosen = self.line.iter().find(|it| it.version == number).cloned();
         let latest_staged = staged.iter().map(|it| it.version).max();

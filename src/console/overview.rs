@@ -14,7 +14,7 @@ use crate::overview::charts::Slots;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
 use ringfort_base::id::NodeId;
-use ringfort_base::{time, units};
+use ringfort_base::{sort, time, units};
 use ringfort_cluster::members::{FiguresView, MemberView};
 use ringfort_cluster::ring::Copies;
 use ringfort_diagnostics::activity::Activity;
@@ -183,7 +183,7 @@ async fn view(node: &Node, range: Range) -> View {
     let mut tiles: Vec<Tile> =
         node.membership.list().into_iter().map(|member| tile(node.cluster.who.node, member)).collect();
     let machines = tiles.len();
-    tiles.sort_by_key(|tile| !tile.needs_a_look);
+    sort::by_key(&mut tiles, |tile| !tile.needs_a_look);
     tiles.truncate(TILES_MAX);
     View {
         at: time::rfc3339(time::wall_ms()),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::{cgroup, open_files, release, schema, tasks, time};
+use ringfort_base::{cgroup, open_files, release, schema, sort, tasks, time};
 
 pub mod peers;
 
@@ -351,7 +351,9 @@ fn tasks() -> (Vec<TaskView>, Duration) {
             task(looked, if window.is_zero() { 0.0 } else { percent })
         })
         .collect();
-    tasks.sort_by(|one, other| other.busy_percent.total_cmp(&one.busy_percent).then_with(|| one.name.cmp(&other.name)));
+    sort::by(&mut tasks, |one, other| {
+        other.busy_percent.total_cmp(&one.busy_percent).then_with(|| one.name.cmp(&other.name))
+    });
     (tasks, window)
 }
 
@@ -388,7 +390,7 @@ fn threads() -> Vec<ThreadView> {
         }
     }
     let mut threads: Vec<_> = threads.into_values().collect();
-    threads.sort_by(|one, other| other.cpu_ms.cmp(&one.cpu_ms).then_with(|| one.name.cmp(&other.name)));
+    sort::by(&mut threads, |one, other| other.cpu_ms.cmp(&one.cpu_ms).then_with(|| one.name.cmp(&other.name)));
     threads
 }
 

@@ -12,6 +12,7 @@ use crate::mail::relay::Relay;
 use crate::snmp;
 use crate::syslog;
 use ringfort_admin::access::session::sign_on::SignOn;
+use ringfort_base::sort;
 use ringfort_config::shared;
 use ringfort_features::backup::Backups;
 use ringfort_proto::control::Command;
@@ -80,7 +81,7 @@ impl Trials {
         let question = Question::Test(group.name.to_owned());
         let (mut trials, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, self.here(group.name)).await;
         trials.extend(unanswered.into_iter().map(|it| Trial { machine: it.machine, ok: false, text: it.why }));
-        trials.sort_by(|one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut trials, |one, other| one.machine.cmp(&other.machine));
         Ok(trials)
     }
 

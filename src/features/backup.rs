@@ -24,7 +24,7 @@ use crate::files::Files;
 use crate::fleets::manage;
 use crate::sinks::{SinkService, saved};
 use crate::tasks::TaskService;
-use ringfort_base::{release, time};
+use ringfort_base::{release, sort, time};
 use ringfort_kv::Keys;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::bucket::Kind;
@@ -226,7 +226,7 @@ impl Backups {
 /// Queues come next, so that a job which is done meanwhile has its puts in the backup. No order covers its calls of objects too.
 fn in_order_of_saving(state: &State) -> Vec<(&String, &Bucket)> {
     let mut buckets: Vec<_> = state.visible_buckets().collect();
-    buckets.sort_by_key(|(_, bucket)| {
+    sort::by_key(&mut buckets, |(_, bucket)| {
         let kind = bucket.definition.kind;
         (!state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || kind != Kind::Strong, kind != Kind::Queue)
     });

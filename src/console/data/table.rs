@@ -11,7 +11,7 @@ use crate::data;
 use crate::data::fields::Members;
 use crate::data::find::Column;
 use crate::data::keys::bytes_in_html;
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::{checksum, codec, sort, time};
 use ringfort_kv::list::Listed;
 use ringfort_kv::requests::{ReadOptions, Value};
 use ringfort_node::Node;
@@ -189,9 +189,9 @@ pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool
     let mut seen: Vec<_> = seen.into_iter().collect();
     let is_narrowed = seen.len() > COLUMNS_MAX;
     let must_stay = |path: &[String]| path.is_empty() || wanted.is_some_and(|wanted| wanted.path == path);
-    seen.sort_by_key(|(path, (place, count))| (!must_stay(path), Reverse(*count), *place));
+    sort::by_key(&mut seen, |(path, (place, count))| (!must_stay(path), Reverse(*count), *place));
     seen.truncate(COLUMNS_MAX);
-    seen.sort_by_key(|(path, (place, _))| (!path.is_empty(), *place));
+    sort::by_key(&mut seen, |(path, (place, _))| (!path.is_empty(), *place));
     (seen.into_iter().map(|(path, _)| Column::of(path)).collect(), is_narrowed)
 }
 

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::Bundles;
-use ringfort_base::{schema, time};
+use ringfort_base::{schema, sort, time};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::Command;
 use ringfort_runtime::caller::Caller;
@@ -53,7 +53,7 @@ impl Bundles {
             from: entry.by.from,
             what: entry.what.clone(),
         }));
-        steps.sort_by(|one, other| one.at.cmp(&other.at));
+        sort::by(&mut steps, |one, other| one.at.cmp(&other.at));
         newest(steps)
     }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Trends;
 use ringfort_base::checksum::HmacKey;
-use ringfort_base::codec;
+use ringfort_base::{codec, sort};
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::diagnosis::Question;
@@ -76,7 +76,7 @@ impl Trends {
             keys.into_iter().for_each(|(key, count)| *sums.entry(key).or_default() += count);
         }
         extremes::keep_slowest(&mut view.slowest);
-        view.pools.sort_by(|one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut view.pools, |one, other| one.machine.cmp(&other.machine));
         // A plain hash of a meter's number could be guessed.
         let secret = HmacKey::new(&self.control.state().birth.as_ref().map_or([0; 32], |birth| birth.context_secret));
         view.busiest.extend(sums.into_iter().map(|((bucket, key), requests)| {
@@ -84,7 +84,7 @@ impl Trends {
             let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
             KeyView { key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()), bucket, hash, requests }
         }));
-        view.busiest.sort_by_key(|it| std::cmp::Reverse(it.requests));
+        sort::by_key(&mut view.busiest, |it| std::cmp::Reverse(it.requests));
         view.busiest.truncate(ROWS_MAX);
         view
     }

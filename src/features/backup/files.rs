@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::NewBackup;
 use crate::backup::BackupFile;
 use crate::backup::format::{Line, Part, Reader};
-use ringfort_base::time;
+use ringfort_base::{sort, time};
 use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::{Saved, Schedule};
 use ringfort_runtime::cluster::Who;
@@ -54,7 +54,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
             files.push((at_ms, BackupFile { name, bytes, at: time::rfc3339(at_ms) }));
         }
     }
-    files.sort_by(|(a, _), (b, _)| b.cmp(a));
+    sort::by(&mut files, |(a, _), (b, _)| b.cmp(a));
     Ok(files)
 }
 

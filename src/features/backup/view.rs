@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{BackupFile, Backups, files};
-use ringfort_base::time;
+use ringfort_base::{sort, time};
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{self, Schedule};
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
@@ -32,7 +32,7 @@ pub struct MachineBackups {
 impl Backups {
     pub async fn of_all_machines(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
         let (mut all, unanswered) = self.cluster.ask_all(Question::Backups, ASK_WITHIN, self.of_this_machine()).await;
-        all.sort_by(|one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
         (all, unanswered)
     }
 

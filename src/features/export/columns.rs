@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use ringfort_base::sort;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
@@ -51,7 +52,7 @@ impl Columns {
             return self;
         }
         let place = |name: &String| imported.iter().position(|column| column == name).unwrap_or(usize::MAX);
-        self.names.sort_by_key(place);
+        sort::by_key(&mut self.names, place);
         if !self.known.values().any(|is_key| *is_key) {
             let mut name = KEY.to_owned();
             while self.known.contains_key(&name) {

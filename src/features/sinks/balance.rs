@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use super::view::{HourView, IdsView};
 use super::{Fed, SinkService, invalid};
 use ringfort_base::id::BucketId;
+use ringfort_base::sort;
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
@@ -142,7 +143,7 @@ impl SinkService {
             // Save first, as in the balance.
             self.ask_all(SinkRequest::Save).await;
         }
-        feeds.sort_by_key(|fed| fed.log);
+        sort::by_key(&mut feeds, |fed| fed.log);
         let mut ids = Vec::new();
         for fed in feeds {
             for (segment, progress) in self.progress_of(fed.log, &(hour..=hour)).await? {
