@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use ringfort_base::tick;
+use ringfort_runtime::join::join_all;
 use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;

@@ -1,7 +1,6 @@
 //! Reaches members that have moved, at addresses that the caller supplies. This stores nothing and needs no majority.
 //! Once a majority is connected, each member announces its own address (`cluster::announce`).
 
-use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +11,7 @@ use ringfort_base::listen::with_port;
 use ringfort_net::peer::guest;
 use ringfort_proto::control::members::is_address;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 
 /// The default peer port, used if neither the address nor this node has one.
 const PORT: u16 = 7400;

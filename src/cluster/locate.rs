@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use futures_util::future;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +16,7 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::message::{Holding, Request, Response, ResponseFrame, Why, WireKey};
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 
 /// The time for all owners to answer. An operator waits at a terminal and should have the result within two seconds.
 const WHERE_BUDGET: Duration = Duration::from_millis(1500);
@@ -88,7 +88,7 @@ impl Ring {
             partition: index_key.partition(),
             epoch: assignment.epoch,
             phase: phase_of(assignment).to_owned(),
-            owners: future::join_all(owners).await,
+            owners: join_all(owners).await,
         })
     }
 

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -32,6 +31,7 @@ use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Lane, View, now_ms};
 use ringfort_runtime::control::Control;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;
@@ -20,6 +19,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::{is_synced, margin};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Reload};
 
 /// Within this time the others notice that a machine has begun to stop.

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, future};
 use parking_lot::Mutex;
 use ringfort_config::age_key::AgeKey;
+use ringfort_runtime::join::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -291,7 +292,7 @@ impl Bundles {
             of_subsystems.map(|it| (it.name, if it.asks_all { ALL } else { HERE }, it.document.map(Ok).boxed())),
         );
         let parts: Vec<_> = parts.into_iter().map(|(name, source, asked)| part(name, source, asked)).collect();
-        future::join_all(parts).await
+        join_all(parts).await
     }
 
     /// The internal state of each machine, or its last minutes if it is gone.
@@ -301,13 +302,13 @@ impl Bundles {
             let inside = self.last_minutes.inside(&member.id.to_string()).await;
             inside.map_or_else(|error| json!({ "name": member.name, "why": error.to_string() }), |view| json!(view))
         });
-        Ok(json!({ "machines": future::join_all(asked).await }))
+        Ok(json!({ "machines": join_all(asked).await }))
     }
 
     async fn whole_reports(&self, max: usize) -> Result<Value, String> {
         let found = self.crash_reports.matching(&CrashQuery::default()).await;
         let whole = found.crashes.iter().take(max).map(|view| self.crash_reports.report(view.crash.id.as_str()));
-        let whole: Vec<_> = future::join_all(whole).await.into_iter().filter_map(Result::ok).collect();
+        let whole: Vec<_> = join_all(whole).await.into_iter().filter_map(Result::ok).collect();
         let more = found.crashes.len() > max;
         Ok(json!({ "crashes": whole, "unheard": found.unheard, "damaged": found.damaged, "more": more }))
     }
@@ -315,7 +316,7 @@ impl Bundles {
     /// Requests, errors, latency and disk of each machine over the last days.
     async fn figures_of_all(self: &Arc<Self>) -> Result<Value, String> {
         let ranges = [Range::Fine, Range::Day, Range::Week].map(|range| self.activities.clone().look_at_all(range));
-        let ranges = future::join_all(ranges).await;
+        let ranges = join_all(ranges).await;
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
         let machines = self.control.node_names().into_iter().map(|(node, name)| {
             // A coarser range fills in only the time before the finer one.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +14,7 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::control::Control;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Settings, mail};
 use ringfort_runtime::{Runtime, worker};
 

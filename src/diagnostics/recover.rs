@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -29,6 +29,7 @@ use ringfort_net::wire::Lane;
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::control::State;
 use ringfort_proto::control::recovery::Recovery;
+use ringfort_runtime::join::join_all;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity;
 use ringfort_store::identity::peer::PeerFiles;

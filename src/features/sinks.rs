@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_runtime::join::join_all;
 use tokio::sync::watch;
 
 pub use self::orders::{Listing, Order, Selection};

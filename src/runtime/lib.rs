@@ -26,6 +26,7 @@ pub mod control;
 pub mod disk;
 pub mod drill;
 pub mod error;
+pub mod join;
 pub mod outcomes;
 pub mod procfs;
 pub mod program;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use ringfort_base::rng;
+use ringfort_runtime::join::join_all;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 use super::Objects;
 use ringfort_base::checksum;
 use ringfort_base::id::BucketId;
 use ringfort_proto::app::call::{ObjectCall, ObjectError};
 use ringfort_proto::app::turn::Trigger;
 use ringfort_proto::kv::key::IndexKey;
+use ringfort_runtime::join::join_all;
 
 /// After a failure that could not be written to the row, as with a full disk.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -6,8 +6,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 use crate::handoff::Handoff;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{ANSWER_BUDGET, HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
@@ -16,6 +14,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, Why, WireKey};
 use ringfort_runtime::cluster::hints::Due;
 use ringfort_runtime::cluster::view::Lane;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
 /// The wait after a partial delivery. An immediate retry would hardly succeed.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::{Semaphore, watch};
 
 use crate::handoff::hinted::{Delivery, send_key};
@@ -18,6 +17,7 @@ use ringfort_proto::cluster::merkle::{Leaves, Tree};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Request, Response, WireKey};
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, now_ms};
+use ringfort_runtime::join::join_all;
 
 /// Attempts per request, so that one lost message does not restart a comparison.
 const TRIES: usize = 3;

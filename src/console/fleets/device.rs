@@ -4,7 +4,6 @@
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use futures_util::future::join_all;
 
 use super::devices::{Sighting, Standing};
 use crate::data::listing;
@@ -15,6 +14,7 @@ use crate::data::table::{Entry, Table};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_apps::objects::view::ObjectView;
+use ringfort_base::sort;
 use ringfort_features::fleets::manage::{DeviceView, PartView};
 use ringfort_features::queues::view::JobView;
 use ringfort_http::path;
@@ -25,6 +25,7 @@ use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 
 /// Values, jobs or departures of one part. A link leads to all.
 const ROWS_MAX: usize = 10;
@@ -80,7 +81,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["id", "done"])?;
     let mut device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
     // What the device reports comes before what it is told.
-    device.parts.sort_by_key(|part| (!part.write, part.read));
+    sort::by_key(&mut device.parts, |part| (!part.write, part.read));
     let mut contents = Vec::new();
     for part in &device.parts {
         let content = Box::pin(content(&node, &visit, part, device.parts.len())).await;

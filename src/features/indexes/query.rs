@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -18,6 +17,7 @@ use ringfort_proto::kv::map;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{self, Partitions, TooFew, Way};
 use ringfort_proto::message::{Request, RequestFrame, Response, Why};
+use ringfort_runtime::join::join_all;
 
 use super::Indexes;
 use ringfort_kv::coordinator::bucket_gone;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use ringfort_base::time;
 use ringfort_proto::kv::strong::cell;
+use ringfort_runtime::join::join_all;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -19,6 +18,7 @@ use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::scheduler::{Now, Scheduler, Step, TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{Leader, TaskCommand, Tasks};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 use ringfort_store as store;
 use ringfort_store::tasks::LocalTasks;
@@ -119,7 +119,7 @@ impl Dispatcher {
     pub(super) async fn poll(&self, wall_ms: u64) {
         if self.tasks().is_used() {
             let commands = self.schedule(wall_ms, Scheduler::poll).unwrap_or_default();
-            future::join_all(commands.into_iter().map(|command| self.commit(command))).await;
+            join_all(commands.into_iter().map(|command| self.commit(command))).await;
         }
     }
 

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 use crate::cluster::view::{Lane, NotAnswered};
+use crate::join::join_all;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
@@ -48,7 +49,7 @@ impl Cluster {
     pub async fn diagnose_all(
         self: &Arc<Self>,
         request: &DiagnosisRequest,
-        own: impl Future<Output = DiagnosisResponse>,
+        own: impl Future<Output = DiagnosisResponse> + Send,
     ) -> Vec<NodeReply> {
         let state = self.control.state();
         let mut own = Some(own);
@@ -63,7 +64,7 @@ impl Cluster {
                 NodeReply { node, found }
             });
         }
-        future::join_all(asked).await
+        join_all(asked).await
     }
 
     /// Asks one node. If that is this node, `own` is the answer.
@@ -86,7 +87,7 @@ impl Cluster {
         let state = self.control.state();
         let others = state.members.keys().filter(|node| **node != self.who.node);
         let others: Vec<_> = others.filter_map(|node| Some((*node, state.member(*node)?.name.clone()))).collect();
-        let asked = future::join_all(others.iter().map(|(node, _)| self.ask_json(*node, question.clone(), within)));
+        let asked = join_all(others.iter().map(|(node, _)| self.ask_json(*node, question.clone(), within)));
         let (own, asked) = future::join(own, asked).await;
         let mut answers = vec![own];
         let mut unanswered = Vec::new();

@@ -34,7 +34,6 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use futures_util::future::join_all;
     use tokio::sync::Semaphore;
 
     use super::CatchUps;
