@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe::{self, Content, Described};
@@ -15,7 +15,7 @@ use ringfort_apps::servers::Address;
 use ringfort_apps::status::AppStatus;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path};
+use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;

@@ -1,8 +1,8 @@
 //! `/v1/audit`.
 
+use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::{Json, routing};
 
 use crate::describe;
 use crate::describe::Described;
@@ -11,6 +11,7 @@ use crate::parameter::{self, Form, Parameter};
 use ringfort_admin::access::audit::AuditPage;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::access::scope::Need;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
@@ -18,7 +18,7 @@ use ringfort_base::schema;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, query};
+use ringfort_http::{body, path, query, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;

@@ -3,7 +3,7 @@
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -17,7 +17,7 @@ use ringfort_diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_diagnostics::support::Destination;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path};
+use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe::{Content, Described};
@@ -20,7 +20,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, etag, long_poll, path};
+use ringfort_http::{body, etag, long_poll, path, routing};
 use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, routing};
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
@@ -16,7 +16,7 @@ use ringfort_features::watch::subscription::EventId;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{change_stream, long_poll, path};
+use ringfort_http::{change_stream, long_poll, path, routing};
 use ringfort_kv::requests::Value;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,7 @@ use crate::endpoint::{Endpoint, Routes};
 use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::trust::Step;

@@ -3,11 +3,11 @@
 
 use std::convert::Infallible;
 
+use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use axum::{Extension, routing};
 use futures_util::stream;
 use serde_json::json;
 use tokio::sync::watch;
@@ -19,6 +19,7 @@ use crate::parameter::{self, Form, Parameter};
 use ringfort_diagnostics::events::{EventId, Following};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_http::sse;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

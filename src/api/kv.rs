@@ -1,10 +1,10 @@
 //! `/v1/kv`: values, one at a time.
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Json, routing};
 use futures_util::FutureExt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, etag, long_poll, path};
+use ringfort_http::{body, etag, long_poll, path, routing};
 use ringfort_kv::list::Range;
 use ringfort_kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_node::Node;

@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -13,7 +13,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::parameter::{self, Form};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path};
+use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;

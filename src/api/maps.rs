@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::IntoResponse;
-use axum::{Json, routing};
 use futures_util::FutureExt;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path};
+use ringfort_http::{body, path, routing};
 use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

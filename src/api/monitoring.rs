@@ -1,8 +1,8 @@
 //! What tells how the cluster serves its users: outcomes, refused requests, availability, and the MIB for SNMP.
 
 use axum::Extension;
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, routing};
 
 use crate::describe::{self, Content};
 use crate::endpoint::{Endpoint, Routes};
@@ -13,6 +13,7 @@ use ringfort_diagnostics::trends::load::LoadView;
 use ringfort_diagnostics::trends::view::OutcomesView;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;

@@ -9,7 +9,8 @@ use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json, routing};
+use axum::routing::MethodRouter;
+use axum::{Extension, Json};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ringfort_runtime::error::NodeError;
@@ -31,7 +32,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::duration_ms;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, long_poll, path};
+use ringfort_http::{body, long_poll, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::coding;
@@ -44,7 +45,7 @@ use ringfort_runtime::telemetry::Operation;
 
 const LEASE_MS: u64 = 60_000;
 
-const fn of_workers(path: &'static str, summary: &'static str, handler: fn() -> routing::MethodRouter<Node>) -> Route {
+const fn of_workers(path: &'static str, summary: &'static str, handler: fn() -> MethodRouter<Node>) -> Route {
     Route::new("POST", path, Need::WriteValues, summary, handler).storing_nothing().touching(Touches::Each)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,7 +22,7 @@ use ringfort_cluster::ring::RingView;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, query};
+use ringfort_http::{body, path, query, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;

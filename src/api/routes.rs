@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use axum::{Json, routing};
+use axum::Json;
 use serde_json::Value;
 
 use crate::endpoint::{Endpoint, Routes};
@@ -16,6 +16,7 @@ use crate::{
 use crate::{files, queues};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
+use ringfort_http::routing;
 use ringfort_proto::access::scope::Need;
 
 /// Values come first, because the gate searches the rows in this order.

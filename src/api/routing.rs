@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use ringfort_proto::access::fleet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,7 @@ use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_kv::requests::ReadOptions;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

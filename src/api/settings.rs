@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use ringfort_diagnostics::contacts::ContactList;
 use ringfort_diagnostics::trial::Trial;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path};
+use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;

@@ -1,12 +1,13 @@
 //! `/v1/shared`: every piece of shared state, of which kind it is, what it costs, and what stops without it.
 
+use axum::Json;
 use axum::extract::State;
-use axum::{Json, routing};
 
 use crate::describe;
 use crate::endpoint::{Endpoint, Routes};
 use ringfort_diagnostics::shared::SharedView;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe::{self, Content};
@@ -13,7 +13,7 @@ use crate::parameter::{self, Form, Parameter};
 use ringfort_features::site::view::{Comparison, InviteRequest, Invited, LinkRequest, SiteView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, peer};
+use ringfort_http::{body, peer, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::site::exchange;

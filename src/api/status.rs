@@ -1,9 +1,9 @@
 //! Probes, metrics, and the node in one view.
 
+use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Json, routing};
 
 use crate::describe;
 use crate::describe::Content;
@@ -13,6 +13,7 @@ use ringfort_diagnostics::doctor::Examination;
 use ringfort_diagnostics::status::Status;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::part::Drain;

@@ -1,9 +1,9 @@
 //! `POST /v1/kv/{bucket}`: stores a value under a new key that sorts by time.
 
+use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use axum::{Json, routing};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path};
+use ringfort_http::{body, path, routing};
 use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use futures_util::stream;
 use serde_json::json;
 
@@ -22,7 +22,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, lines, path};
+use ringfort_http::{body, lines, path, routing};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;

@@ -2,7 +2,7 @@
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
-use axum::{Extension, Json, routing};
+use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe;
@@ -14,7 +14,7 @@ use ringfort_admin::update::view::UpdateView;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path};
+use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;

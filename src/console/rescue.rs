@@ -7,7 +7,6 @@ use axum::http::StatusCode;
 use axum::middleware;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 
 use crate::page::{Refused, Theme, Visit};
 use crate::{asset, crashes, logs, manual, page, show, support};
@@ -16,6 +15,7 @@ use ringfort_diagnostics::rescue::Rescue;
 use ringfort_http::problem::Problem;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::{RefusedRequest, Route};
+use ringfort_http::routing::{get, post};
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 

@@ -37,6 +37,7 @@ pub mod reach;
 pub mod refusals;
 pub mod rescue;
 pub mod route;
+pub mod routing;
 pub mod served;
 pub mod server;
 pub mod simple;

@@ -1,6 +1,7 @@
 //! [`Node`] opens a data directory, builds the subsystems, holds them, and passes them the messages of other nodes. The
 //! API and the console call the subsystems directly.
 
+use std::borrow::Borrow;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -89,14 +90,17 @@ mod dispatch;
 pub mod open;
 
 /// Holds the subsystems of one node. A new subsystem is a struct of its own with a field in [`Parts`], as [`Backups`] is.
+///
+/// The trait object hides the parts' types from the compiler, which would otherwise walk all of them to prove each
+/// handler `Send`, and instantiate their destructors in each crate that drops a `Node`.
 #[derive(Clone)]
-pub struct Node(Arc<Parts>);
+pub struct Node(Arc<dyn Borrow<Parts> + Send + Sync>);
 
 impl Deref for Node {
     type Target = Parts;
 
     fn deref(&self) -> &Parts {
-        &self.0
+        (*self.0).borrow()
     }
 }
 

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{self, MethodRouter};
+use axum::routing::MethodRouter;
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
@@ -15,7 +15,7 @@ use ringfort_http::path::APP;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, host, long_poll};
+use ringfort_http::{body, host, long_poll, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;

@@ -2,7 +2,8 @@
 
 use axum::extract::{Request, State};
 use axum::http::Uri;
-use axum::{Extension, Json, routing};
+use axum::routing::MethodRouter;
+use axum::{Extension, Json};
 use serde_json::json;
 
 use super::{GROUP, IN_PATH, describe_step, name_of, with_refusals};
@@ -17,12 +18,13 @@ use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::queue::step::Order;
 use ringfort_runtime::caller::Caller;
 
-const fn of_order(path: &'static str, summary: &'static str, handler: fn() -> routing::MethodRouter<Node>) -> Endpoint {
+const fn of_order(path: &'static str, summary: &'static str, handler: fn() -> MethodRouter<Node>) -> Endpoint {
     Endpoint::new(Route::new("POST", path, Need::Data, summary, handler).touching(Touches::Each), || {
         let changed = (200, "How many jobs were changed", Content::json::<JobsChanged>());
         describe_step().document::<JobSelection>(json!({ "group": "door-7" })).with(&[changed])
