@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
 
 use crate::data::imports::Imports;
@@ -14,6 +13,7 @@ use crate::settings::{
     audit, backups, certificates, invites, labels, password, running, shared, tokens, updates, users,
 };
 use ringfort_http::route::{Route, RouteSet};
+use ringfort_http::routing::{get, post};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 
@@ -37,6 +37,7 @@ pub mod members;
 mod monitoring;
 pub mod overview;
 pub mod page;
+mod parts;
 pub mod presence;
 mod queues;
 pub mod rescue;

@@ -1,0 +1,110 @@
+//! The parts of the layout and the most used macros of `parts.html`, as templates of their own.
+//!
+//! askama expands a layout into each page and a macro into each call. A template here is compiled once. Each one
+//! escapes its values itself, so its output is [`HtmlSafe`].
+
+use askama::Template;
+use askama::filters::{HtmlSafe, Safe};
+
+use crate::page::Page;
+
+#[derive(Template)]
+#[template(path = "parts/head.html")]
+pub struct Head<'a> {
+    page: &'a Page,
+}
+
+impl HtmlSafe for Head<'_> {}
+
+pub fn head(page: &Page) -> Head<'_> {
+    Head { page }
+}
+
+#[derive(Template)]
+#[template(path = "parts/header.html")]
+pub struct Header<'a> {
+    page: &'a Page,
+}
+
+impl HtmlSafe for Header<'_> {}
+
+pub fn header(page: &Page) -> Header<'_> {
+    Header { page }
+}
+
+#[derive(Template)]
+#[template(path = "parts/tabs.html")]
+pub struct Tabs<'a> {
+    page: &'a Page,
+}
+
+impl HtmlSafe for Tabs<'_> {}
+
+pub fn tabs(page: &Page) -> Tabs<'_> {
+    Tabs { page }
+}
+
+#[derive(Template)]
+#[template(path = "parts/icon.html")]
+pub struct Icon<'a> {
+    name: &'a str,
+}
+
+impl HtmlSafe for Icon<'_> {}
+
+pub fn icon(name: &str) -> Icon<'_> {
+    Icon { name }
+}
+
+#[derive(Template)]
+#[template(path = "parts/time.html")]
+pub struct Time<'a> {
+    at: &'a str,
+}
+
+impl HtmlSafe for Time<'_> {}
+
+pub fn time(at: &str) -> Time<'_> {
+    Time { at }
+}
+
+#[derive(Template)]
+#[template(path = "parts/ago.html")]
+pub struct Ago<'a> {
+    at: &'a str,
+}
+
+impl HtmlSafe for Ago<'_> {}
+
+pub fn ago(at: &str) -> Ago<'_> {
+    Ago { at }
+}
+
+#[derive(Template)]
+#[template(path = "parts/notice.html")]
+pub struct Notice<'a> {
+    kind: &'a str,
+    text: Safe<String>,
+}
+
+impl HtmlSafe for Notice<'_> {}
+
+pub fn notice(kind: &str, text: Safe<String>) -> Notice<'_> {
+    Notice { kind, text }
+}
+
+#[derive(Template)]
+#[template(path = "parts/field.html")]
+pub struct Field<'a> {
+    name: &'a str,
+    label: &'a str,
+    value: &'a str,
+    hint: &'a str,
+    required: bool,
+}
+
+impl HtmlSafe for Field<'_> {}
+
+pub fn field<'a>(name: &'a str, label: &'a str, value: &'a str, hint: &'a str, required: bool) -> Field<'a> {
+    Field { name, label, value, hint, required }
+}
