@@ -22,6 +22,7 @@ pub use ringfort_http as http;
 pub use ringfort_kv as kv;
 pub use ringfort_net as net;
 pub use ringfort_node as node;
+pub use ringfort_observe as observe;
 pub use ringfort_proto as proto;
 pub use ringfort_runtime as runtime;
 pub use ringfort_store as store;

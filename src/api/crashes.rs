@@ -1,8 +1,8 @@
 //! `/v1/crashes`: what failed in the cluster, and each report. Any node answers for all.
 
+use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::{Json, routing};
 use serde_json::json;
 
 use crate::describe;
@@ -12,10 +12,10 @@ use crate::parameter::{self, Form, Parameter};
 use ringfort_diagnostics::crashes::view::CrashesView;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{crashes, path};
+use ringfort_http::{crashes, path, routing};
 use ringfort_node::Node;
+use ringfort_observe::crash::{Kind, Report};
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::crash::{Kind, Report};
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[

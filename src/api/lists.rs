@@ -1,10 +1,10 @@
 //! `GET /v1/kv/{bucket}`: pages of keys, in their own order or in that of an index.
 
 use axum::Extension;
+use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::IntoResponse;
-use axum::{Json, routing};
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX};
 use ringfort_base::{codec, schema, time};
 use ringfort_features::indexes::query;
@@ -13,6 +13,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_kv::list::{Bounds, Found, Listed, Range};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -30,7 +31,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_http::outcomes::Remark;
-use ringfort_proto::diagnostics::outcomes::{EMPTY, NOTHING_NEW};
+use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(

@@ -6,7 +6,6 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -21,10 +20,11 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::Route;
+use ringfort_http::routing::{get, post};
 use ringfort_http::{crashes, path, rescue};
 use ringfort_node::Node;
+use ringfort_observe::crash::Report;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::crash::Report;
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(

@@ -1,8 +1,8 @@
 //! `/v1/timeline` and `/v1/alarms`: what changed, and what is wrong, as all nodes see it.
 
+use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::{Json, routing};
 use serde_json::json;
 
 use crate::describe;
@@ -16,9 +16,10 @@ use ringfort_diagnostics::timeline::{Filter, TimelineView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
+use ringfort_http::routing;
 use ringfort_node::Node;
+use ringfort_observe::event::{KINDS, Kind};
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::event::{KINDS, Kind};
 use ringfort_proto::typed_time::Period;
 
 pub(crate) const ROUTES: Routes = Routes {

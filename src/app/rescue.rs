@@ -26,7 +26,7 @@ use ringfort_diagnostics::supervisor;
 use ringfort_http::server::Listeners;
 use ringfort_http::tls::Tls;
 use ringfort_http::{rescue as front, server};
-use ringfort_proto::diagnostics::rescue::RescueHandover;
+use ringfort_observe::rescue::RescueHandover;
 use ringfort_runtime::worker;
 
 /// Threads that may wait for a disk at once.

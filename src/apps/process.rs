@@ -27,8 +27,8 @@ use ringfort_base::{program, time};
 use ringfort_engine::wire::{
     self, CALL_TIME, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
 };
+use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
-use ringfort_proto::diagnostics::crash;
 
 /// Twice what can wait for one object.
 const OPEN_CALLS_MAX: usize = 512;

@@ -13,12 +13,12 @@ use crate::host::{Current, Host};
 use crate::log::{Cursor, LogView};
 use crate::package::Package;
 use crate::setup::Setup;
-use ringfort_base::{checksum, codec, schema, time};
+use ringfort_base::{checksum, codec, schema, sort, time};
+use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppQuestion, Deployed, Server, TRIAL_MS};
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
@@ -190,7 +190,7 @@ impl Host {
         let app = &state.sections.app;
         let Some(current) = app.current() else { return AppStatus { revision: app.revision, ..AppStatus::default() } };
         let (mut machines, unanswered) = self.machines(&state).await;
-        machines.sort_by(|one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
         let view = |it: &Deployed| AppVersion {
             version: it.version.clone(),
             sha256: codec::hex(&it.package),

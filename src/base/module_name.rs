@@ -5,8 +5,9 @@
 const IN_CODE: &str = "ringfort_";
 const FOR_USERS: &str = "ringfort::";
 
-/// The parts of a node, in the code and for users. The first row that fits decides.
-const NODE_PARTS: [(&str, &str); 11] = [
+/// Modules whose name for users does not follow from their crate. The first row that fits decides.
+const RENAMED: [(&str, &str); 12] = [
+    ("ringfort_observe", "ringfort::proto::diagnostics"),
     ("ringfort_features::import", "ringfort::node::kv::import"),
     ("ringfort_features::export", "ringfort::node::kv::export"),
     ("ringfort_features::backup", "ringfort::node::kv::backup"),
@@ -35,7 +36,7 @@ pub fn for_users(text: &str) -> String {
         let (in_code, public) = if shown.ends_with(|c: char| is_in_name(c) || c == ':') {
             (IN_CODE, IN_CODE)
         } else {
-            NODE_PARTS.into_iter().find(|(in_code, _)| begins_with(*in_code)).unwrap_or((IN_CODE, FOR_USERS))
+            RENAMED.into_iter().find(|(in_code, _)| begins_with(*in_code)).unwrap_or((IN_CODE, FOR_USERS))
         };
         shown.push_str(public);
         rest = path.strip_prefix(in_code).unwrap_or_default();
@@ -54,7 +55,7 @@ pub fn filter_for_code(filter: &str) -> String {
         let is_cut = condition.contains('[') && !condition.contains(']');
         let Some(in_crate) = target.strip_prefix(FOR_USERS).filter(|_| !is_cut) else { continue };
         added.push((target.len(), format!("{IN_CODE}{in_crate}{condition}")));
-        for (in_code, public) in NODE_PARTS {
+        for (in_code, public) in RENAMED {
             let inside = target.strip_prefix(public).or(public.starts_with(target).then_some(""));
             added.extend(inside.map(|inside| (target.len(), format!("{in_code}{inside}{condition}"))));
         }

@@ -10,8 +10,8 @@ use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_admin::access::audit::{AuditPage, AuditPosition};
 use ringfort_base::exit::Exit;
+use ringfort_observe::logline::text;
 use ringfort_proto::access::audit::{Chain, EntryDocument};
-use ringfort_proto::diagnostics::logline::text;
 
 /// Between two questions for new entries.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use crate::table::{print_fields, shown};
 use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
 use ringfort_diagnostics::crashes::view::{CrashView, CrashesView, SilentNode};
-use ringfort_proto::diagnostics::crash::Report;
+use ringfort_observe::crash::Report;
 
 /// `ringfort crashes …`.
 #[derive(Subcommand, Debug)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Subcommand;
 use hyper::Method;
 use ringfort_base::exit::Exit;
+use ringfort_observe::logline::text::one_line;
 use ringfort_proto::control::schemas;
-use ringfort_proto::diagnostics::logline::text::one_line;
 use ringfort_proto::kv::index::{Definition, Type};
 use serde_json::json;
 

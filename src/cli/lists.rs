@@ -3,7 +3,7 @@
 use clap::Args;
 use hyper::Method;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_proto::diagnostics::logline::text::one_line;
+use ringfort_observe::logline::text::one_line;
 use serde_json::value::RawValue;
 
 use crate::client::{Client, escape};

@@ -13,7 +13,7 @@ use ringfort_api::logs::{LevelChanged, LevelDocument, SilentEvent};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::LOG_PAGE_LINES;
 use ringfort_diagnostics::logs::merged::{LineView, LogPage, SilentView};
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::logline::text;
 
 /// `ringfort logs`.
 #[derive(Args, Debug)]

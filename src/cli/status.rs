@@ -19,9 +19,9 @@ use ringfort_base::{release, time, units};
 use ringfort_cluster::members::{MemberView, state_for_people};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::status::Status;
-use ringfort_proto::diagnostics::alarm::AlarmDocument;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::alarm::AlarmDocument;
+use ringfort_observe::logline::text;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
 /// `version` must answer also when the service hangs.

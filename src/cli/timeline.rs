@@ -10,7 +10,7 @@ use crate::output::{Done, Failure};
 use crate::table::shown;
 use ringfort_base::exit::Exit;
 use ringfort_diagnostics::timeline::{EntryView, TimelineView};
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::logline::text;
 
 /// `ringfort timeline`.
 #[derive(Args, Debug)]

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use ringfort_base::flight::cut;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::{sort, time};
+use ringfort_observe::crash;
+use ringfort_observe::crash::Report;
 use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
-use ringfort_proto::diagnostics::crash;
-use ringfort_proto::diagnostics::crash::Report;
 use ringfort_proto::message::Notice;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
@@ -166,7 +166,7 @@ impl Ends {
         // Ids count upwards from this node's and wrap around.
         let owns =
             |node: NodeId| state.layout.assignments().any(|(_, assignment)| assignment.now.owners.contains(&node));
-        others.sort_by_key(|node| (!owns(*node), zone(*node) == own, *node < me, *node));
+        sort::by_key(&mut others, |node| (!owns(*node), zone(*node) == own, *node < me, *node));
         others
     }
 }

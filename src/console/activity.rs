@@ -14,7 +14,7 @@ use ringfort_diagnostics::timeline::{EntryView, Filter};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::logline::text;
 
 /// The page.
 pub const ACTIVITY: &str = "/activity";

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use crate::show::Prose;
 use ringfort_base::id::NodeId;
 use ringfort_diagnostics::alarms::ReportedAlarm;
-use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
-use ringfort_proto::diagnostics::alarm::remedy::{self, Remedy};
-use ringfort_proto::diagnostics::alarm::{Alarm, AlarmDocument};
+use ringfort_observe::alarm::remedy;
+use ringfort_observe::alarm::remedy::Remedy;
+use ringfort_observe::alarm::{Alarm, AlarmDocument};
+use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 
 mod help;
 
@@ -144,8 +145,8 @@ fn first_sentence(text: &str) -> (&str, &str) {
 mod tests {
     use super::{Harm, first_sentence, of};
     use ringfort_base::id::NodeId;
-    use ringfort_proto::diagnostics::alarm::code::Code;
-    use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Subject, fold};
+    use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
+    use ringfort_proto::diagnostics::alarm_code::Code;
 
     #[test]
     fn a_lost_machine_is_one_sentence_with_the_rest_behind_it() {

@@ -12,8 +12,8 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::{crashes, path};
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::crash::{Kind, Report};
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::crash::{Kind, Report};
+use ringfort_observe::logline::text;
 
 /// All of them.
 pub const LIST: &str = "/crashes";

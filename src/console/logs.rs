@@ -17,7 +17,8 @@ use ringfort_http::logs;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::logline::{Level, text};
+use ringfort_observe::logline::text;
+use ringfort_proto::diagnostics::search::Level;
 
 /// Bytes of a line's message, and of what stands behind it, on the console; the rest is in the download.
 const LOG_SHOWN_BYTES_MAX: usize = 400;

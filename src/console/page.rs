@@ -29,10 +29,10 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::RefusedRequest;
 use ringfort_node::Node;
+use ringfort_observe::alarm::Alarm;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::alarm::Alarm;
-use ringfort_proto::diagnostics::alarm::code::Severity;
+use ringfort_proto::diagnostics::alarm_code::Severity;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 

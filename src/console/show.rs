@@ -9,7 +9,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use ringfort_base::time;
 use ringfort_base::units::{count, duration};
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::logline::text;
 
 /// `1 machine`, `2 machines`.
 #[must_use]

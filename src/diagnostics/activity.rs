@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future;
 use parking_lot::Mutex;
 
 use crate::series::{Range, Sample, Sampler, kept};
@@ -14,12 +13,13 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::time;
 use ringfort_cluster::repair::Repair;
+use ringfort_observe::event::Kind;
 use ringfort_proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::diagnostics::event::Kind;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 
 /// Maximum age of the figures on a page: a little less than the refresh interval of live pages.
@@ -117,7 +117,7 @@ impl Activities {
         }
         let of_one = |(node, partitions)| self.ask(node, span.as_secs(), partitions);
         let mut activity = Activity { uncounted: all, ..Activity::default() };
-        for (node, found) in future::join_all(asked.into_iter().map(of_one)).await {
+        for (node, found) in join_all(asked.into_iter().map(of_one)).await {
             let Some(ActivityFound { samples, minute, sizes, counted }) = found else { continue };
             activity.uncounted = activity.uncounted.saturating_sub(counted as usize);
             sizes.into_iter().for_each(|(bucket, size)| activity.sizes.entry(bucket).or_default().add(size));

@@ -23,12 +23,12 @@ use crate::timeline::TIMELINE_DIR;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX, LOG_SEGMENT_BYTES};
-use ringfort_base::time;
+use ringfort_base::{sort, time};
+use ringfort_observe::logline;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::diagnostics::logline;
-use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::ASK_WITHIN;
@@ -379,7 +379,7 @@ pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
 fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
     let mut others = others.to_vec();
     // Higher ids first, then wrap around to the lowest.
-    others.sort_by_key(|(node, theirs)| (*theirs == zone, *node < me, *node));
+    sort::by_key(&mut others, |(node, theirs)| (*theirs == zone, *node < me, *node));
     let mut zones = BTreeSet::new();
     let (first, rest): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, zone)| zones.insert(*zone));
     first.into_iter().chain(rest).map(|(node, _)| node).take(WATCHERS).collect()
@@ -391,8 +391,9 @@ mod tests {
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
-    use ringfort_proto::diagnostics::logline::stamp::Stamp;
-    use ringfort_proto::diagnostics::logline::{Level, Record};
+    use ringfort_observe::logline::Record;
+    use ringfort_proto::diagnostics::search::Level;
+    use ringfort_proto::diagnostics::stamp::Stamp;
 
     #[test]
     fn the_next_two_keep_the_logs_and_those_of_other_zones_before_all() {

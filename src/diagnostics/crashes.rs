@@ -18,11 +18,12 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
 use ringfort_base::{flight, time};
 use ringfort_cluster::last_words::Ends;
-use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
-use ringfort_proto::diagnostics::crash::{CrashId, Disk, Kind, Report};
+use ringfort_observe::crash::filter::Filter;
+use ringfort_observe::crash::{CrashId, Disk, Kind, Report};
+use ringfort_observe::event::Event;
+use ringfort_observe::{crash, event};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::diagnostics::event::Event;
-use ringfort_proto::diagnostics::{crash, event};
+use ringfort_proto::diagnostics::search::CrashSearch;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
@@ -325,7 +326,7 @@ impl CrashReports {
     }
 
     /// Summaries of the reports stored here that match `search`.
-    pub async fn search_crashes(&self, search: &Search) -> DiagnosisResponse {
+    pub async fn search_crashes(&self, search: &CrashSearch) -> DiagnosisResponse {
         let filter = match Filter::new(search) {
             Ok(filter) => filter,
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),

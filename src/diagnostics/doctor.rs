@@ -11,7 +11,7 @@ use crate::alarms::Alarms;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_kv::Keys;
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_runtime::admission::Permits;

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::timeline::Timeline;
 use ringfort_base::id::NodeId;
 use ringfort_base::{flight, time};
-use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent};
+use ringfort_observe::event::{Event, Kind, NumberedEvent};
 
 pub mod watcher;
 

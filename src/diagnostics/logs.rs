@@ -1,6 +1,6 @@
 //! Writes `tracing` events to standard error and to the log `blackbox/log`. A bounded queue feeds the writer
 //! thread, so logging never waits for the disk. Dropped lines are counted and reported.
-//! [`ringfort_proto::diagnostics::flood`] limits each call site. Operators can change the level of a target for a time.
+//! [`ringfort_observe::flood`] limits each call site. Operators can change the level of a target for a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -22,10 +22,12 @@ use ringfort_base::flight::supervisor_log;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
 use ringfort_base::{flight, module_name, time};
-use ringfort_proto::diagnostics::flood::{Flood, Verdict};
-use ringfort_proto::diagnostics::logline::stamp::Stamp;
-use ringfort_proto::diagnostics::logline::{Level, Record, text};
-use ringfort_proto::diagnostics::{dates, logline};
+use ringfort_observe::flood::{Flood, Verdict};
+use ringfort_observe::logline;
+use ringfort_observe::logline::{Record, text};
+use ringfort_proto::diagnostics::dates;
+use ringfort_proto::diagnostics::search::Level;
+use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::cluster::LogClock;
 use ringfort_store::log_file::read::Reader;
 use ringfort_store::log_file::{Bounds, Mark, Writer};

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use lettre::message::header::{ContentTransferEncoding, ContentType};
 use lettre::message::{Attachment, Body, MultiPart, SinglePart};
+use ringfort_observe::alarm::Subject;
 use ringfort_proto::control::difference::private;
-use ringfort_proto::diagnostics::alarm::Subject;
-use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 use crate::alarms::Alarms;
 use crate::availability::Availability;
@@ -19,8 +19,8 @@ use crate::mail::ledger::Ledger;
 use crate::mail::outbox::Outbox;
 use crate::mail::relay::Relay;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::alarm::{Alarm, Key};
-use ringfort_proto::diagnostics::crash::Short;
+use ringfort_observe::alarm::{Alarm, Key};
+use ringfort_observe::crash::Short;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;

@@ -17,7 +17,7 @@ use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::{tasks, time};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
-use ringfort_proto::diagnostics::alarm::judge::Syncs;
+use ringfort_observe::alarm::judge::Syncs;
 use ringfort_proto::diagnostics::dates;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;

@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
 use crate::timeline::Timeline;
+use ringfort_base::sort;
 use ringfort_cluster::repair::Repair;
+use ringfort_observe::alarm::Finding;
+use ringfort_observe::shared;
+use ringfort_observe::shared::{Held, Id, Kind, PIECES};
 use ringfort_proto::cluster::member::view::Link;
-use ringfort_proto::diagnostics::alarm::Finding;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::shared;
-use ringfort_proto::diagnostics::shared::{Held, Id, Kind, PIECES};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -94,7 +95,7 @@ impl SharedState {
         let state = self.control.state();
         let mut pieces = PIECES.to_vec();
         pieces.extend(self.subsystems.iter().filter_map(|subsystem| subsystem.shared_state()));
-        pieces.sort_by_key(|piece| piece.kind);
+        sort::by_key(&mut pieces, |piece| piece.kind);
         let control: BTreeMap<Id, Held> = shared::held(&state).into_iter().collect();
         let piece = |piece: &shared::Piece| {
             let (entries, bytes) = match control.get(&piece.id) {

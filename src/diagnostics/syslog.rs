@@ -15,9 +15,9 @@ use tokio::time::sleep;
 
 use crate::alarms::Alarms;
 use ringfort_base::{codec, tick, time};
+use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
 use ringfort_proto::access::audit::{Anchor, EntryDocument, Log};
-use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
-use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
+use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, SyslogServer};

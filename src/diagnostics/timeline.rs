@@ -21,15 +21,16 @@ use crate::{crashes, logs};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
-use ringfort_base::{schema, time};
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::crash::UNNOTED;
+use ringfort_base::{schema, sort, time};
+use ringfort_observe::crash::UNNOTED;
+use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
+use ringfort_observe::logline::Record;
+use ringfort_observe::timeline;
+use ringfort_observe::timeline::{Entry, Linked};
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
-use ringfort_proto::diagnostics::logline::Record;
-use ringfort_proto::diagnostics::logline::stamp::Stamp;
-use ringfort_proto::diagnostics::timeline::{Entry, Linked};
-use ringfort_proto::diagnostics::{dates, timeline};
+use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
@@ -315,7 +316,7 @@ impl Timeline {
         let told = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
         let DiagnosisResponse::Timeline(told) = told else { return Vec::new() };
         let mut entries = read_told(self.cluster.who.node, &told);
-        entries.sort_by_key(|entry| entry.stamp);
+        sort::by_key(&mut entries, |entry| entry.stamp);
         entries
     }
 

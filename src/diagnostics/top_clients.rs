@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::limits::ASKERS_WINDOW;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::top_clients::{Client, ClientCounts, TopClients};
+use ringfort_observe::top_clients::{Client, ClientCounts, TopClients};
 use ringfort_runtime::caller::Caller;
 
 /// One request in this many is sampled. A client that overloads the node makes thousands.

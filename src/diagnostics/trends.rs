@@ -10,22 +10,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::blackbox;
 use crate::timeline::Timeline;
-use ringfort_base::{tick, time};
+use ringfort_base::{sort, tick, time};
+use ringfort_observe::outcomes::history::{History, STEP_S};
+use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::diagnostics::diagnosis::Question;
-use ringfort_proto::diagnostics::outcomes::history::{History, STEP_S};
-use ringfort_proto::diagnostics::outcomes::{Measure, Series};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystems;
@@ -129,9 +129,9 @@ impl Trends {
     async fn gather(&self, parts: std::ops::Range<u8>) -> (Vec<History>, Vec<Unanswered>) {
         let ask =
             |number| self.cluster.ask_all(Question::Outcomes(number), ASK_WITHIN, async move { self.part(number) });
-        let (histories, unanswered): (Vec<_>, Vec<_>) = future::join_all(parts.map(ask)).await.into_iter().unzip();
+        let (histories, unanswered): (Vec<_>, Vec<_>) = join_all(parts.map(ask)).await.into_iter().unzip();
         let mut unanswered = unanswered.concat();
-        unanswered.sort_by(|one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut unanswered, |one, other| one.machine.cmp(&other.machine));
         unanswered.dedup_by(|one, other| one.machine == other.machine);
         (histories.into_iter().flatten().collect(), unanswered)
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::watch::Watches;
@@ -19,13 +18,14 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 
+use ringfort_observe::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::Command;
-use ringfort_proto::diagnostics::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::message::Request;

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::due::DueRows;
@@ -22,10 +21,10 @@ use ringfort_base::id::{BucketId, NodeId, OpId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{checksum, rng};
 use ringfort_kv::Keys;
+use ringfort_observe::outcomes::OK;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::diagnostics::outcomes::OK;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
@@ -41,6 +40,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 
 use ringfort_base::id::BucketId;
 use ringfort_kv::Keys;
+use ringfort_observe::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::diagnostics::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::watch::audience::Audience;

@@ -18,14 +18,14 @@ use ringfort_features::sources::fetch;
 use ringfort_http::range::{self, Wanted};
 use ringfort_manual::Visit;
 use ringfort_net::call;
+use ringfort_observe::alarm::remedy;
+use ringfort_observe::mentions;
+use ringfort_observe::outcomes::history::{History, Merged};
+use ringfort_observe::outcomes::trends;
 use ringfort_proto::access::certificate;
 use ringfort_proto::access::sign_on;
 use ringfort_proto::cluster::join::JoinRequest;
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm::remedy;
-use ringfort_proto::diagnostics::mentions;
-use ringfort_proto::diagnostics::outcomes::history::{History, Merged};
-use ringfort_proto::diagnostics::outcomes::trends;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::{app, files, queue};
 

@@ -4,8 +4,9 @@ use crate::logs;
 use crate::problem::Problem;
 use crate::query::Query;
 use ringfort_diagnostics::crashes::view::CrashQuery;
-use ringfort_proto::diagnostics::crash::Kind;
-use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
+use ringfort_observe::crash::Kind;
+use ringfort_observe::crash::filter::Filter;
+use ringfort_proto::diagnostics::search::CrashSearch;
 
 pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "regex"];
 
@@ -18,7 +19,7 @@ pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
         Kind::parse(kind).ok_or_else(|| bad(format!("`kind` is none of {known}")))
     });
     let owned = |text: Option<&str>| text.map(str::to_owned);
-    let search = Search { text: owned(given("text")?), regex: owned(given("regex")?) };
+    let search = CrashSearch { text: owned(given("text")?), regex: owned(given("regex")?) };
     Filter::new(&search).map_err(|error| bad(error.to_string()))?;
     Ok(CrashQuery {
         kind: kind.transpose()?,
@@ -33,7 +34,7 @@ pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
 mod tests {
     use super::read;
     use crate::query::Query;
-    use ringfort_proto::diagnostics::crash::Kind;
+    use ringfort_observe::crash::Kind;
 
     const DAY_MS: u64 = 24 * 3600 * 1000;
 

@@ -14,7 +14,7 @@ use crate::peer::Peer;
 use crate::problem::Problem;
 use ringfort_base::time;
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use ringfort_observe::alarm::rejections::{Fault, Rejection};
 
 /// The longest DNS name, plus a colon and five digits.
 const LETTERS_MAX: usize = 259;

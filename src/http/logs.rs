@@ -7,9 +7,8 @@ use ringfort_base::limits::{LOG_PAGE_LINES, LOG_PAGE_LINES_MAX};
 use ringfort_base::time;
 use ringfort_diagnostics::logs::merged::LogQuery;
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::logline::filter::Search;
-use ringfort_proto::diagnostics::logline::stamp::Stamp;
-use ringfort_proto::diagnostics::logline::{Key, Level};
+use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
+use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 
 pub const PARAMETERS: [&str; 9] = ["node", "level", "target", "text", "regex", "since", "until", "after", "before"];
@@ -33,7 +32,7 @@ pub fn read_by(
         cursor.transpose()
     };
     let owned = |text: Option<&str>| text.map(str::to_owned);
-    let search = Search {
+    let search = LineSearch {
         level: level.transpose()?,
         target: owned(given("target")?),
         text: owned(given("text")?),

@@ -13,8 +13,8 @@ use crate::route::{Route, is_for_devices};
 use crate::{path, peer};
 use ringfort_admin::access::refusals::table::Shown;
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
-use ringfort_proto::diagnostics::refusals::Last;
+use ringfort_observe::alarm::rejections::{Fault, Rejection};
+use ringfort_observe::refusals::Last;
 use ringfort_runtime::caller::Caller;
 
 /// The parts of a request that the count needs after the handler has consumed it.
@@ -109,7 +109,7 @@ mod tests {
     use axum::http::StatusCode;
 
     use super::fault_of;
-    use ringfort_proto::diagnostics::alarm::rejections::Fault;
+    use ringfort_observe::alarm::rejections::Fault;
 
     #[test]
     fn to_ask_for_what_is_not_there_is_nobodys_fault_and_to_ask_for_no_bucket_is() {

@@ -37,7 +37,7 @@ use ringfort_base::limits::{
 use ringfort_base::listen::Listen;
 use ringfort_base::{open_files, pulse, time};
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use ringfort_observe::alarm::rejections::{Fault, Rejection};
 use ringfort_runtime::worker;
 
 /// How long a stop waits for requests in flight.

@@ -10,8 +10,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use extremes::Extremes;
 use ringfort_base::rng;
-use ringfort_proto::diagnostics::outcomes::history::SERIES_MAX;
-use ringfort_proto::diagnostics::outcomes::{Measure, Series};
+use ringfort_observe::outcomes::history::SERIES_MAX;
+use ringfort_observe::outcomes::{Measure, Series};
 
 /// A [`Series`] that is counted.
 #[derive(Debug, Clone, Copy)]

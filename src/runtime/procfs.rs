@@ -8,7 +8,7 @@ use rustix::fs::OFlags;
 
 use ringfort_base::cgroup::{Group, number, read};
 use ringfort_base::limits::CRASH_ROWS;
-use ringfort_proto::diagnostics::crash::Memory;
+use ringfort_observe::crash::Memory;
 
 /// Enough to scan a full kernel log.
 const KERNEL_RECORDS_MAX: usize = 100_000;

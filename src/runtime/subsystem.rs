@@ -7,9 +7,9 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use crate::telemetry::Gauge;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::outcomes::Series;
-use ringfort_proto::diagnostics::shared::Piece;
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::Series;
+use ringfort_observe::shared::Piece;
 
 pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
 

@@ -16,7 +16,7 @@ use crate::error::NodeError;
 use ringfort_base::exit::Exit;
 use ringfort_base::tasks::{Caught, Kind, Metered};
 use ringfort_base::{exit, tasks, time};
-use ringfort_proto::diagnostics::restarts::{Restarts, Verdict};
+use ringfort_observe::restarts::{Restarts, Verdict};
 
 tokio::task_local! {
     static NAME: &'static str;

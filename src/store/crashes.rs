@@ -12,7 +12,7 @@ use crate::data_dir;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX};
 use ringfort_base::time;
-use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report, Short};
+use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 
 /// Reports per node that each machine keeps: enough for a bad week.
 pub const CRASHES_PER_NODE_MAX: usize = 50;
@@ -178,7 +178,7 @@ mod tests {
 
     use super::{CRASHES_PER_NODE_MAX, Crashes};
     use ringfort_base::id::NodeId;
-    use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+    use ringfort_observe::crash::{CrashId, Kind, Report};
 
     fn report(at_ms: u64, node: u64) -> Report {
         let id = CrashId::new(at_ms, NodeId(node), 7);

@@ -7,27 +7,28 @@ use std::path::{Path, PathBuf};
 const LINES_MAX: usize = 620;
 
 /// The layers that each may use. Cargo forbids only circles.
-const LAYERS: [(&str, &str); 20] = [
+const LAYERS: [(&str, &str); 21] = [
     ("base", ""),
     ("proto", "base"),
-    ("store", "base proto"),
+    ("observe", "base proto"),
+    ("store", "base observe proto"),
     ("net", "base proto"),
     ("config", "base proto"),
     ("control", "base proto store"),
-    ("runtime", "base config control net proto store"),
+    ("runtime", "base config control net observe proto store"),
     ("kv", "base proto runtime store"),
-    ("features", "base config control kv net proto runtime store"),
+    ("features", "base config control kv net observe proto runtime store"),
     ("engine", ""),
-    ("apps", "base control engine features kv net proto runtime store"),
-    ("cluster", "base control kv net proto runtime store"),
-    ("admin", "base cluster control features net proto runtime store"),
-    ("diagnostics", "admin base cluster config control features kv net proto runtime store"),
+    ("apps", "base control engine features kv net observe proto runtime store"),
+    ("cluster", "base control kv net observe proto runtime store"),
+    ("admin", "base cluster control features net observe proto runtime store"),
+    ("diagnostics", "admin base cluster config control features kv net observe proto runtime store"),
     ("node", "admin apps base cluster config control diagnostics features kv net proto runtime store"),
-    ("http", "admin apps base diagnostics features node proto runtime"),
-    ("api", "admin apps base cluster diagnostics features http kv node proto runtime"),
+    ("http", "admin apps base diagnostics features node observe proto runtime"),
+    ("api", "admin apps base cluster diagnostics features http kv node observe proto runtime"),
     ("manual", ""),
-    ("console", "admin apps base cluster config diagnostics features http kv manual node proto runtime"),
-    ("cli", "admin api apps base cluster config diagnostics features http kv manual net proto runtime store"),
+    ("console", "admin apps base cluster config diagnostics features http kv manual node observe proto runtime"),
+    ("cli", "admin api apps base cluster config diagnostics features http kv manual net observe proto runtime store"),
 ];
 
 fn sources() -> Vec<(String, String)> {

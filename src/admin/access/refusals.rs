@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_proto::diagnostics::refusals::{Group, Table, TokenState};
+use ringfort_observe::refusals::{Group, Table, TokenState};
 use serde_json::json;
 
 use ringfort_base::time;
 use ringfort_features::fleets::Fleets;
-use ringfort_proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
-use ringfort_proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
-use ringfort_proto::diagnostics::refusals::Last;
+use ringfort_observe::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
+use ringfort_observe::alarm::rejections::{ManyRejected, Rejection, Rejections};
+use ringfort_observe::refusals::Last;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::logline::text;
 
 /// Escapes control characters and invisible ones, except line ends and tabs. The escapes are those of JSON, so a JSON document
 /// keeps its meaning: `serde_json` leaves C1 controls and direction marks raw.

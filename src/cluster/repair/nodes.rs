@@ -11,12 +11,12 @@ use crate::repair::Repair;
 use crate::repair::view::PartitionConvergence;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::release;
+use ringfort_observe::agree;
+use ringfort_observe::agree::{Judged, NodeClaim, Part, Verdict};
 use ringfort_proto::cluster::exchange::heals::Backlog;
 use ringfort_proto::cluster::member::message::Digests;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::diagnostics::agree;
-use ringfort_proto::diagnostics::agree::{Judged, NodeClaim, Part, Verdict};
 use ringfort_runtime::cluster::view::{View, now_ms};
 
 /// A node's reported digests, and how they compare with the others'. A silent node shows its last report, and the

@@ -11,11 +11,11 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
-use ringfort_base::units;
+use ringfort_base::{sort, units};
 use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_cluster::repair::view::{Convergence, Done, PartitionConvergence};
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::agree::{Part, Verdict};
+use ringfort_observe::agree::{Part, Verdict};
 
 #[cfg(test)]
 mod tests;
@@ -116,12 +116,12 @@ fn view(node: &Node) -> View {
     };
     let mut open: Vec<Row> = partitions.iter().filter(needs_a_look).map(|partition| of(partition, &names)).collect();
     // Those that differ first, the oldest difference before all.
-    open.sort_by_key(|row| std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max()));
+    sort::by_key(&mut open, |row| std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max()));
     let all = nodes.len();
     let owns = partitions.len();
     let mut rows = nodes;
     if all > MEMBERS_ROWS_MAX {
-        rows.sort_by_key(|row| row.verdict == Verdict::Same);
+        sort::by_key(&mut rows, |row| row.verdict == Verdict::Same);
         rows.truncate(MEMBERS_ROWS_MAX);
     }
     let more_partitions = open.len().saturating_sub(CONVERGENCE_ROWS_MAX);

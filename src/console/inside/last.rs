@@ -5,7 +5,7 @@ use crate::chart;
 use crate::chart::{Chart, Line, Plot, Unit};
 use ringfort_base::{time, units};
 use ringfort_diagnostics::blackbox::last_minutes::{LastView, LookView};
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::logline::text;
 
 /// Letters of a line of the log on this page; the rest is on the page of the log.
 const LINE_BYTES_MAX: usize = 300;

@@ -7,7 +7,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 use crate::alarms::AlarmView;
 use crate::page::{Answer, Page, Refused, Section, Visit};
@@ -19,8 +19,8 @@ use ringfort_diagnostics::timeline::{EntryView, Filter};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::event::Kind;
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::event::Kind;
+use ringfort_observe::logline::text;
 
 /// The page.
 pub const TIMELINE: &str = "/timeline";

@@ -10,7 +10,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_diagnostics::activity::{Activity, MachineActivity};
 use ringfort_diagnostics::series::{OperationSample, Range, Sample};
-use ringfort_proto::diagnostics::logline::text;
+use ringfort_observe::logline::text;
 
 /// Reads and writes: what devices do, and whose latency people watch.
 const WATCHED: [usize; 2] = [0, 1];

@@ -20,9 +20,9 @@ use ringfort_http::logs::read_by;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_observe::crash::Report;
+use ringfort_observe::logline::text;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::crash::Report;
-use ringfort_proto::diagnostics::logline::text;
 
 #[derive(Template)]
 #[template(path = "rescue/overview.html")]

@@ -3,9 +3,9 @@
 use super::groups;
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
-use ringfort_proto::diagnostics::alarm::Finding;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::judge::ManyRefused;
+use ringfort_observe::alarm::Finding;
+use ringfort_observe::alarm::judge::ManyRefused;
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Alarms {
     pub(super) fn access_refused(&self, failing: &[RefusalView]) -> Option<Finding> {
@@ -50,7 +50,7 @@ fn in_words(many: &ManyRefused) -> String {
 #[cfg(test)]
 mod tests {
     use super::in_words;
-    use ringfort_proto::diagnostics::alarm::judge::ManyRefused;
+    use ringfort_observe::alarm::judge::ManyRefused;
 
     #[test]
     fn how_many_were_refused_why_and_from_where_is_said() {

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
-use ringfort_proto::diagnostics::alarm::Alarm;
-use ringfort_proto::diagnostics::alarm::{AlarmDocument, is_same_cause, merge_shared};
-use ringfort_proto::diagnostics::mentions;
+use ringfort_observe::alarm::Alarm;
+use ringfort_observe::alarm::{AlarmDocument, is_same_cause, merge_shared};
+use ringfort_observe::mentions;
 
 /// The fewest machines for which a shared cause is suggested. Two may fail alike by chance.
 const ALIKE_MACHINES_MIN: usize = 3;

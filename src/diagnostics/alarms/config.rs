@@ -1,8 +1,8 @@
 //! Detects that the latest configuration is not in force.
 
 use crate::alarms::Alarms;
-use ringfort_proto::diagnostics::alarm::Finding;
-use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_observe::alarm::Finding;
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Alarms {
     /// Records that the local control socket could not be created. The node runs without it.

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
-use futures_util::future;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
+use ringfort_observe::alarm::BY_GOSSIP;
+use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
+use ringfort_observe::old_quotes;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
-use ringfort_proto::diagnostics::alarm::BY_GOSSIP;
-use ringfort_proto::diagnostics::alarm::code::CodeSet;
-use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
+use ringfort_proto::diagnostics::alarm_code::CodeSet;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::diagnostics::old_quotes;
+use ringfort_runtime::join::join_all;
 use serde::Deserialize;
 
 /// When each alarm first arrived by gossip, in wall milliseconds.
@@ -34,7 +34,7 @@ impl Alarms {
         let asked = tellers.into_iter().map(|node| async move {
             (node, self.cluster.diagnose_one(node, &DiagnosisRequest::Alarms, async { self.alarms_to_tell() }).await)
         });
-        for (node, answer) in future::join_all(asked).await {
+        for (node, answer) in join_all(asked).await {
             let Ok(DiagnosisResponse::Alarms(told)) = answer else { continue };
             for told in told.iter().filter_map(|json| serde_json::from_slice::<ToldAlarm>(&json.0).ok()) {
                 let is_it = |alarm: &&mut Alarm| {
@@ -100,7 +100,7 @@ impl AllAlarms {
 #[cfg(test)]
 mod tests {
     use super::last_words;
-    use ringfort_proto::diagnostics::alarm::code::{Code, CodeSet};
+    use ringfort_proto::diagnostics::alarm_code::{Code, CodeSet};
 
     #[test]
     fn what_a_node_had_said_before_it_went_is_said() {

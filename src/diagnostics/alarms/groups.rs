@@ -2,9 +2,9 @@
 
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_features::fleets::NAME_PREFIX;
+use ringfort_observe::mentions;
+use ringfort_observe::refusals::TokenState;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::diagnostics::mentions;
-use ringfort_proto::diagnostics::refusals::TokenState;
 
 /// Groups that an alarm names. The table of refusals lists all.
 const NAMED_MAX: usize = 4;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::FLAPS_WINDOW;
+use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// Missed answers of one node that raise an alarm. One is brief load, and two may be one event that two nodes saw.
 const FLAPS_MIN: usize = 3;
@@ -100,7 +100,7 @@ pub(super) fn of_doubts<'n>(
 mod tests {
     use super::of_doubts;
     use ringfort_base::id::NodeId;
-    use ringfort_proto::diagnostics::alarm::Subject;
+    use ringfort_observe::alarm::Subject;
 
     #[test]
     fn one_doubt_is_a_moments_load_and_some_within_a_minute_are_told() {

@@ -5,10 +5,10 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{HEARD_LATELY, UNHEARD_DOUBT};
 use ringfort_base::time::millis;
 use ringfort_net::peer::trouble::{Kind, Trouble};
+use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
 use ringfort_proto::control::members::Member;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// What is known about a node besides its [`PeerState`].
 #[derive(Debug, Default)]

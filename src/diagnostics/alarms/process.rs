@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::alarms::Alarms;
 use ringfort_base::cgroup::{ProcessorLimit, ThreadLimit};
 use ringfort_base::{cgroup, open_files, program, release, time};
-use ringfort_proto::diagnostics::alarm::Finding;
-use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_observe::alarm::Finding;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::procfs;
 use ringfort_runtime::procfs::Paging;
 

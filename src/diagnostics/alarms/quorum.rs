@@ -6,10 +6,10 @@ use crate::alarms::Alarms;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::UNHEARD_DOUBT;
 use ringfort_base::time::millis;
+use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::ring::survives::{Cause, Margin};
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::status::margin;
 use ringfort_runtime::cluster::view::now_ms;
 
@@ -108,7 +108,7 @@ mod tests {
     use super::{named, of_voters};
     use ringfort_base::id::NodeId;
     use ringfort_proto::control::State;
-    use ringfort_proto::diagnostics::alarm::code::Code;
+    use ringfort_proto::diagnostics::alarm_code::Code;
 
     #[test]
     fn who_is_missing_is_named_and_a_few_of_many() {

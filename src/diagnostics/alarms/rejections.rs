@@ -4,11 +4,11 @@
 use super::groups;
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_observe::alarm::Finding;
+use ringfort_observe::alarm::rejections::{Fault, ManyRejected};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::diagnostics::alarm::Finding;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::rejections::{Fault, ManyRejected};
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Alarms {
     pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {

@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::alarms::Alarms;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_store::roots::Taken;
 
 /// `gone` is the former path of the directory.
@@ -76,7 +76,7 @@ mod tests {
     use std::path::Path;
 
     use super::{is_mounted_over, of_roots};
-    use ringfort_proto::diagnostics::alarm::Subject;
+    use ringfort_observe::alarm::Subject;
 
     #[test]
     fn a_place_that_another_file_system_hides_is_told_apart_from_one_that_is_gone() {

@@ -2,8 +2,8 @@
 
 use crate::alarms::Alarms;
 use ringfort_net::peer::twins::DuplicateNode;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Alarms {
     pub(super) fn findings_of_twins(&self) -> Vec<Finding> {

@@ -1,4 +1,4 @@
-//! Writes a sample of [`ringfort_proto::diagnostics::figures`] to `blackbox/figures` every ten seconds. The black box
+//! Writes a sample of [`ringfort_observe::figures`] to `blackbox/figures` every ten seconds. The black box
 //! copies it to peers. A full or slow disk loses samples and blocks nothing.
 
 use std::collections::BTreeMap;
@@ -14,11 +14,11 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_BEAT};
 use ringfort_base::time;
-use ringfort_proto::diagnostics::alarm::judge;
+use ringfort_observe::alarm::judge;
+use ringfort_observe::figures::{Figure, Look};
+use ringfort_observe::logline;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
-use ringfort_proto::diagnostics::figures::{Figure, Look};
-use ringfort_proto::diagnostics::logline;
-use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::drill::spare;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
@@ -218,9 +218,9 @@ mod tests {
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
-    use ringfort_proto::diagnostics::figures::{Figure, Look};
-    use ringfort_proto::diagnostics::logline::Record;
-    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_observe::figures::{Figure, Look};
+    use ringfort_observe::logline::Record;
+    use ringfort_proto::diagnostics::stamp::Stamp;
     use ringfort_runtime::telemetry::Counts;
 
     #[test]

@@ -12,9 +12,9 @@ use crate::logs;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX};
-use ringfort_base::time;
+use ringfort_base::{sort, time};
+use ringfort_observe::logline;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::diagnostics::logline;
 use ringfort_runtime::worker;
 use ringfort_store::crashes::Crashes;
 
@@ -123,7 +123,7 @@ fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
             }
         })
         .collect();
-    kept.sort_by_key(|kept| kept.of);
+    sort::by_key(&mut kept, |kept| kept.of);
     kept
 }
 
@@ -139,7 +139,7 @@ mod tests {
     use super::kept_in;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::BOX_BYTES_MAX;
-    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_proto::diagnostics::stamp::Stamp;
     use ringfort_store::crashes::Crashes;
 
     #[test]

@@ -5,13 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use ringfort_proto::diagnostics::timeline::orders;
+use ringfort_base::sort;
+use ringfort_observe::timeline::orders;
 use serde_json::Value;
 
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
 use crate::timeline::suspects;
 use ringfort_base::flight::cut;
-use ringfort_proto::diagnostics::alarm::code::{CODES, Code};
+use ringfort_proto::diagnostics::alarm_code::{CODES, Code};
 
 mod changes;
 mod network;
@@ -70,7 +71,7 @@ impl Findings {
         now.extend(of_orders(documents));
         let mut earlier = of_crashes(documents);
         earlier.extend(of_losses(documents));
-        earlier.sort_by(|one, other| other.since.cmp(&one.since));
+        sort::by(&mut earlier, |one, other| other.since.cmp(&one.since));
         let changes =
             list(documents, "timeline", "/entries").iter().rev().filter(|it| suspects::is_change(&text(it, "/kind")));
         let removals = changes.filter(|entry| orders::takes_away(&text(entry, "/text")));

@@ -9,8 +9,8 @@ use ringfort_base::flight::{CrashContext, PanicRecord};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::RUNTIME_SILENCE_MAX;
 use ringfort_base::{file_size, release, rng, time};
-use ringfort_proto::diagnostics::crash;
-use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort_observe::crash;
+use ringfort_observe::crash::{CrashId, Kind, Report};
 use ringfort_runtime::program::COMMIT;
 
 /// Rust's exit status after a panic in the main thread.
@@ -205,7 +205,7 @@ mod tests {
 
     use super::{Findings, plain};
     use ringfort_base::flight::{CrashContext, PanicRecord};
-    use ringfort_proto::diagnostics::crash::Kind;
+    use ringfort_observe::crash::Kind;
 
     /// Findings with nothing but the crash context.
     fn nothing(crash_context: &CrashContext) -> Findings<'_> {

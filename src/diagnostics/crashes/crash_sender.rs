@@ -18,7 +18,7 @@ use ringfort_base::limits::{
 use ringfort_base::time;
 use ringfort_net::peer::crash_sender;
 use ringfort_net::tls::PeerIdentity;
-use ringfort_proto::diagnostics::crash::Report;
+use ringfort_observe::crash::Report;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_store::crashes::Crashes;

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use ringfort_base::flight::PanicRecord;
 use ringfort_base::{flight, time};
-use ringfort_proto::diagnostics::crash;
+use ringfort_observe::crash;
 use ringfort_runtime::worker;
 
 /// Panics that may wait to be reported. More than that at once are repeats.
@@ -64,7 +64,7 @@ fn in_words(panic: &PanicHookInfo<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use ringfort_proto::diagnostics::crash::{Kind, fingerprint, frames};
+    use ringfort_observe::crash::{Kind, fingerprint, frames};
 
     #[test]
     #[inline(never)]

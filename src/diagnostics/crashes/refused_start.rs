@@ -10,7 +10,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::flight::CrashContext;
 use ringfort_base::limits::CRASH_SENDER_BUDGET;
 use ringfort_base::{checksum, time};
-use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort_observe::crash::{CrashId, Kind, Report};
 use ringfort_proto::diagnostics::dates;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
@@ -97,7 +97,7 @@ mod tests {
     use crate::crashes::crash_sender::PeerList;
     use ringfort_base::exit::Exit;
     use ringfort_base::id::NodeId;
-    use ringfort_proto::diagnostics::crash::Report;
+    use ringfort_observe::crash::Report;
     use ringfort_store::crashes::Crashes;
     use ringfort_store::{data_dir, identity};
 

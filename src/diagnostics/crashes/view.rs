@@ -9,9 +9,9 @@ use crate::crashes;
 use crate::crashes::CrashReports;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::crash::filter::Search;
-use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report, Short};
+use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::search::CrashSearch;
 use ringfort_runtime::error::NodeError;
 
 /// Enough for the reports of every node of a large cluster.
@@ -53,7 +53,7 @@ pub struct CrashQuery {
     /// Wall milliseconds.
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
-    pub search: Search,
+    pub search: CrashSearch,
 }
 
 impl CrashQuery {
@@ -74,7 +74,7 @@ impl CrashReports {
 
     pub async fn matching(&self, query: &CrashQuery) -> CrashesView {
         let request = match &query.search {
-            Search { text: None, regex: None } => DiagnosisRequest::Crashes,
+            CrashSearch { text: None, regex: None } => DiagnosisRequest::Crashes,
             search => DiagnosisRequest::FindCrashes(search.clone()),
         };
         let own = async {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::crashes::classify;
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::crash;
-use ringfort_proto::diagnostics::crash::Kind;
+use ringfort_observe::crash;
+use ringfort_observe::crash::Kind;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::identity;
 

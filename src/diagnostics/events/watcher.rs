@@ -15,16 +15,14 @@ use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
 use ringfort_cluster::ring;
 use ringfort_control::message;
+use ringfort_observe::alarm::Alarm;
+use ringfort_observe::event::presence::{Change, Presence};
+use ringfort_observe::event::{AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs};
+use ringfort_observe::{event, timeline};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::cluster::member::view::{Reason, Status};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
-use ringfort_proto::diagnostics::alarm::Alarm;
-use ringfort_proto::diagnostics::event::presence::{Change, Presence};
-use ringfort_proto::diagnostics::event::{
-    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs,
-};
-use ringfort_proto::diagnostics::{event, timeline};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::drain_of;

@@ -12,9 +12,10 @@ use crate::logs::Logs;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_FIELD_BYTES_MAX;
 use ringfort_base::module_name;
-use ringfort_proto::diagnostics::flood::Verdict;
-use ringfort_proto::diagnostics::logline::stamp::Stamp;
-use ringfort_proto::diagnostics::logline::{Level, Record, text};
+use ringfort_observe::flood::Verdict;
+use ringfort_observe::logline::{Record, text};
+use ringfort_proto::diagnostics::search::Level;
+use ringfort_proto::diagnostics::stamp::Stamp;
 
 /// Fields that are never written, whatever they contain.
 const NEVER: [&str; 14] = [

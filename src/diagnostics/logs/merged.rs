@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -16,20 +15,23 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES};
 use ringfort_base::{schema, time};
+use ringfort_observe::logline;
+use ringfort_observe::logline::filter::{Filter, SearchError};
+use ringfort_observe::logline::merge::Part;
+use ringfort_observe::logline::{Record, merge, text};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
-use ringfort_proto::diagnostics::logline::filter::{Filter, Search, SearchError};
-use ringfort_proto::diagnostics::logline::merge::{Direction, Part};
-use ringfort_proto::diagnostics::logline::stamp::Stamp;
-use ringfort_proto::diagnostics::logline::{Key, Level, Record, merge, text};
-use ringfort_proto::diagnostics::{dates, logline};
+use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
+use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, Page, ReadFrom, Reader, Want};
 
@@ -41,7 +43,7 @@ const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 pub struct LogQuery {
     /// `None` means all nodes.
     pub node: Option<NodeId>,
-    pub search: Search,
+    pub search: LineSearch,
     /// Only lines after this key, beginning with the oldest.
     pub after: Option<Key>,
     /// Only lines before this key, beginning with the newest.
@@ -51,7 +53,7 @@ pub struct LogQuery {
 
 impl Default for LogQuery {
     fn default() -> Self {
-        Self { node: None, search: Search::default(), after: None, before: None, lines_max: LOG_PAGE_LINES }
+        Self { node: None, search: LineSearch::default(), after: None, before: None, lines_max: LOG_PAGE_LINES }
     }
 }
 
@@ -142,7 +144,7 @@ impl LogSearch {
             None => self.log_nodes(),
         };
         let asked = nodes.into_iter().map(|node| self.lines_of(node, query, direction, query.after));
-        let heard = future::join_all(asked).await;
+        let heard = join_all(asked).await;
         Ok(self.page_of(heard, direction, query.lines_max))
     }
 
@@ -277,7 +279,7 @@ impl LogSearch {
                 }
             }
         });
-        Ok(future::join_all(asked).await.into_iter().flatten().collect())
+        Ok(join_all(asked).await.into_iter().flatten().collect())
     }
 
     pub fn set_level_here(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
@@ -359,7 +361,7 @@ impl Follower {
             let after = self.seen.get(&of).copied().unwrap_or(self.begin);
             search.lines_of(of, &self.query, Direction::Forward, Some(after))
         });
-        let mut heard = future::join_all(asked).await;
+        let mut heard = join_all(asked).await;
         for NodeLines { node, found, .. } in &mut heard {
             let seen = self.seen.entry(*node).or_insert(self.begin);
             let last = found.lines.iter().filter_map(|line| logline::head(&line.0)).map(|head| head.key).max();

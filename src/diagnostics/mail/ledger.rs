@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::limits::MAIL_KEPT;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::crash::{CrashId, Short};
+use ringfort_observe::crash::{CrashId, Short};
 use ringfort_proto::diagnostics::dates;
 use ringfort_store::data_dir;
 
@@ -76,7 +76,7 @@ mod tests {
     use super::{FILE, Ledger};
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
-    use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+    use ringfort_observe::crash::{CrashId, Kind, Report};
 
     #[test]
     fn the_limit_of_an_hour_outlives_a_restart_and_ends_with_the_hour() {

@@ -148,8 +148,8 @@ mod tests {
     use ringfort_admin::access::hasher::Hasher;
     use ringfort_admin::access::session::SignInError;
     use ringfort_base::redact::Redacted;
+    use ringfort_observe::rescue::RescueHandover;
     use ringfort_proto::access::scope::{Need, Scope};
-    use ringfort_proto::diagnostics::rescue::RescueHandover;
     use ringfort_store::identity::operators;
     use ringfort_store::identity::operators::Operator;
 

@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use ringfort_base::time;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::timeline::orders;
+use ringfort_observe::timeline::orders;
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// A changed TTL or a paused sink may show only this much later.
 const DEFINITION_ACTS_MS: u64 = 3_600_000;

@@ -1,8 +1,8 @@
 //! The usual causes of each kind of lasting change, as things to check.
 
 use super::view::SeriesView;
-use ringfort_proto::diagnostics::outcomes::trends::Trend;
-use ringfort_proto::diagnostics::outcomes::{BROKE_OFF, EMPTY, NOTHING_NEW, WAITING};
+use ringfort_observe::outcomes::trends::Trend;
+use ringfort_observe::outcomes::{BROKE_OFF, EMPTY, NOTHING_NEW, WAITING};
 
 pub(super) fn of(trend: &Trend, all: &[SeriesView]) -> &'static str {
     let series = &trend.series;

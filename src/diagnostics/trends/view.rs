@@ -10,11 +10,12 @@ use serde::{Deserialize, Serialize};
 use super::{Trends, advice};
 use crate::timeline::suspects::{self, Suspects};
 use crate::timeline::{EntryView, Filter};
-use ringfort_base::{schema, time};
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::outcomes::history::{Merged, PARTS, Point, STEP_S, mean};
-use ringfort_proto::diagnostics::outcomes::trends::{self, Trend};
-use ringfort_proto::diagnostics::outcomes::{Measure, OK, Series, WAITING};
+use ringfort_base::{schema, sort, time};
+use ringfort_observe::outcomes::history::{Merged, PARTS, Point, STEP_S, mean};
+use ringfort_observe::outcomes::trends;
+use ringfort_observe::outcomes::trends::Trend;
+use ringfort_observe::outcomes::{Measure, OK, Series, WAITING};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -193,7 +194,7 @@ impl LastingChange {
         meanwhile.retain(|it| {
             it.series.object == first.series.object && group.iter().all(|trend| trend.series != it.series)
         });
-        meanwhile.sort_by(|one, other| other.last_minute.total_cmp(&one.last_minute));
+        sort::by(&mut meanwhile, |one, other| other.last_minute.total_cmp(&one.last_minute));
         Some(Self {
             meanwhile: meanwhile
                 .iter()

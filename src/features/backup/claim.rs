@@ -13,7 +13,7 @@ use ringfort_base::time;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
 use ringfort_proto::control::{Applied, Bucket, Command};
-use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::register;
 use ringfort_runtime::caller::Caller;

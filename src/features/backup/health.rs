@@ -1,9 +1,9 @@
 //! The alarms of backups and restores.
 
 use crate::backup::Backups;
+use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::restore;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::Subsystem;
 
 impl Subsystem for Backups {

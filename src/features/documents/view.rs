@@ -9,8 +9,8 @@ use serde_json::json;
 use similar::TextDiff;
 
 use super::{DocumentService, check_read};
-use ringfort_base::schema;
-use ringfort_proto::diagnostics::shared;
+use ringfort_base::{schema, sort};
+use ringfort_observe::shared;
 use ringfort_proto::documents::{Content, Document, Version};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_runtime::caller::Caller;
@@ -91,7 +91,7 @@ impl DocumentView {
         let current = document.in_force(now_ms);
         let view = |version| VersionView::new(version, current.map(|current| current.number), now_ms);
         let mut staged: Vec<_> = document.staged(now_ms).collect();
-        staged.sort_by_key(|version| version.from_ms);
+        sort::by_key(&mut staged, |version| version.from_ms);
         let staged = staged.into_iter().map(view).collect();
         let versions = document.versions.len() as u64;
         Self { name: name.to_owned(), current: current.map(view), staged, versions }

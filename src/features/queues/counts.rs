@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 
@@ -14,15 +13,16 @@ use super::view::{QueueList, QueueView};
 use super::{Queue, Queues};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::outcomes::{Measure, Series, WAITING};
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::{Measure, Series, WAITING};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::{self, Row};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;

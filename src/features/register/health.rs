@@ -4,8 +4,8 @@ use serde_json::json;
 
 use super::Registers;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 

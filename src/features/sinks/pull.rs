@@ -5,15 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 use super::view::{BatchView, Refusal};
 use super::{BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid, not_told};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::time;
+use ringfort_base::{sort, time};
+use ringfort_observe::outcomes::OK;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::diagnostics::outcomes::OK;
 use ringfort_proto::log::backlog::Item;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::EntryId;
@@ -24,6 +22,7 @@ use ringfort_proto::log::sink::SITE;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::{draw, now_ms};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes;
 
 /// How often a waiting consumer's node asks the others.
@@ -99,7 +98,7 @@ impl SinkService {
         let mut nodes = if sink.paused { Vec::new() } else { self.members_up() };
         let first = usize::try_from(draw()).unwrap_or_default().checked_rem(nodes.len()).unwrap_or(0);
         nodes.rotate_left(first);
-        nodes.sort_by_key(|node| self.cluster.is_silent(*node));
+        sort::by_key(&mut nodes, |node| self.cluster.is_silent(*node));
         let mut leases = Vec::new();
         let mut all = Vec::new();
         for node in nodes {

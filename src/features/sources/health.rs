@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use crate::sources::Sources;
 use crate::sources::view::{SourceRunView, SourceView};
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::shared;
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::shared;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::sources::guard::Trouble;
 use ringfort_proto::sources::state::{RUNS_KEPT, Source};
 use ringfort_proto::tasks::state::Task;

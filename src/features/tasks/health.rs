@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 
 use super::TaskService;
 use super::view::RunView;
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::shared;
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::shared;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::health;
 use ringfort_proto::tasks::ledger::Outcome;

@@ -4,10 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::diagnostics::crash::filter;
-use crate::diagnostics::logline::filter::Search;
-use crate::diagnostics::logline::merge::Direction;
-use crate::diagnostics::logline::{Key, Level};
+use crate::diagnostics::search::{CrashSearch, Direction, Key, Level, LineSearch};
 use crate::kv::bucket::BucketSize;
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
@@ -60,7 +57,7 @@ pub enum DiagnosisRequest {
     /// Asks whose logs the node holds.
     Boxes,
     /// Summaries of the crash reports that match a search.
-    FindCrashes(filter::Search),
+    FindCrashes(CrashSearch),
     /// The node's recent activity, and the bucket sizes in some of its partitions.
     Activity {
         /// One of the spans that charts offer.
@@ -102,7 +99,7 @@ pub enum Question {
 pub struct LinesRequest {
     /// Reads this node's log from the black box. `None` means the receiver's own.
     pub of: Option<NodeId>,
-    pub search: Search,
+    pub search: LineSearch,
     pub after: Option<Key>,
     pub before: Option<Key>,
     pub direction: Direction,

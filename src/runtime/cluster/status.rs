@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
+use ringfort_observe::alarm::{Alarm, Subject};
 use ringfort_proto::cluster::member::message::{Digests, DiskNews, HandoffNews, News};
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::cluster::ring::layout::List;
@@ -18,8 +19,7 @@ use ringfort_proto::cluster::ring::survives::Margin;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::control::part::Drain;
-use ringfort_proto::diagnostics::alarm::code::{Code, CodeSet};
-use ringfort_proto::diagnostics::alarm::{Alarm, Subject};
+use ringfort_proto::diagnostics::alarm_code::{Code, CodeSet};
 
 /// The status of each other node, as this one sees it.
 pub type PeerStatuses = BTreeMap<NodeId, PeerState>;

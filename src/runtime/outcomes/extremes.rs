@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::schema;
-use ringfort_proto::diagnostics::outcomes::Series;
+use ringfort_observe::outcomes::Series;
 
 /// Rows of each list.
 pub const ROWS_MAX: usize = 20;

@@ -18,7 +18,7 @@ use crate::journal::log::{Log, Segment};
 use crate::journal::needed::Needed;
 use crate::journal::{JournalError, Position};
 use ringfort_base::limits::MERGED_BYTES_MAX;
-use ringfort_proto::diagnostics::alarm::judge::SYNC_BUCKETS;
+use ringfort_observe::alarm::judge::SYNC_BUCKETS;
 
 type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 

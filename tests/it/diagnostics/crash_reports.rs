@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use ringfort::base::id::NodeId;
 use ringfort::base::time;
-use ringfort::proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort::observe::crash::{CrashId, Kind, Report};
 use ringfort::store::crashes::Crashes;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};

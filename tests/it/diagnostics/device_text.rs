@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use ringfort::base::time;
-use ringfort::proto::diagnostics::crash::Report;
+use ringfort::observe::crash::Report;
 use ringfort::store::crashes::Crashes;
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use ringfort::proto::diagnostics::logline::text::is_harmless;
+use ringfort::observe::logline::text::is_harmless;
 use ringfort::runtime::drill::CUT_FILE;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;

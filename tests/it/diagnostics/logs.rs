@@ -10,9 +10,10 @@ use ringfort::base::id::NodeId;
 use ringfort::base::time;
 use ringfort::cli::client::{Client, Target};
 use ringfort::diagnostics::logs::{self, Logs};
-use ringfort::proto::diagnostics::logline::filter::{Filter, Search};
-use ringfort::proto::diagnostics::logline::stamp::Stamp;
-use ringfort::proto::diagnostics::logline::{Level, Record};
+use ringfort::observe::logline::Record;
+use ringfort::observe::logline::filter::Filter;
+use ringfort::proto::diagnostics::search::{Level, LineSearch};
+use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::read::{LineFilter, ReadFrom, Want};
 use ringfort::store::log_file::{Bounds, Writer};
 use serde_json::{Value, json};
@@ -494,7 +495,7 @@ fn a_log_takes_lines_without_waiting_and_keeps_them_in_order() {
     kept.hear(Stamp(before.0 + 1_000_000));
     assert!(kept.stamp().0 > before.0 + 1_000_000, "what was heard is earlier than what is said then");
     kept.close();
-    let filter = Filter::new(Search::default(), None, None).unwrap();
+    let filter = Filter::new(LineSearch::default(), None, None).unwrap();
     let found = logs::reader(dir.path().join("log")).page(ReadFrom::From(0), &Want::default(), &Fits(filter)).unwrap();
     assert!(found.ended && found.lines.is_empty());
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use ringfort::base::time;
 use ringfort::diagnostics::logs::reader;
-use ringfort::proto::diagnostics::logline::stamp::Stamp;
+use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::crashes::{CRASHES_PER_NODE_MAX, Crashes};
 use rustix::process::Signal;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use ringfort::api::endpoint::is_empty_key;
 use ringfort::api::routes::{build, route_set};
 use ringfort::base::id::NodeId;
-use ringfort::proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort::observe::crash::{CrashId, Kind, Report};
 use ringfort::store::crashes::Crashes;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use ringfort::base::id::NodeId;
 use ringfort::base::time;
-use ringfort::proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort::observe::crash::{CrashId, Kind, Report};
 use serde_json::Value;
 
 /// Reports of a node by its number that lie in a data directory, oldest first.

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use ringfort::base::time;
 use ringfort::diagnostics::logs::read_mark;
-use ringfort::proto::diagnostics::logline::stamp::Stamp;
-use ringfort::proto::diagnostics::logline::{Level, Record};
+use ringfort::observe::logline::Record;
+use ringfort::proto::diagnostics::search::Level;
+use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::{Bounds, Writer};
 use serde_json::Value;
 

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use ringfort::base::time;
 use ringfort::diagnostics::logs::read_mark;
-use ringfort::proto::diagnostics::logline::Record;
-use ringfort::proto::diagnostics::logline::stamp::Stamp;
+use ringfort::observe::logline::Record;
+use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::{Bounds, Writer};
 use serde_json::Value;
 

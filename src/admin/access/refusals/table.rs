@@ -11,13 +11,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Refusals;
-use ringfort_base::{checksum, schema, time};
+use ringfort_base::{checksum, schema, sort, time};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
+use ringfort_observe::alarm::Moment;
+use ringfort_observe::refusals::Last;
+use ringfort_observe::refusals::{GROUPS_MAX, Group, Row, TokenState};
 use ringfort_proto::access::audit::Via;
-use ringfort_proto::diagnostics::alarm::Moment;
 use ringfort_proto::diagnostics::diagnosis::Question;
-use ringfort_proto::diagnostics::refusals::Last;
-use ringfort_proto::diagnostics::refusals::{GROUPS_MAX, Group, Row, TokenState};
 use ringfort_proto::kv::key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
@@ -206,7 +206,7 @@ impl Refusals {
     /// The groups that keep failing at this machine, the largest first.
     pub fn failing(&self) -> Vec<RefusalView> {
         let mut rows = self.rows(|keeps_failing| keeps_failing);
-        rows.sort_by_key(|row| std::cmp::Reverse(row.count));
+        sort::by_key(&mut rows, |row| std::cmp::Reverse(row.count));
         rows
     }
 
@@ -223,7 +223,7 @@ impl Refusals {
             }
         }
         let mut refused = Vec::from_iter(groups.into_values());
-        refused.sort_by(|one, other| (other.keeps_failing, &other.last).cmp(&(one.keeps_failing, &one.last)));
+        sort::by(&mut refused, |one, other| (other.keeps_failing, &other.last).cmp(&(one.keeps_failing, &one.last)));
         refused.truncate(GROUPS_MAX);
         RefusalsView { refused, unanswered }
     }

@@ -3,7 +3,7 @@
 use super::{light, sentence, why};
 use ringfort_base::id::NodeId;
 use ringfort_cluster::repair::nodes::NodeConvergence;
-use ringfort_proto::diagnostics::agree::{Part, Verdict};
+use ringfort_observe::agree::{Part, Verdict};
 
 fn row(id: u64, name: &str) -> NodeConvergence {
     let digest = Some("0123456789abcdef".to_owned());

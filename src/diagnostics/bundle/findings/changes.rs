@@ -7,10 +7,10 @@ use super::{Finding, PAST_MAX};
 use crate::bundle::documents::{Documents, items, list, text};
 use crate::timeline::suspects::{self, Suspects};
 use ringfort_base::{time, units};
-use ringfort_proto::diagnostics::alarm::code::Code;
-use ringfort_proto::diagnostics::alarm::remedy::Remedy;
-use ringfort_proto::diagnostics::mentions;
-use ringfort_proto::diagnostics::timeline::orders;
+use ringfort_observe::alarm::remedy::Remedy;
+use ringfort_observe::mentions;
+use ringfort_observe::timeline::orders;
+use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
 const ALARM_LAG_MS: u64 = 30_000;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::durability::DurablePositions;
 use crate::cluster::member::identity::Id;
-use crate::diagnostics::alarm::code::CodeSet;
+use crate::diagnostics::alarm_code::CodeSet;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 
@@ -207,7 +207,7 @@ mod tests {
         Digests, DiskNews, Goodbye, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News, Record, Serving, decode, encode,
     };
     use crate::cluster::durability::{DurablePositions, Reach};
-    use crate::diagnostics::alarm::code::{CODES, CodeSet};
+    use crate::diagnostics::alarm_code::{CODES, CodeSet};
     use ringfort_base::id::{ClusterId, NodeId};
     use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 

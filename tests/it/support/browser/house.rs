@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use ringfort::base::id::NodeId;
-use ringfort::proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort::observe::crash::{CrashId, Kind, Report};
 use ringfort::store::crashes::Crashes;
 use serde_json::json;
 

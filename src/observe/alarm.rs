@@ -1,0 +1,343 @@
+//! The alarm board turns findings into alarms. It raises an alarm once a finding has lasted long enough, and clears it
+//! once the finding has been absent long enough. It folds an alarm under the alarm that caused it. The caller supplies
+//! findings and time.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::mentions;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::CLOCK_SKEW_MAX;
+use ringfort_base::time::millis;
+use ringfort_base::{schema, sort, time};
+use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
+
+pub mod judge;
+pub mod rejections;
+pub mod remedy;
+#[cfg(test)]
+mod tests;
+
+/// Ends the cause of an alarm of which gossip has told only the code.
+pub const BY_GOSSIP: &str = ", as it says itself.";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    Cluster,
+    Node(NodeId),
+    Partition(PartitionId),
+    /// One of the app's own alarms, by a hash of its name.
+    App(u32),
+}
+
+impl Subject {
+    #[must_use]
+    pub fn node(self) -> Option<NodeId> {
+        match self {
+            Self::Node(node) => Some(node),
+            Self::Cluster | Self::Partition(_) | Self::App(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("cluster"),
+            Self::Node(node) => write!(f, "node {node}"),
+            Self::Partition(partition) => write!(f, "partition {partition}"),
+            Self::App(alarm) => write!(f, "app {alarm:08x}"),
+        }
+    }
+}
+
+/// Identifies an alarm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key {
+    pub code: Code,
+    pub subject: Subject,
+}
+
+/// A problem that one check found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    pub key: Key,
+    pub cause: String,
+    /// What to do, in one sentence.
+    pub to_do: String,
+    /// How long it must last to become an alarm, if that is longer than its code requires.
+    pub doubt_ms: u64,
+}
+
+impl Finding {
+    #[must_use]
+    pub fn new(code: Code, subject: Subject, cause: String, to_do: impl Into<String>) -> Self {
+        Self { key: Key { code, subject }, cause, to_do: to_do.into(), doubt_ms: 0 }
+    }
+}
+
+/// Something an operator should know.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Alarm {
+    pub code: Code,
+    pub severity: Severity,
+    /// `cause` followed by `to_do`.
+    pub text: String,
+    pub cause: String,
+    /// What to do, in one sentence.
+    pub to_do: String,
+    pub subject: Subject,
+    pub node: Option<NodeId>,
+    /// The node that reported it, if that is not the node that shows it.
+    pub said_by: Option<NodeId>,
+    /// When it began, in wall milliseconds.
+    pub since_ms: u64,
+    /// The active alarm that caused it.
+    pub follows_from: Option<Code>,
+    /// How many alarms follow from this one.
+    pub follow: usize,
+    /// Other nodes that have raised it too.
+    pub also_on: Vec<NodeId>,
+}
+
+/// An alarm as JSON. Its codes are text, because a newer release may know more of them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Alarm")]
+pub struct AlarmDocument {
+    #[schemars(extend("enum" = CODES.iter().map(|code| code.name()).collect::<Vec<_>>()))]
+    pub code: String,
+    pub severity: Severity,
+    pub text: String,
+    pub cause: String,
+    pub to_do: String,
+    pub subject: String,
+    pub node: Option<NodeId>,
+    pub said_by: Option<NodeId>,
+    #[schemars(transform = schema::time)]
+    pub since: String,
+    pub follows_from: Option<String>,
+    pub follow: usize,
+    /// Other nodes that have raised it too.
+    #[serde(default)]
+    pub also_on: Vec<NodeId>,
+}
+
+impl From<&Alarm> for AlarmDocument {
+    fn from(alarm: &Alarm) -> Self {
+        Self {
+            code: alarm.code.to_string(),
+            severity: alarm.severity,
+            text: alarm.text.clone(),
+            cause: alarm.cause.clone(),
+            to_do: alarm.to_do.clone(),
+            subject: alarm.subject.to_string(),
+            node: alarm.node,
+            said_by: alarm.said_by,
+            since: alarm.since(),
+            follows_from: alarm.follows_from.map(|code| code.to_string()),
+            follow: alarm.follow,
+            also_on: alarm.also_on.clone(),
+        }
+    }
+}
+
+/// The recent findings and their alarms.
+#[derive(Debug, Clone, Default)]
+pub struct Board {
+    entries: BTreeMap<Key, Entry>,
+}
+
+#[derive(Debug, Clone)]
+struct Entry {
+    finding: Finding,
+    first_ms: u64,
+    last_ms: u64,
+    /// The wall time of the first finding, set once the alarm is raised.
+    raised_at_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Moment {
+    pub steady_ms: u64,
+    pub wall_ms: u64,
+}
+
+impl Board {
+    /// Takes the current findings. A second call at the same moment changes nothing.
+    pub fn look(&mut self, found: Vec<Finding>, now: Moment) {
+        let Moment { steady_ms, wall_ms } = now;
+        for finding in found {
+            let wait_ms = finding.key.code.patience().raise_ms.max(finding.doubt_ms);
+            let entry = self.entries.entry(finding.key).or_insert_with(|| Entry {
+                finding: finding.clone(),
+                first_ms: steady_ms,
+                last_ms: steady_ms,
+                raised_at_ms: None,
+            });
+            entry.last_ms = entry.last_ms.max(steady_ms);
+            entry.finding = finding;
+            let stood_ms = steady_ms.saturating_sub(entry.first_ms);
+            if entry.raised_at_ms.is_none() && stood_ms >= wait_ms {
+                entry.raised_at_ms = Some(wall_ms.saturating_sub(stood_ms));
+            }
+        }
+        self.entries.retain(|key, entry| {
+            let gone_ms = steady_ms.saturating_sub(entry.last_ms);
+            // A finding that is not an alarm yet starts over once it is missing from a check.
+            gone_ms == 0 || (entry.raised_at_ms.is_some() && gone_ms < key.code.patience().clear_ms)
+        });
+        for entry in self.entries.values_mut() {
+            // After a jump of the wall clock, the start is expressed by the new clock.
+            let since_ms = wall_ms.saturating_sub(steady_ms.saturating_sub(entry.first_ms));
+            if entry.raised_at_ms.is_some_and(|at_ms| at_ms.abs_diff(since_ms) >= millis(CLOCK_SKEW_MAX)) {
+                entry.raised_at_ms = Some(since_ms);
+            }
+        }
+    }
+
+    /// The active alarms, worst first, each root before its consequences.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<Alarm> {
+        fold(self.entries.values().filter_map(|entry| entry.raised_at_ms.map(|at_ms| entry.alarm(at_ms))).collect())
+    }
+}
+
+impl Entry {
+    fn alarm(&self, since_ms: u64) -> Alarm {
+        Alarm::new(self.finding.clone(), since_ms)
+    }
+}
+
+impl Alarm {
+    /// An alarm without links to others. `since_ms` is wall time.
+    #[must_use]
+    pub fn new(finding: Finding, since_ms: u64) -> Self {
+        let Finding { key: Key { code, subject }, cause, to_do, .. } = finding;
+        Self {
+            code,
+            severity: code.severity(),
+            text: format!("{cause} {to_do}"),
+            cause,
+            to_do,
+            subject,
+            node: subject.node(),
+            said_by: None,
+            since_ms,
+            follows_from: None,
+            follow: 0,
+            also_on: Vec::new(),
+        }
+    }
+
+    #[must_use]
+    pub fn key(&self) -> Key {
+        Key { code: self.code, subject: self.subject }
+    }
+
+    /// Like [`Self::key`], but the same whichever node stands for a shared alarm. It keeps traps from repeating it.
+    #[must_use]
+    pub fn key_of_cause(&self) -> Key {
+        let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
+        // No node has the number 0.
+        if is_merged { Key { code: self.code, subject: Subject::Node(NodeId(0)) } } else { self.key() }
+    }
+
+    #[must_use]
+    pub fn has_cause_of(&self, other: &Self) -> bool {
+        self.key_of_cause() == other.key_of_cause()
+            && (self.is_only_a_code() || other.is_only_a_code() || is_same_cause(self.code, &self.cause, &other.cause))
+    }
+
+    fn is_only_a_code(&self) -> bool {
+        self.cause.ends_with(BY_GOSSIP)
+    }
+
+    /// The start in RFC 3339 form.
+    #[must_use]
+    pub fn since(&self) -> String {
+        time::rfc3339(self.since_ms)
+    }
+
+    /// The alarm among `all` that caused this one.
+    fn parent(&self, all: &[Self]) -> Option<Key> {
+        let fits = |other: &&Self| match (self.subject, other.subject) {
+            (Subject::Node(mine), Subject::Node(its)) => mine == its,
+            (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
+            (Subject::Node(_), Subject::Cluster | Subject::Partition(_) | Subject::App(_)) => true,
+        };
+        let causes = self.code.follows_from();
+        causes.iter().find_map(|cause| all.iter().filter(fits).find(|other| other.code == *cause)).map(Self::key)
+    }
+}
+
+/// Whether two nodes' texts for one shared code describe the same cause.
+#[must_use]
+pub fn is_same_cause(code: Code, one: &str, other: &str) -> bool {
+    let letters = |text: &str| -> String {
+        text.split_once("): ").map_or(text, |(_, rest)| rest).matches(char::is_alphabetic).collect()
+    };
+    // These name no sink, token or bucket.
+    if matches!(
+        code,
+        Code::BackupFailed | Code::CertificateEnds | Code::MailFailing | Code::SyslogFailing | Code::SignOnFailing
+    ) {
+        return letters(one) == letters(other);
+    }
+    mentions::covers(one, other) || mentions::covers(other, one)
+}
+
+/// Keeps one of the alarms that several nodes raise for one cause: the one that says most.
+#[must_use]
+pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
+    let mut merged: Vec<Alarm> = Vec::new();
+    for mut alarm in folded {
+        let Some(known) = merged.iter_mut().find(|known| known.has_cause_of(&alarm)) else {
+            merged.push(alarm);
+            continue;
+        };
+        if known.is_only_a_code() || !mentions::covers(&known.cause, &alarm.cause) {
+            std::mem::swap(known, &mut alarm);
+        }
+        known.since_ms = known.since_ms.min(alarm.since_ms);
+        known.also_on.extend(alarm.node.into_iter().chain(alarm.also_on));
+    }
+    merged
+}
+
+/// Splits the result of [`fold`] into groups of a root and its consequences.
+#[must_use]
+pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
+    alarms.chunk_by(|_, next| next.follows_from.is_some()).collect()
+}
+
+/// Sorts each alarm after its root cause. A root ranks by the worst severity in its group.
+#[must_use]
+pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
+    sort::by_key(&mut alarms, Alarm::key);
+    let parents: BTreeMap<Key, Key> =
+        alarms.iter().filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?))).collect();
+    let root_of = |key: Key| {
+        // The causes have no cycle, so no chain is longer than the number of codes.
+        (0..CODES.len()).fold(key, |at, _| parents.get(&at).copied().unwrap_or(at))
+    };
+    let mut worst: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();
+    for alarm in &alarms {
+        let (severity, members) = worst.entry(root_of(alarm.key())).or_insert((alarm.severity, 0));
+        *severity = (*severity).min(alarm.severity);
+        *members += 1;
+    }
+    for alarm in &mut alarms {
+        alarm.follows_from = parents.get(&alarm.key()).map(|parent| parent.code);
+        let members = worst.get(&alarm.key()).map_or(0, |(_, members)| *members);
+        alarm.follow = members.saturating_sub(1);
+    }
+    sort::by_key(&mut alarms, |alarm| {
+        let root = root_of(alarm.key());
+        let severity = worst.get(&root).map_or(alarm.severity, |(severity, _)| *severity);
+        (severity, root, root != alarm.key(), alarm.key())
+    });
+    alarms
+}

@@ -1,0 +1,176 @@
+//! Measures the share of time in which all data could be read and written. Each machine records what it saw. A moment
+//! is up if any machine saw it so, because the smaller side of a split cannot know. A moment that no machine saw is down.
+
+use ringfort_base::sort;
+use serde::{Deserialize, Serialize};
+
+pub const WINDOW_MS: u64 = 30 * 86_400_000;
+/// In the record of one machine, about 200 KiB. With more changes than this in 30 days, the record covers less time.
+const SPANS_MAX: usize = 2000;
+/// A machine checks each second. One whose last check is older than this has stopped.
+const NEXT_LOOK_MS: u64 = 2000;
+const UNSEEN: &str = "no machine was running, or none that answers now has a record of this time";
+
+/// A period in which a machine saw the same state, in wall milliseconds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    pub from_ms: u64,
+    pub to_ms: u64,
+    /// Why some data could not be read or written; `None` if all could.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+}
+
+/// What one machine saw, in order. Stored and sent as JSON; fields are only added.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    spans: Vec<Span>,
+}
+
+/// Whether a machine has been running since its last check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Since {
+    Watching,
+    Away,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    pub from_ms: u64,
+    pub to_ms: u64,
+    /// Oldest first, each with a cause.
+    pub outages: Vec<Span>,
+}
+
+impl Record {
+    /// Adds a check. Returns whether it begins a new span.
+    pub fn look(&mut self, now_ms: u64, since: Since, cause: Option<String>) -> bool {
+        // A step of the clock while the machine runs is not a gap.
+        if let Some(last) = self.spans.last_mut().filter(|last| since == Since::Watching && last.from_ms <= now_ms) {
+            last.to_ms = now_ms;
+            if last.cause == cause {
+                return false;
+            }
+        }
+        if self.spans.len() >= SPANS_MAX {
+            self.spans.remove(0);
+        }
+        self.spans.push(Span { from_ms: now_ms, to_ms: now_ms, cause });
+        true
+    }
+}
+
+impl Summary {
+    /// Over the last 30 days, or from the first moment at which a machine saw the cluster up.
+    #[must_use]
+    pub fn of(records: &[Record], now_ms: u64) -> Self {
+        let mut spans: Vec<&Span> =
+            records.iter().flat_map(|record| &record.spans).filter(|span| span.from_ms <= now_ms).collect();
+        sort::by_key(&mut spans, |span| span.from_ms);
+        let up = || spans.iter().filter(|span| span.cause.is_none());
+        // End where all running machines have checked, because any machine's next check may show that the rest was up.
+        let latest_ms = spans.iter().map(|span| span.to_ms).max().unwrap_or(now_ms).min(now_ms);
+        let last_looks = records.iter().filter_map(|record| Some(record.spans.last()?.to_ms));
+        let to_ms = last_looks.filter(|at_ms| at_ms + NEXT_LOOK_MS > latest_ms).fold(latest_ms, u64::min);
+        let from_ms = up().next().map_or(to_ms, |first| first.from_ms.min(to_ms)).max(to_ms.saturating_sub(WINDOW_MS));
+        let mut outages = Vec::new();
+        let mut seen_ms = from_ms;
+        for (begin_ms, end_ms) in up().map(|span| (span.from_ms.min(to_ms), span.to_ms)).chain([(to_ms, to_ms)]) {
+            if begin_ms > seen_ms {
+                outages.push(Span { from_ms: seen_ms, to_ms: begin_ms, cause: Some(cause(&spans, seen_ms, begin_ms)) });
+            }
+            seen_ms = seen_ms.max(end_ms);
+        }
+        Self { from_ms, to_ms, outages }
+    }
+
+    #[must_use]
+    pub fn down_ms(&self) -> u64 {
+        self.outages.iter().map(|outage| outage.to_ms - outage.from_ms).sum()
+    }
+
+    /// Rounded down to three decimals, so that any outage shows.
+    #[must_use]
+    pub fn percent(&self) -> f64 {
+        let all_ms = self.to_ms.saturating_sub(self.from_ms);
+        let thousandths = (all_ms.saturating_sub(self.down_ms()) * 100_000).checked_div(all_ms).unwrap_or(100_000);
+        thousandths as f64 / 1000.0
+    }
+}
+
+/// The cause that a machine saw for longest, unless most of the time went unseen.
+fn cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
+    let overlap = |span: &Span| span.to_ms.min(to_ms).saturating_sub(span.from_ms.max(from_ms));
+    let mut seen_ms = from_ms;
+    let mut unseen_ms = 0;
+    for span in spans.iter().filter(|span| overlap(span) > 0) {
+        unseen_ms += span.from_ms.saturating_sub(seen_ms);
+        seen_ms = seen_ms.max(span.to_ms);
+    }
+    unseen_ms += to_ms.saturating_sub(seen_ms);
+    let longest = spans.iter().max_by_key(|span| overlap(span)).filter(|_| 2 * unseen_ms <= to_ms - from_ms);
+    longest.and_then(|span| span.cause.clone()).unwrap_or_else(|| UNSEEN.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Record, Since, Summary, UNSEEN, WINDOW_MS};
+
+    /// One letter for each second: `u` up, `d` down, a blank for a machine that is off.
+    fn record(seconds: &str) -> Record {
+        let mut record = Record::default();
+        let mut since = Since::Away;
+        for (second, letter) in (0..).zip(seconds.chars()) {
+            if letter != ' ' {
+                record.look(second * 1000, since, (letter == 'd').then(|| "too few".to_owned()));
+            }
+            since = if letter == ' ' { Since::Away } else { Since::Watching };
+        }
+        record
+    }
+
+    fn outages(machines: &[&str]) -> Vec<(u64, u64, String)> {
+        let summary = Summary::of(&machines.iter().map(|it| record(it)).collect::<Vec<_>>(), 60_000);
+        summary.outages.into_iter().map(|it| (it.from_ms / 1000, it.to_ms / 1000, it.cause.unwrap())).collect()
+    }
+
+    #[test]
+    fn one_machine_that_saw_all_data_served_is_enough() {
+        assert_eq!(outages(&["uuddddduuu", "uuuuuuuuuu"]), []);
+        assert_eq!(outages(&["uuu   uuuu", "uuuuuuu   "]), []);
+    }
+
+    #[test]
+    fn the_time_until_the_next_look_of_a_serving_machine_is_no_outage() {
+        assert_eq!(outages(&["uuu", "dddd"]), []);
+    }
+
+    #[test]
+    fn time_that_nobody_saw_is_down() {
+        assert_eq!(outages(&["uuu    duu", "uu     duu"]), [(2, 8, UNSEEN.to_owned())]);
+        assert_eq!(outages(&["uuudddddd", "uu       "]), [(3, 8, "too few".to_owned())]);
+    }
+
+    #[test]
+    fn the_measurement_begins_when_the_cluster_first_serves() {
+        let summary = Summary::of(&[record("dduuuudduuu")], 10_500);
+        assert_eq!((summary.from_ms, summary.to_ms, summary.down_ms(), summary.percent()), (2000, 10_000, 2000, 75.0));
+    }
+
+    #[test]
+    fn an_outage_leaves_the_window_and_a_step_of_the_clock_is_none() {
+        let mut record = record("uudduu");
+        record.look(WINDOW_MS + 3000, Since::Watching, None);
+        assert_eq!(Summary::of(&[record.clone()], WINDOW_MS + 3000).down_ms(), 1000);
+        assert!(Summary::of(&[record.clone()], WINDOW_MS + 3000).percent() < 100.0);
+        record.look(2 * WINDOW_MS, Since::Watching, None);
+        assert_eq!(Summary::of(&[record], 2 * WINDOW_MS).outages, []);
+    }
+
+    #[test]
+    fn golden_json_of_a_record() {
+        let golden = r#"{"spans":[{"from_ms":0,"to_ms":1000},{"from_ms":1000,"to_ms":2000,"cause":"too few"}]}"#;
+        assert_eq!(serde_json::to_string(&record("udd")).unwrap(), golden);
+        assert_eq!(serde_json::from_str::<Record>(golden).unwrap(), record("udd"));
+    }
+}

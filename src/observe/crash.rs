@@ -1,0 +1,539 @@
+//! A crash report says what ended, when, on which node and why, with the evidence. It is JSON on disk and between
+//! nodes. Its size is bounded by construction, and it says what was cut.
+
+use schemars::JsonSchema;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::old_quotes;
+use ringfort_base::flight::{WorkInProgress, cut};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_ROWS};
+use ringfort_base::{checksum, codec, module_name, schema};
+use ringfort_proto::diagnostics::dates;
+
+pub mod filter;
+#[cfg(test)]
+mod tests;
+
+/// The cause is usually in the last few lines.
+const CRASH_LOG_LINES: usize = 50;
+const CRASH_EVENTS: usize = 50;
+/// Enough for a long log line.
+const CRASH_LINE_BYTES: usize = 2048;
+
+/// Later versions only add members.
+pub const VERSION: u32 = 1;
+/// Digits of the time in an id: enough for some hundred years.
+const TIME_DIGITS: usize = 13;
+/// Random hex digits in an id.
+const DRAW_DIGITS: usize = 8;
+/// Ringfort frames that go into the fingerprint.
+const OWN_FRAMES: usize = 5;
+/// The start of a reason that is a guess, because nothing recorded how the run ended.
+pub const UNNOTED: &str = "it ended without a note on its disk";
+const UNPRINTABLE: char = '\u{fffd}';
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "CrashKind")]
+pub enum Kind {
+    Panic,
+    Signal,
+    /// The kernel killed it for lack of memory.
+    Oom,
+    /// Its runtime hung, and the supervisor killed it.
+    Watchdog,
+    /// It exited with a status.
+    Exit,
+    /// The worker and its supervisor ended at once.
+    Power,
+    /// The vendor's app failed. The node goes on.
+    App,
+}
+
+impl Kind {
+    pub const ALL: [Self; 7] =
+        [Self::Panic, Self::Signal, Self::Oom, Self::Watchdog, Self::Exit, Self::Power, Self::App];
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Panic => "panic",
+            Self::Signal => "signal",
+            Self::Oom => "oom",
+            Self::Watchdog => "watchdog",
+            Self::Exit => "exit",
+            Self::Power => "power",
+            Self::App => "app",
+        }
+    }
+
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+}
+
+/// `MILLISECONDS-NODE-RANDOM`. Ids are unique and sort by time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(try_from = "String", into = "String")]
+#[schemars(inline)]
+pub struct CrashId(String);
+
+impl CrashId {
+    #[must_use]
+    pub fn new(at_ms: u64, node: NodeId, draw: u32) -> Self {
+        Self(format!("{:0TIME_DIGITS$}-{node}-{draw:0DRAW_DIGITS$x}", at_ms.min(9_999_999_999_999)))
+    }
+
+    /// Accepts only the exact format, so an id can never be a path.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('-');
+        let time = parts.next()?;
+        let node = parts.next()?;
+        let draw = parts.next()?;
+        let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_hex = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        let node_fits = digits(node) && node.parse::<u64>().is_ok_and(|number| number.to_string() == node);
+        let fits = time.len() == TIME_DIGITS && digits(time) && node_fits && draw.len() == DRAW_DIGITS && is_hex(draw);
+        (fits && parts.next().is_none()).then(|| Self(text.to_owned()))
+    }
+
+    /// Sorts reports, the oldest first. One dated more than a day ahead comes from a wrong clock and counts as old: otherwise it
+    /// would stay the newest, and push real ones out. A peer in the wrong time zone is less than a day ahead.
+    #[must_use]
+    pub fn rank(&self, now_ms: u64) -> (bool, Self) {
+        const DAY_MS: u64 = 24 * 3_600_000;
+        (!dates::is_future(self.made_ms().saturating_sub(DAY_MS), now_ms), self.clone())
+    }
+
+    /// When the report was made. For a run whose end was not recorded, that is the next start, long after
+    /// [`Report::at`].
+    #[must_use]
+    pub fn made_ms(&self) -> u64 {
+        self.0.get(..TIME_DIGITS).and_then(|time| time.parse().ok()).unwrap_or(0)
+    }
+
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        NodeId(self.0.split('-').nth(1).and_then(|node| node.parse().ok()).unwrap_or(0))
+    }
+
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for CrashId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Self::parse(&text).ok_or("not the id of a crash report")
+    }
+}
+
+impl From<CrashId> for String {
+    fn from(id: CrashId) -> Self {
+        id.0
+    }
+}
+
+/// The last measurement of the memory of the process and its machine, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Memory {
+    pub resident: Option<u64>,
+    /// The highest resident size.
+    pub peak: Option<u64>,
+    /// The limit of its cgroup.
+    pub limit: Option<u64>,
+    pub machine_free: Option<u64>,
+}
+
+/// The disk of the data directory, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[schemars(rename = "CrashDisk")]
+pub struct Disk {
+    pub free: u64,
+    pub total: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Crash")]
+pub struct Report {
+    pub version: u32,
+    pub id: CrashId,
+    pub node: NodeId,
+    pub name: String,
+    /// When it happened, by that machine's wall clock. For a run whose end was not recorded, its last sign of life.
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    /// The same in milliseconds since 1970.
+    pub at_ms: u64,
+    pub release: String,
+    /// The commit that was built.
+    pub build: String,
+    pub kind: Kind,
+    pub reason: String,
+    /// Whether it ended the process.
+    pub fatal: bool,
+    /// Groups reports of one cause.
+    pub fingerprint: String,
+    /// Whether the node switched to its rescue console, after too many failed starts in a row.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rescue: bool,
+    /// Further failures with this cause that got no report of their own.
+    #[serde(default)]
+    pub repeats: u64,
+    #[serde(default)]
+    pub thread: Option<String>,
+    #[serde(default)]
+    pub task: Option<String>,
+    /// Function names, innermost first.
+    #[serde(default)]
+    pub backtrace: Vec<String>,
+    /// The last lines of the log, oldest first.
+    #[serde(default)]
+    pub log: Vec<String>,
+    /// The last events, oldest first.
+    #[serde(default)]
+    pub events: Vec<String>,
+    /// The node's view of the members.
+    #[serde(default)]
+    pub members: Vec<String>,
+    /// Its work in progress, by kind of request.
+    #[serde(default)]
+    pub doing: Vec<WorkInProgress>,
+    /// Its threads and what each waited for, if they could be inspected.
+    #[serde(default)]
+    pub threads: Vec<String>,
+    #[serde(default)]
+    pub uptime_ms: u64,
+    /// For a run whose end was not recorded, its start in milliseconds since 1970 by that machine's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_ms: Option<u64>,
+    #[serde(default)]
+    pub memory: Memory,
+    #[serde(default)]
+    pub open_files: Option<u64>,
+    #[serde(default)]
+    pub disk: Option<Disk>,
+    /// The kernel's messages about memory.
+    #[serde(default)]
+    pub kernel: Vec<String>,
+    /// Always empty. Releases up to 0.1.0 filled it, and programs may still expect the field.
+    #[serde(default, deserialize_with = "nothing")]
+    #[schemars(extend("items" = { "type": "object", "properties": { "core": {}, "at_ms": {}, "tape": {} } }))]
+    pub recorder: [(); 0],
+    /// What was cut to keep the report within its limits.
+    #[serde(default)]
+    pub cut: Vec<String>,
+}
+
+fn nothing<'de, D: Deserializer<'de>>(from: D) -> Result<[(); 0], D::Error> {
+    IgnoredAny::deserialize(from).map(|_| [])
+}
+
+/// The summary of a report, for lists.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "CrashSummary")]
+pub struct Short {
+    pub id: CrashId,
+    pub node: NodeId,
+    pub name: String,
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    pub kind: Kind,
+    pub reason: String,
+    pub fatal: bool,
+    /// Equal for crashes with the same cause.
+    pub fingerprint: String,
+    pub release: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rescue: bool,
+    #[serde(default)]
+    pub task: Option<String>,
+    #[serde(default)]
+    pub repeats: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CrashError {
+    #[error("it has {0} bytes, and a report has at most {CRASH_BYTES_MAX}")]
+    TooLarge(usize),
+    #[error("it is not a crash report: {0}")]
+    Content(String),
+    #[error("its id is of another node than it says")]
+    OtherNode,
+}
+
+impl Report {
+    /// A report with only the required fields.
+    #[must_use]
+    pub fn new(id: CrashId, at: String, at_ms: u64, kind: Kind, reason: String) -> Self {
+        Self {
+            version: VERSION,
+            node: id.node(),
+            id,
+            name: String::new(),
+            at,
+            at_ms,
+            release: String::new(),
+            build: String::new(),
+            kind,
+            reason,
+            fatal: true,
+            fingerprint: String::new(),
+            rescue: false,
+            repeats: 0,
+            thread: None,
+            task: None,
+            backtrace: Vec::new(),
+            log: Vec::new(),
+            events: Vec::new(),
+            members: Vec::new(),
+            doing: Vec::new(),
+            threads: Vec::new(),
+            uptime_ms: 0,
+            since_ms: None,
+            memory: Memory::default(),
+            open_files: None,
+            disk: None,
+            kernel: Vec::new(),
+            recorder: [],
+            cut: Vec::new(),
+        }
+    }
+
+    /// Adds the fingerprint, and makes the report printable and bounded.
+    #[must_use]
+    pub fn finish(self) -> Self {
+        let fingerprint = fingerprint(self.kind, &self.reason, &self.backtrace);
+        Self { fingerprint, ..self }.bounded()
+    }
+
+    /// At most [`CRASH_BYTES_MAX`] bytes.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec_pretty(self).unwrap_or_default()
+    }
+
+    /// Parses and bounds a report from an untrusted source.
+    pub fn parse(bytes: &[u8]) -> Result<Self, CrashError> {
+        if bytes.len() > CRASH_BYTES_MAX {
+            return Err(CrashError::TooLarge(bytes.len()));
+        }
+        let report: Self =
+            serde_json::from_slice(bytes).map_err(|error| CrashError::Content(cut(error.to_string(), 200)))?;
+        if report.id.node() != report.node {
+            return Err(CrashError::OtherNode);
+        }
+        Ok(report.bounded())
+    }
+
+    #[must_use]
+    pub fn short(&self) -> Short {
+        Short {
+            id: self.id.clone(),
+            node: self.node,
+            name: self.name.clone(),
+            at: self.at.clone(),
+            kind: self.kind,
+            reason: self.reason.clone(),
+            fatal: self.fatal,
+            fingerprint: self.fingerprint.clone(),
+            release: self.release.clone(),
+            rescue: self.rescue,
+            task: self.task.clone(),
+            repeats: self.repeats,
+        }
+    }
+
+    fn bounded(mut self) -> Self {
+        let mut said = std::mem::take(&mut self.cut);
+        said.truncate(CRASH_ROWS);
+        let mut rows = |what: &str, rows: &mut Vec<String>, count: usize, newest: bool| {
+            let over = rows.len().saturating_sub(count);
+            if over > 0 {
+                said.push(format!("{over} of {} rows of {what}", rows.len()));
+                let gone = if newest { 0..over } else { count..rows.len() };
+                drop(rows.drain(gone));
+            }
+            for row in rows {
+                *row = line(std::mem::take(row), CRASH_LINE_BYTES);
+            }
+        };
+        self.log.iter_mut().for_each(hide_code);
+        old_quotes::remove_from_events(&mut self.events);
+        rows("the log", &mut self.log, CRASH_LOG_LINES, true);
+        rows("the events", &mut self.events, CRASH_EVENTS, true);
+        rows("the members", &mut self.members, CRASH_ROWS, false);
+        rows("the threads", &mut self.threads, CRASH_ROWS, false);
+        rows("the kernel's log", &mut self.kernel, CRASH_ROWS, true);
+        let mut room = CRASH_BACKTRACE_BYTES;
+        let deep = self.backtrace.len();
+        self.backtrace = std::mem::take(&mut self.backtrace)
+            .into_iter()
+            .map(|frame| line(frame, CRASH_LINE_BYTES))
+            .take_while(|frame| {
+                let fits = frame.len() < room;
+                room = room.saturating_sub(frame.len() + 1);
+                fits
+            })
+            .collect();
+        if self.backtrace.len() < deep {
+            said.push(format!("{} of {deep} frames of the backtrace", deep - self.backtrace.len()));
+        }
+        self.doing.truncate(CRASH_ROWS);
+        self.doing.iter_mut().for_each(|doing| doing.what = line(std::mem::take(&mut doing.what), 64));
+        let short = |text: &mut String, max| *text = line(std::mem::take(text), max);
+        short(&mut self.reason, CRASH_LINE_BYTES);
+        [&mut self.name, &mut self.at, &mut self.release, &mut self.build, &mut self.fingerprint]
+            .into_iter()
+            .for_each(|text| short(text, 256));
+        self.thread = self.thread.map(|text| line(text, 256));
+        self.task = self.task.map(|text| line(text, 256));
+        self.cut = said.into_iter().map(|text| line(text, 256)).collect();
+        self.cut.dedup();
+        self
+    }
+}
+
+impl Short {
+    /// Parses and bounds a summary from another node.
+    #[must_use]
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        // The reason is the longest field.
+        let fits = bytes.len() <= 8 * CRASH_LINE_BYTES;
+        let short: Self = fits.then(|| serde_json::from_slice(bytes).ok()).flatten()?;
+        (short.id.node() == short.node).then(|| Self {
+            name: line(short.name, 256),
+            at: line(short.at, 256),
+            reason: line(short.reason, CRASH_LINE_BYTES),
+            fingerprint: line(short.fingerprint, 256),
+            release: line(short.release, 256),
+            task: short.task.map(|task| line(task, 256)),
+            ..short
+        })
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+/// Removes the code that creates the first user. It appears on standard error, and reports leave the site for support.
+/// This also runs when a report is read, because older releases stored the code.
+fn hide_code(line: &mut String) {
+    if let Some((before, rest)) = line.split_once(" code=\"") {
+        *line = format!("{before} code=(not written){}", rest.split_once('"').map_or("", |(_code, behind)| behind));
+    }
+}
+
+/// Makes one printable line of at most `max` bytes. Nothing in it moves a cursor, changes the direction of text, or
+/// needs more than one escape byte in JSON.
+#[must_use]
+pub fn line(text: String, max: usize) -> String {
+    let bad = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}')
+    };
+    let text = cut(text, max);
+    if text.contains(bad) {
+        let clean: String = text
+            .chars()
+            .map(|c| {
+                if c == '\t' {
+                    ' '
+                } else if bad(c) {
+                    UNPRINTABLE
+                } else {
+                    c
+                }
+            })
+            .collect();
+        return cut(clean, max);
+    }
+    text
+}
+
+/// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of Ringfort or the app.
+#[must_use]
+pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
+    let own = backtrace
+        .iter()
+        .filter(|frame| kind == Kind::App || frame.contains("ringfort::"))
+        .filter(|frame| !is_ours_to_report(frame));
+    let own: Vec<&str> = own.take(OWN_FRAMES).map(|frame| bare(frame)).collect();
+    let digest =
+        checksum::sha256(&[kind.name().as_bytes(), b"\n", normal(reason).as_bytes(), b"\n", own.join("\n").as_bytes()]);
+    codec::hex(digest.get(..8).unwrap_or_default())
+}
+
+/// The panic hook is in the backtrace of every panic.
+fn is_ours_to_report(frame: &str) -> bool {
+    frame.contains("::crashes::panic_hook::")
+}
+
+/// A frame without its number and without the hash of the build.
+fn bare(frame: &str) -> &str {
+    let frame = frame.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':' || c == ' ');
+    match frame.rsplit_once("::h") {
+        Some((name, hash)) if hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()) => name,
+        Some(_) | None => frame,
+    }
+}
+
+/// Replaces each word that contains a digit, such as an address, by `#`.
+fn normal(reason: &str) -> String {
+    let mut normal = String::new();
+    for word in reason.split_inclusive(|c: char| !c.is_alphanumeric()) {
+        let (word, end) = match word.char_indices().last() {
+            Some((at, c)) if !c.is_alphanumeric() => word.split_at(at),
+            Some(_) | None => (word, ""),
+        };
+        let varies = word.bytes().any(|byte| byte.is_ascii_digit());
+        normal.push_str(if varies { "#" } else { word });
+        normal.push_str(end);
+    }
+    normal
+}
+
+/// Extracts the function names from a backtrace of the standard library, without source locations. Ringfort's crates
+/// get the names that users know.
+#[must_use]
+pub fn frames(backtrace: &str) -> Vec<String> {
+    let is_frame = |line: &&str| {
+        let number = line.split(':').next().unwrap_or_default();
+        !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
+    };
+    backtrace.lines().map(str::trim).filter(is_frame).map(module_name::for_users).collect()
+}
+
+#[must_use]
+pub fn signal_in_words(signal: i32) -> String {
+    let (name, means) = match signal {
+        1 => ("SIGHUP", "its terminal went away"),
+        2 => ("SIGINT", "interrupted from a terminal"),
+        3 => ("SIGQUIT", "told to quit from a terminal"),
+        4 => ("SIGILL", "an instruction that this processor does not have"),
+        5 => ("SIGTRAP", "a trap for a debugger"),
+        6 => ("SIGABRT", "it gave up by itself (abort)"),
+        7 => ("SIGBUS", "memory behind which there is no file or no page any more"),
+        8 => ("SIGFPE", "a calculation that has no result"),
+        9 => ("SIGKILL", "killed from outside, or by the kernel"),
+        11 => ("SIGSEGV", "it touched memory that is not its own"),
+        13 => ("SIGPIPE", "it wrote to somebody who is gone"),
+        15 => ("SIGTERM", "told to stop, and did not come to do it in order"),
+        24 => ("SIGXCPU", "it used more processor time than it may"),
+        25 => ("SIGXFSZ", "a file became larger than it may"),
+        31 => ("SIGSYS", "a system call that it may not make"),
+        other => return format!("signal {other}"),
+    };
+    format!("{name}: {means}")
+}

@@ -1,0 +1,498 @@
+//! Derives events from the difference between two snapshots of the cluster. [`RecentEvents`] holds the latest under
+//! consecutive numbers. A returning follower gets the events that it missed, or learns that some are gone.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::alarm::Key;
+use ringfort_base::id::NodeId;
+use ringfort_base::units::lasting;
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::stamp::Stamp;
+
+pub mod data;
+pub mod presence;
+#[cfg(test)]
+mod tests;
+
+/// Events kept for returning followers: a day of a changing cluster, about 300 KiB.
+const EVENTS_KEPT: usize = 1000;
+/// Checks without a further repair before the count is reported.
+const REPAIR_REST_LOOKS: u8 = 3;
+/// A node's repairs within this time become one entry. At most thirty an hour, so a page spans hours even if all nodes
+/// repair constantly. It is still within the time in which causes are searched (`TIMELINE_CAUSE_MS`).
+const REPAIRS_TOGETHER_MS: u64 = 2 * 60 * 1000;
+
+/// The cluster as one node sees it at one moment.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ClusterSnapshot {
+    /// All nodes that were ever admitted and are not forgotten.
+    pub members: BTreeMap<NodeId, MemberSnapshot>,
+    pub layout: LayoutSnapshot,
+    /// The number of the staged plan.
+    pub staged: Option<u64>,
+    pub alarms: BTreeMap<Key, AlarmSnapshot>,
+    /// Wall time, to report how long an alarm lasted.
+    pub at_ms: u64,
+    /// The leader of the control group and its term, or the last known one.
+    pub leader: Option<(NodeId, u64)>,
+    pub paused: Option<String>,
+    /// This node and the reason, while it recovers lost data.
+    pub recovering: Option<(NodeId, String)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberSnapshot {
+    pub name: String,
+    pub part: MemberState,
+    pub addresses: Vec<String>,
+    pub status: Status,
+    pub reason: &'static str,
+    /// Why devices are sent to other nodes.
+    pub drained: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LayoutSnapshot {
+    /// The version of the last decision on ownership.
+    pub planned: u64,
+    pub settled: usize,
+    /// Partitions that write to old and new owners and read from the old ones.
+    pub both: usize,
+    /// Partitions that read from their new owners.
+    pub read_next: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// The reporting node started.
+    NodeStarted,
+    MemberJoined,
+    /// A node's addresses changed.
+    MemberMoved,
+    MemberUp,
+    /// A node missed a probe.
+    MemberSuspect,
+    MemberDown,
+    /// A node announced a stop or a restart.
+    MemberStopping,
+    /// A node stopped in an orderly way.
+    MemberGone,
+    /// A node hands its data to the others.
+    MemberLeaving,
+    MemberRemoved,
+    /// Devices are sent to other nodes.
+    MemberDrained,
+    MemberUndrained,
+    PlanStaged,
+    /// The staged plan was dropped.
+    PlanCleared,
+    /// Ownership was reassigned.
+    LayoutCommitted,
+    /// Partitions entered another phase of a transition.
+    LayoutPhase,
+    LayoutAtRest,
+    /// A node's process crashed.
+    Crash,
+    AlarmRaised,
+    AlarmCleared,
+    /// The reporting node stops in an orderly way.
+    NodeStopped,
+    /// Something in a node failed, and the node kept running.
+    Failure,
+    /// An operator changed the cluster.
+    Ordered,
+    /// A node reloaded its configuration.
+    ConfigReloaded,
+    HandoffPaused,
+    HandoffResumed,
+    /// Differing keys were repaired.
+    Repaired,
+    /// A node began to recover lost data.
+    RecoveryBegun,
+    RecoveryEnded,
+    LeaderChanged,
+    /// A staged version came into force, or a source changed its rows.
+    DataChanged,
+}
+
+pub const KINDS: [Kind; 31] = [
+    Kind::NodeStarted,
+    Kind::MemberJoined,
+    Kind::MemberMoved,
+    Kind::MemberUp,
+    Kind::MemberSuspect,
+    Kind::MemberDown,
+    Kind::MemberStopping,
+    Kind::MemberGone,
+    Kind::MemberLeaving,
+    Kind::MemberRemoved,
+    Kind::MemberDrained,
+    Kind::MemberUndrained,
+    Kind::PlanStaged,
+    Kind::PlanCleared,
+    Kind::LayoutCommitted,
+    Kind::LayoutPhase,
+    Kind::LayoutAtRest,
+    Kind::Crash,
+    Kind::AlarmRaised,
+    Kind::AlarmCleared,
+    Kind::NodeStopped,
+    Kind::Failure,
+    Kind::Ordered,
+    Kind::ConfigReloaded,
+    Kind::HandoffPaused,
+    Kind::HandoffResumed,
+    Kind::Repaired,
+    Kind::RecoveryBegun,
+    Kind::RecoveryEnded,
+    Kind::LeaderChanged,
+    Kind::DataChanged,
+];
+
+impl Kind {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NodeStarted => "node_started",
+            Self::MemberJoined => "member_joined",
+            Self::MemberMoved => "member_moved",
+            Self::MemberUp => "member_up",
+            Self::MemberSuspect => "member_suspect",
+            Self::MemberDown => "member_down",
+            Self::MemberStopping => "member_stopping",
+            Self::MemberGone => "member_gone",
+            Self::MemberLeaving => "member_leaving",
+            Self::MemberRemoved => "member_removed",
+            Self::MemberDrained => "member_drained",
+            Self::MemberUndrained => "member_undrained",
+            Self::PlanStaged => "plan_staged",
+            Self::PlanCleared => "plan_cleared",
+            Self::LayoutCommitted => "layout_committed",
+            Self::LayoutPhase => "layout_phase",
+            Self::LayoutAtRest => "layout_at_rest",
+            Self::Crash => "crash",
+            Self::AlarmRaised => "alarm_raised",
+            Self::AlarmCleared => "alarm_cleared",
+            Self::NodeStopped => "node_stopped",
+            Self::Failure => "failure",
+            Self::Ordered => "ordered",
+            Self::ConfigReloaded => "config_reloaded",
+            Self::HandoffPaused => "handoff_paused",
+            Self::HandoffResumed => "handoff_resumed",
+            Self::Repaired => "repaired",
+            Self::RecoveryBegun => "recovery_begun",
+            Self::RecoveryEnded => "recovery_ended",
+            Self::LeaderChanged => "leader_changed",
+            Self::DataChanged => "data_changed",
+        }
+    }
+
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        KINDS.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// Whether events of this kind go to disk. Transient ones do not.
+    #[must_use]
+    pub fn is_kept(self) -> bool {
+        !matches!(self, Self::LayoutPhase)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    pub kind: Kind,
+    pub node: Option<NodeId>,
+    pub code: Option<&'static str>,
+    pub text: String,
+    /// A number by which all nodes identify the subject, or 0.
+    pub epoch: u64,
+    /// Who ordered it.
+    pub by: Option<String>,
+}
+
+impl Event {
+    #[must_use]
+    pub fn of_node(kind: Kind, node: NodeId, text: String) -> Self {
+        Self { node: Some(node), ..Self::of_all(kind, text) }
+    }
+
+    fn of_all(kind: Kind, text: String) -> Self {
+        Self { kind, node: None, code: None, text, epoch: 0, by: None }
+    }
+
+    /// An operator's command. `seq` is its number in the audit log.
+    #[must_use]
+    pub fn ordered(seq: u64, by: &str, words: &str) -> Self {
+        let order = Self::of_all(Kind::Ordered, format!("{by}: {words}"));
+        Self { epoch: seq, by: Some(by.to_owned()), ..order }
+    }
+
+    #[must_use]
+    pub fn repaired(node: NodeId, repaired: Repaired) -> Self {
+        let Repaired { keys, times, over_ms } = repaired;
+        let keys = if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") };
+        let times = if times > 1 { format!(", {times} times in {}", lasting(over_ms)) } else { String::new() };
+        Self::of_node(Kind::Repaired, node, format!("{keys} of node {node} differed and were made the same{times}"))
+    }
+}
+
+/// The events between two snapshots. Members come first, because they often cause the rest.
+#[must_use]
+pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
+    let mut events = Vec::new();
+    for (node, now) in &after.members {
+        member(*node, before.members.get(node), now, &mut events);
+    }
+    plan(before, after, &mut events);
+    layout(before.layout, after.layout, &mut events);
+    control(before, after, &mut events);
+    alarms(before, after, &mut events);
+    events
+}
+
+fn control(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+    if let (Some((was, _)), Some((now, term))) = (before.leader, after.leader)
+        && was != now
+    {
+        let text = format!("node {now} now manages the settings instead of node {was}, in term {term}");
+        events.push(Event { epoch: term, ..Event::of_node(Kind::LeaderChanged, now, text) });
+    }
+    match (&before.paused, &after.paused) {
+        (was, Some(why)) if was.as_ref() != Some(why) => {
+            events.push(Event::of_all(Kind::HandoffPaused, format!("the copying of data is paused: {why}")));
+        }
+        (Some(_), None) => events.push(Event::of_all(Kind::HandoffResumed, "the copying of data continues".to_owned())),
+        (_, _) => {}
+    }
+    match (&before.recovering, &after.recovering) {
+        (None, Some((node, why))) => {
+            let text = format!("node {node} lost data and gets it back from the others: {why}");
+            events.push(Event::of_node(Kind::RecoveryBegun, *node, text));
+        }
+        (Some((node, _)), None) => {
+            events.push(Event::of_node(Kind::RecoveryEnded, *node, format!("node {node} has its data back")));
+        }
+        (_, _) => {}
+    }
+}
+
+/// Repairs that are reported together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Repaired {
+    pub keys: u64,
+    /// The number of separate bursts.
+    pub times: u64,
+    /// From the first repair to the last.
+    pub over_ms: u64,
+}
+
+/// Counts repairs until they pause. Recurring repairs are reported together, so that they do not fill the timeline.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Repairs {
+    seen: u64,
+    rest: u8,
+    /// The unreported repairs, and when they began.
+    waits: Option<(Repaired, u64)>,
+    /// The last report, on the steady clock.
+    told_ms: Option<u64>,
+}
+
+impl Repairs {
+    /// Takes the total of repaired keys. Returns the unreported repairs once they pause, unless the last report was
+    /// recent.
+    pub fn look(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
+        let new = count.saturating_sub(self.seen);
+        if new > 0 {
+            let again = u64::from(self.rest >= REPAIR_REST_LOOKS);
+            let (known, since_ms) = self.waits.unwrap_or((Repaired { keys: 0, times: 1 - again, over_ms: 0 }, now_ms));
+            let over_ms = now_ms.saturating_sub(since_ms);
+            self.waits = Some((Repaired { keys: known.keys + new, times: known.times + again, over_ms }, since_ms));
+        }
+        self.rest = if new == 0 { self.rest.saturating_add(1) } else { 0 };
+        self.seen = count;
+        let is_soon = self.told_ms.is_some_and(|told_ms| now_ms.saturating_sub(told_ms) < REPAIRS_TOGETHER_MS);
+        if self.rest < REPAIR_REST_LOOKS || is_soon {
+            return None;
+        }
+        let told = self.end()?;
+        self.told_ms = Some(now_ms);
+        Some(told)
+    }
+
+    /// Takes the unreported repairs at once, as at shutdown.
+    pub fn end(&mut self) -> Option<Repaired> {
+        self.waits.take().map(|(repaired, _)| repaired)
+    }
+}
+
+fn member(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, events: &mut Vec<Event>) {
+    let MemberSnapshot { name, part, addresses, status, reason, drained } = now;
+    let mut tell = |kind, text: String| events.push(Event::of_node(kind, node, format!("node {node} ({name}) {text}")));
+    let part_was = was.map(|was| was.part);
+    match part {
+        MemberState::Removed => {
+            // A removed node causes no other events.
+            if part_was.is_some_and(|was| was != MemberState::Removed) {
+                tell(Kind::MemberRemoved, "is removed from the cluster".to_owned());
+            }
+            return;
+        }
+        MemberState::Leaving if part_was != Some(MemberState::Leaving) => {
+            tell(Kind::MemberLeaving, "leaves: its data is copied to the others".to_owned());
+        }
+        MemberState::Joining | MemberState::Member | MemberState::Leaving => {}
+    }
+    if part_was.is_none_or(|was| was == MemberState::Removed) {
+        tell(Kind::MemberJoined, "joined the cluster".to_owned());
+    }
+    let is_known = |was: &&MemberSnapshot| !was.addresses.is_empty() && was.part != MemberState::Removed;
+    if let Some(was) = was.filter(is_known).filter(|was| was.addresses != *addresses) {
+        let list = |addresses: &[String]| addresses.join(", ");
+        tell(Kind::MemberMoved, format!("has another address: {}, before {}", list(addresses), list(&was.addresses)));
+    }
+    // A node that was just admitted and has not been heard is not reported as down.
+    let unheard = was.is_none() && *status == Status::Down;
+    if was.map(|was| was.status) != Some(*status) && !unheard {
+        let kind = match status {
+            Status::Up => Kind::MemberUp,
+            Status::Suspect => Kind::MemberSuspect,
+            Status::Down => Kind::MemberDown,
+            Status::Leaving => Kind::MemberStopping,
+            Status::Gone => Kind::MemberGone,
+        };
+        tell(kind, (*reason).to_owned());
+    }
+    match (was.and_then(|was| was.drained.as_ref()), drained) {
+        (before, Some(why)) if before != Some(why) => tell(Kind::MemberDrained, format!("sends devices away: {why}")),
+        (Some(_), None) => tell(Kind::MemberUndrained, "takes devices again".to_owned()),
+        (_, _) => {}
+    }
+}
+
+fn plan(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+    match (before.staged, after.staged) {
+        (was, Some(number)) if was != Some(number) => {
+            let text = format!("plan {number} waits to be committed");
+            events.push(Event { epoch: number, ..Event::of_all(Kind::PlanStaged, text) });
+        }
+        (Some(number), None) if before.layout.planned == after.layout.planned => {
+            events.push(Event::of_all(Kind::PlanCleared, format!("plan {number} was dropped")));
+        }
+        (_, _) => {}
+    }
+}
+
+fn layout(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
+    let LayoutSnapshot { planned, settled, both, read_next } = now;
+    if was.planned != planned {
+        let text = format!("data is distributed anew, in layout version {planned}");
+        events.push(Event { epoch: planned, ..Event::of_all(Kind::LayoutCommitted, text) });
+    }
+    let phases = |seen: LayoutSnapshot| (seen.both > 0, seen.read_next > 0);
+    let moves = both + read_next > 0;
+    if moves && phases(was) != phases(now) {
+        let text = format!(
+            "{settled} of 256 parts of the data are in place, {both} are being copied, {read_next} are read from their new machines \
+             already"
+        );
+        events.push(Event::of_all(Kind::LayoutPhase, text));
+    }
+    // This also reports a transition that began and ended between two snapshots.
+    if !moves && (was.both + was.read_next > 0 || was.planned != planned) {
+        events.push(Event::of_all(Kind::LayoutAtRest, "all data is in place".to_owned()));
+    }
+}
+
+fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+    let of = |kind, key: &Key, text: String| {
+        let node = key.subject.node();
+        let code = Some(key.code.name());
+        Event { node, code, ..Event::of_all(kind, text) }
+    };
+    let new = after.alarms.iter().filter(|(key, _)| !before.alarms.contains_key(key));
+    events.extend(
+        new.map(|(key, AlarmSnapshot { cause, to_do, .. })| of(Kind::AlarmRaised, key, format!("{cause} {to_do}"))),
+    );
+    let over = before.alarms.iter().filter(|(key, _)| !after.alarms.contains_key(key));
+    // The advice is left out, because nothing is left to do.
+    let ended = |(key, seen): (&Key, &AlarmSnapshot)| {
+        let stood = lasting(after.at_ms.saturating_sub(seen.since_ms));
+        of(Kind::AlarmCleared, key, format!("Over after {stood}: {}", seen.cause))
+    };
+    events.extend(over.map(ended));
+}
+
+/// An alarm as it stood at a look.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AlarmSnapshot {
+    /// Wall time.
+    pub since_ms: u64,
+    pub cause: String,
+    pub to_do: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NumberedEvent {
+    /// From 1, without a gap.
+    pub seq: u64,
+    pub at_ms: u64,
+    /// Its position in the timeline.
+    pub stamp: Stamp,
+    /// How many entries directly before it were dropped because the queue to the disk was full.
+    pub lost_before: u64,
+    pub event: Event,
+}
+
+/// The tail of the timeline in memory: the last [`EVENTS_KEPT`] events, and as many of the kinds that go to disk.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RecentEvents {
+    last: u64,
+    events: VecDeque<NumberedEvent>,
+}
+
+/// The events for a returning follower.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Rest {
+    /// Some events are no longer available.
+    pub missed: bool,
+    pub events: Vec<NumberedEvent>,
+}
+
+impl RecentEvents {
+    /// Adds the event that follows [`Self::last`]. Transient events never push out those that the disk may lack.
+    pub fn push(&mut self, event: NumberedEvent) {
+        self.last = event.seq;
+        self.events.push_back(event);
+        let expired = self.expired();
+        self.events.retain(|numbered| numbered.seq > expired || numbered.event.kind.is_kept());
+        if self.lasting().count() > EVENTS_KEPT {
+            self.events.pop_front();
+        }
+    }
+
+    /// The events of the kinds that go to disk, oldest first.
+    pub fn lasting(&self) -> impl Iterator<Item = &NumberedEvent> {
+        self.events.iter().filter(|numbered| numbered.event.kind.is_kept())
+    }
+
+    /// The number of the last event that a follower can no longer get.
+    fn expired(&self) -> u64 {
+        self.last.saturating_sub(EVENTS_KEPT as u64)
+    }
+
+    /// The number of the last one; 0 before the first.
+    #[must_use]
+    pub fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// The events after `seq`. A number that was never issued comes from another node or run, and counts as a gap.
+    #[must_use]
+    pub fn after(&self, seq: u64) -> Rest {
+        let missed = seq > self.last || seq < self.expired();
+        let from = if missed { self.expired() } else { seq };
+        Rest { missed, events: self.events.iter().filter(|told| told.seq > from).cloned().collect() }
+    }
+}

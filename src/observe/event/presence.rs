@@ -1,0 +1,156 @@
+//! Decides when to log that another machine went down, came back or left as planned. Every machine logs these lines.
+//! "Down" follows the alarm `member_down`, so a machine that is slow or starts at the same time causes no line.
+
+use std::collections::BTreeMap;
+
+use crate::alarm::{Key, Subject};
+use crate::event::{ClusterSnapshot, MemberSnapshot};
+use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::alarm_code::Code;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// It failed, with the cause as a sentence.
+    Down(String),
+    UpAgain,
+    /// It announced a stop or a restart. The phrase follows its name.
+    Stops(&'static str),
+    /// It hands its data to the others.
+    Leaves,
+    Left,
+}
+
+/// The last logged state of each machine.
+#[derive(Debug, Clone, Default)]
+pub struct Presence {
+    said: BTreeMap<NodeId, LastPresence>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LastPresence {
+    is: PresenceState,
+    part: MemberState,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PresenceState {
+    Up,
+    Down,
+    Stopping,
+}
+
+impl Presence {
+    /// The changes since the last call, each with the machine's name.
+    pub fn look(&mut self, scene: &ClusterSnapshot) -> Vec<(String, Change)> {
+        self.said.retain(|node, _| scene.members.contains_key(node));
+        let mut changes = Vec::new();
+        for (node, seen) in &scene.members {
+            // A new machine is assumed to be up, which needs no line.
+            let said = self.said.entry(*node).or_insert(LastPresence { is: PresenceState::Up, part: seen.part });
+            let alarm = scene.alarms.get(&Key { code: Code::MemberDown, subject: Subject::Node(*node) });
+            let now = LastPresence { is: is(seen, alarm.is_some()).unwrap_or(said.is), part: seen.part };
+            let mut tell = |change| changes.push((seen.name.clone(), change));
+            match (said.part, now.part) {
+                (was, MemberState::Leaving) if was != MemberState::Leaving => tell(Change::Leaves),
+                (was, MemberState::Removed) if was != MemberState::Removed => tell(Change::Left),
+                (_, _) => {}
+            }
+            if now.part != MemberState::Removed && said.is != now.is {
+                tell(match now.is {
+                    PresenceState::Up => Change::UpAgain,
+                    PresenceState::Down => Change::Down(alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default()),
+                    PresenceState::Stopping => Change::Stops(seen.reason),
+                });
+            }
+            *said = now;
+        }
+        changes
+    }
+}
+
+/// `None` while it is not certain.
+fn is(seen: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
+    match (seen.status, has_alarm) {
+        (Status::Gone, _) | (Status::Leaving, false) => Some(PresenceState::Stopping),
+        (Status::Up | Status::Suspect | Status::Down | Status::Leaving, true) => Some(PresenceState::Down),
+        (Status::Up, false) => Some(PresenceState::Up),
+        (Status::Suspect | Status::Down, false) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Change, Presence};
+    use crate::alarm::{Key, Subject};
+    use crate::event::{AlarmSnapshot, ClusterSnapshot, MemberSnapshot};
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::cluster::member::view::Status;
+    use ringfort_proto::control::members::MemberState;
+    use ringfort_proto::diagnostics::alarm_code::Code;
+
+    const UP: (Status, &str, bool) = (Status::Up, "answers", false);
+    const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);
+
+    fn scene((status, reason, has_alarm): (Status, &'static str, bool), part: MemberState) -> ClusterSnapshot {
+        let node = NodeId(2);
+        let seen = MemberSnapshot { name: "n2".to_owned(), part, addresses: Vec::new(), status, reason, drained: None };
+        let alarm = AlarmSnapshot { since_ms: 1, cause: "It failed.".to_owned(), to_do: String::new() };
+        let key = Key { code: Code::MemberDown, subject: Subject::Node(node) };
+        let alarms = has_alarm.then_some((key, alarm)).into_iter().collect();
+        ClusterSnapshot { members: [(node, seen)].into(), alarms, ..ClusterSnapshot::default() }
+    }
+
+    fn told(looks: &[(Status, &'static str, bool)]) -> Vec<Change> {
+        let mut presence = Presence::default();
+        let changes = looks.iter().flat_map(|look| presence.look(&scene(*look, MemberState::Member)));
+        changes.map(|(name, change)| (name == "n2").then_some(change).unwrap()).collect()
+    }
+
+    #[test]
+    fn a_machine_that_fails_and_comes_back_is_told_once_each() {
+        let suspect = (Status::Suspect, "did not answer one probe", false);
+        // The alarm stays briefly after the machine returns, because it may fail again.
+        let shaky = (Status::Up, "answers", true);
+        let looks = [UP, suspect, DOWN, DOWN, shaky, DOWN, shaky, UP, suspect, UP];
+        assert_eq!(told(&looks), [Change::Down("It failed.".to_owned()), Change::UpAgain]);
+    }
+
+    #[test]
+    fn a_start_says_nothing_of_those_that_come_too_and_tells_of_one_that_does_not() {
+        let unheard = (Status::Down, "was not heard since this node started", false);
+        assert_eq!(told(&[unheard, unheard, UP]), []);
+        assert_eq!(told(&[unheard, DOWN, UP]), [Change::Down("It failed.".to_owned()), Change::UpAgain]);
+    }
+
+    #[test]
+    fn a_planned_restart_is_told_as_one_and_is_a_failure_only_where_it_does_not_end() {
+        let restarts = (Status::Leaving, "said that it restarts", false);
+        let unheard = (Status::Down, "was not heard since this node started", false);
+        assert_eq!(
+            told(&[UP, restarts, restarts, unheard, UP]),
+            [Change::Stops("said that it restarts"), Change::UpAgain]
+        );
+        let stays_away = told(&[UP, restarts, DOWN]);
+        assert_eq!(stays_away, [Change::Stops("said that it restarts"), Change::Down("It failed.".to_owned())]);
+        // A machine that stopped for good also raises the alarm, but was already logged as stopping.
+        let stopping = (Status::Leaving, "said that it stops", false);
+        let stopped = (Status::Gone, "said that it stops, and did", true);
+        assert_eq!(told(&[UP, stopping, stopped, stopped]), [Change::Stops("said that it stops")]);
+    }
+
+    #[test]
+    fn a_machine_that_leaves_is_told_as_that_and_not_as_down() {
+        let mut presence = Presence::default();
+        let mut look = |seen, part| {
+            let changes = presence.look(&scene(seen, part));
+            changes.into_iter().map(|(_, change)| change).collect::<Vec<_>>()
+        };
+        assert_eq!(look(UP, MemberState::Member), []);
+        assert_eq!(look(UP, MemberState::Leaving), [Change::Leaves]);
+        assert_eq!(look(UP, MemberState::Leaving), []);
+        assert_eq!(look(DOWN, MemberState::Removed), [Change::Left]);
+        assert_eq!(look(DOWN, MemberState::Removed), []);
+    }
+}

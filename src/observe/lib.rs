@@ -1,0 +1,23 @@
+//! Pure cores that turn observations into alarms, events, timeline entries, crash reports and log records. The crate
+//! `diagnostics` drives them.
+//!
+//! Like `proto`, this crate does no I/O and reads no clock. It is separate because the simulator does not need it.
+
+pub mod agree;
+pub mod alarm;
+pub mod availability;
+pub mod crash;
+pub mod event;
+pub mod figures;
+pub mod flood;
+pub mod logline;
+pub mod mentions;
+pub mod old_quotes;
+pub mod outcomes;
+pub mod refusals;
+pub mod rescue;
+pub mod restarts;
+pub mod shared;
+pub mod timeline;
+pub mod top_clients;
+pub mod watchdog;

@@ -1,0 +1,208 @@
+//! Counts refused requests by code, token and bucket, and decides which of these groups keep failing. A group's share of
+//! the traffic does not matter: ten broken meters among a million are still broken.
+
+use core::net::IpAddr;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::alarm::Moment;
+
+/// Rows of one machine's table, about 64 KiB, and as many series in its metrics.
+pub const GROUPS_MAX: usize = 256;
+/// After a longer pause a group starts anew.
+const PAUSE_MS_MAX: u64 = 5 * 60_000;
+/// A group has stopped failing after three of its longest pauses, but not sooner than this.
+const OVER_MS_MIN: u64 = 15_000;
+/// This many refusals over this many milliseconds come from a program, not from a person who mistypes.
+const MANY: (u64, u64) = (20, 30_000);
+/// The same for a token that the cluster issued: one device that tries every half minute.
+const FEW: (u64, u64) = (5, 120_000);
+
+/// What the cluster knows of a request's token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TokenState {
+    None,
+    Unknown,
+    Removed,
+    Expired,
+    Valid,
+}
+
+impl TokenState {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Unknown => "unknown",
+            Self::Removed => "removed",
+            Self::Expired => "expired",
+            Self::Valid => "valid",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Group {
+    pub code: &'static str,
+    pub token_state: TokenState,
+    /// The token's name.
+    pub token: Option<Arc<str>>,
+    pub bucket: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Row {
+    pub count: u64,
+    /// In wall milliseconds.
+    pub first_ms: u64,
+    pub last_ms: u64,
+    pub last: Last,
+    streak: Streak,
+}
+
+/// What is known of a group's last refusal.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Last {
+    pub from: Option<IpAddr>,
+    /// The method, and the path with its placeholders.
+    pub route: Option<(&'static str, &'static str)>,
+    /// Quotes nothing of the request.
+    pub reason: Option<Cow<'static, str>>,
+}
+
+/// The latest refusals without a long pause, on the steady clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Streak {
+    count: u64,
+    began_ms: u64,
+    last_ms: u64,
+    longest_pause_ms: u64,
+}
+
+impl Streak {
+    fn new(now_ms: u64) -> Self {
+        Self { count: 0, began_ms: now_ms, last_ms: now_ms, longest_pause_ms: 0 }
+    }
+
+    fn is_long(self, group: &Group) -> bool {
+        let reaches = |(count, ms): (u64, u64)| self.count >= count && self.last_ms - self.began_ms >= ms;
+        reaches(MANY) || (group.token.is_some() && reaches(FEW))
+    }
+
+    fn is_over(self, group: &Group, now_ms: u64) -> bool {
+        // A burst has shown its pace. A slow device may need minutes for its next try.
+        let has_pace = self.is_long(group) || self.count >= MANY.0;
+        let allowed_ms =
+            if has_pace { (3 * self.longest_pause_ms).clamp(OVER_MS_MIN, PAUSE_MS_MAX) } else { PAUSE_MS_MAX };
+        now_ms.saturating_sub(self.last_ms) > allowed_ms
+    }
+}
+
+impl Row {
+    #[must_use]
+    pub fn keeps_failing(&self, group: &Group, steady_ms: u64) -> bool {
+        self.streak.is_long(group) && !self.streak.is_over(group, steady_ms)
+    }
+}
+
+/// The refusals of one machine since its start.
+#[derive(Debug, Clone, Default)]
+pub struct Table {
+    pub rows: BTreeMap<Group, Row>,
+    /// Refusals of groups that were evicted.
+    pub dropped: u64,
+}
+
+impl Table {
+    pub fn count(&mut self, group: &Group, last: Last, now: Moment) {
+        let Moment { steady_ms, wall_ms } = now;
+        if !self.rows.contains_key(group) {
+            self.make_room(steady_ms);
+            let row = Row {
+                count: 0,
+                first_ms: wall_ms,
+                last_ms: wall_ms,
+                last: Last::default(),
+                streak: Streak::new(steady_ms),
+            };
+            self.rows.insert(group.clone(), row);
+        }
+        let Some(row) = self.rows.get_mut(group) else { return };
+        row.count += 1;
+        row.last_ms = wall_ms;
+        row.last = Last { from: last.from.map(|from| from.to_canonical()), ..last };
+        let streak = &mut row.streak;
+        if streak.is_over(group, steady_ms) {
+            *streak = Streak::new(steady_ms);
+        }
+        streak.longest_pause_ms = streak.longest_pause_ms.max(steady_ms.saturating_sub(streak.last_ms));
+        (streak.count, streak.last_ms) = (streak.count + 1, streak.last_ms.max(steady_ms));
+    }
+
+    /// Drops a group that has stopped, or else the smallest. So a client that invents names pushes out only its own rows.
+    fn make_room(&mut self, steady_ms: u64) {
+        if self.rows.len() < GROUPS_MAX {
+            return;
+        }
+        let worth =
+            |(group, row): &(&Group, &Row)| (!row.streak.is_over(group, steady_ms), row.count, row.streak.last_ms);
+        let least = self.rows.iter().min_by_key(worth).map(|(group, _)| group.clone());
+        self.dropped += least.and_then(|group| self.rows.remove(&group)).map_or(0, |row| row.count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{GROUPS_MAX, Group, Table, TokenState};
+    use crate::alarm::Moment;
+
+    fn group(token: Option<&str>, bucket: &str) -> Group {
+        let token = token.map(Into::into);
+        let bucket = Some(bucket.to_owned());
+        Group { code: "no_such_bucket", token_state: TokenState::Valid, token, bucket }
+    }
+
+    fn at(second: u64) -> Moment {
+        Moment { steady_ms: second * 1000, wall_ms: 1_000_000 + second * 1000 }
+    }
+
+    fn fails(group: &Group, seconds: impl IntoIterator<Item = u64>, now: u64) -> bool {
+        let mut table = Table::default();
+        seconds.into_iter().for_each(|second| table.count(group, super::Last::default(), at(second)));
+        table.rows[group].keeps_failing(group, now * 1000)
+    }
+
+    #[test]
+    fn a_group_fails_when_it_is_refused_again_and_again() {
+        let named = group(Some("meters"), "b");
+        let stranger = group(None, "b");
+        assert!(fails(&stranger, 0..=30, 31));
+        assert!(fails(&named, (0..=120).step_by(30), 140), "one slow device");
+        assert!(!fails(&stranger, (0..=120).step_by(30), 140), "a scanner");
+        assert!(!fails(&named, [0, 10, 25, 40, 50], 51), "a person");
+        assert!(!fails(&named, [5; 1000], 6), "a burst");
+        assert!(!fails(&named, [5; 1000].into_iter().chain([200]), 201), "a burst and a straggler");
+        assert!(!fails(&named, 0..=60, 80), "it has stopped");
+        assert!(!fails(&named, (0..=60).chain([100]), 101), "one more does not bring it back");
+    }
+
+    #[test]
+    fn invented_names_do_not_push_out_a_group_that_keeps_failing() {
+        let mut table = Table::default();
+        let real = group(Some("meters"), "reedings");
+        for second in 0..100 {
+            table.count(&real, super::Last::default(), at(second));
+            (0..100).for_each(|number| {
+                table.count(&group(Some("fuzzer"), &format!("b{second}-{number}")), super::Last::default(), at(second))
+            });
+        }
+        let row = &table.rows[&real];
+        assert_eq!((table.rows.len(), row.count, row.first_ms, row.last_ms), (GROUPS_MAX, 100, 1_000_000, 1_099_000));
+        assert_eq!(table.dropped + table.rows.values().map(|row| row.count).sum::<u64>(), 10_100);
+    }
+}

@@ -1,0 +1,331 @@
+//! Decides when the rescue console replaces a worker that fails at every start. Also defines what the supervisor passes
+//! to the console, and the advice for each cause.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::crash::Kind;
+use ringfort_base::flight::cut;
+use ringfort_base::limits::RESCUE_AFTER_ENDS;
+
+/// A worker that ran this long counts as healthy. Only a start with a very long replay takes longer.
+const WELL_AFTER: Duration = Duration::from_secs(30);
+/// The limit on the handover, an environment variable with some numbers and one reason.
+const RESCUE_WORD_BYTES_MAX: usize = 16 * 1024;
+const RESCUE_REASON_BYTES_MAX: usize = 2048;
+
+/// The first restart is quick; each further one in a row waits longer, up to five seconds.
+const BACKOFF: [Duration; 5] = [
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+    Duration::from_secs(4),
+    Duration::from_secs(5),
+];
+
+/// The pause before a restart after this many exits in a row.
+#[must_use]
+pub fn pause(ends_before: u32) -> Duration {
+    let at = usize::try_from(ends_before).unwrap_or(usize::MAX);
+    BACKOFF.get(at).or(BACKOFF.last()).copied().unwrap_or_default()
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Next {
+    /// Start another worker after this pause.
+    Again(Duration),
+    /// Start the rescue console, because another worker would fail the same way.
+    Rescue,
+}
+
+/// Counts the early exits of one supervisor's workers.
+#[derive(Debug, Clone, Default)]
+pub struct Lives {
+    ends: u32,
+    since_ms: u64,
+}
+
+impl Lives {
+    /// Records the exit of a worker. `now_ms` is wall time, for display.
+    pub fn ended(&mut self, lived: Duration, now_ms: u64) -> Next {
+        if lived >= WELL_AFTER {
+            self.ends = 0;
+            return Next::Again(pause(0));
+        }
+        if self.ends == 0 {
+            self.since_ms = now_ms;
+        }
+        let before = self.ends;
+        self.ends = self.ends.saturating_add(1);
+        if self.ends >= RESCUE_AFTER_ENDS { Next::Rescue } else { Next::Again(pause(before)) }
+    }
+
+    /// Consecutive early exits.
+    #[must_use]
+    pub fn ends(&self) -> u32 {
+        self.ends
+    }
+
+    /// The wall time of the first of them.
+    #[must_use]
+    pub fn since_ms(&self) -> u64 {
+        self.since_ms
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastEnd {
+    /// Its crash report, if one could be stored.
+    pub id: Option<String>,
+    pub kind: Kind,
+    pub reason: String,
+    /// Wall time.
+    pub at_ms: u64,
+}
+
+/// What the supervisor passes to the rescue console. It does not use the disk, which may be full.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RescueHandover {
+    pub ends: u32,
+    /// The time of the first early exit.
+    pub since_ms: u64,
+    /// When a worker is tried again.
+    pub next_ms: u64,
+    pub last: Option<LastEnd>,
+}
+
+impl RescueHandover {
+    /// The value of the environment variable.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        let mut told = self.clone();
+        if let Some(last) = &mut told.last {
+            last.reason = cut(std::mem::take(&mut last.reason), RESCUE_REASON_BYTES_MAX);
+        }
+        serde_json::to_string(&told).unwrap_or_default()
+    }
+
+    /// `None` if the value is invalid or too long.
+    #[must_use]
+    pub fn parse(word: &str) -> Option<Self> {
+        if word.len() > RESCUE_WORD_BYTES_MAX {
+            return None;
+        }
+        serde_json::from_str(word).ok()
+    }
+}
+
+/// Why a node fails to start, as far as that changes the advice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    DiskFull,
+    OutOfMemory,
+    /// Reading or writing the disk failed.
+    Store,
+    /// It could not start, and logged the reason.
+    NotYet,
+    /// It exited with another status.
+    Exit,
+    Panic,
+    Signal,
+    Stuck,
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Step {
+    pub words: &'static str,
+    /// A command that does it or shows more, or empty.
+    pub command: &'static str,
+}
+
+const fn step(words: &'static str, command: &'static str) -> Step {
+    Step { words, command }
+}
+
+const SEND: Step = step(
+    "Send the report to the vendor: it names the place in the program.",
+    "ringfort crashes export ID > crash.json",
+);
+const RELEASE: Step = step(
+    "If it began with an update that is not finished, go back to the previous release; stored data stays.",
+    "ringfort rescue --back",
+);
+const LOOK: Step = step("Have everything stored read and checked; nothing is changed by it.", "ringfort doctor");
+const AGAIN: Step = step("Then start it again at once.", "ringfort rescue --again");
+
+impl Cause {
+    /// `lacks_room` means that the disk has less free space than the reserve.
+    #[must_use]
+    pub fn judge(last: Option<&LastEnd>, lacks_room: bool) -> Self {
+        if lacks_room {
+            return Self::DiskFull;
+        }
+        let Some(LastEnd { kind, reason, .. }) = last else { return Self::Unknown };
+        let status = |code: &str| reason.strip_prefix("exit status ").is_some_and(|rest| rest.starts_with(code));
+        match kind {
+            Kind::Oom => Self::OutOfMemory,
+            Kind::Panic => Self::Panic,
+            Kind::Signal => Self::Signal,
+            Kind::Watchdog => Self::Stuck,
+            Kind::Power | Kind::App => Self::Unknown,
+            Kind::Exit if status("74:") => Self::Store,
+            Kind::Exit if status("75:") => Self::NotYet,
+            Kind::Exit => Self::Exit,
+        }
+    }
+
+    #[must_use]
+    pub fn means(self) -> &'static str {
+        match self {
+            Self::DiskFull => "The disk is full, and a node that cannot write cannot start.",
+            Self::OutOfMemory => "The kernel ends it because memory runs out.",
+            Self::Store => "The disk takes a write and does not make it durable, or cannot be read.",
+            Self::NotYet => "It cannot start as things are, and says why in its log.",
+            Self::Exit => "It ends itself with a status.",
+            Self::Panic => "The program comes upon something that it was not made for.",
+            Self::Signal => "A signal ends it: a bug in the program, damaged memory, or somebody on this machine.",
+            Self::Stuck => "It lives and stands still, so that its supervisor ends it.",
+            Self::Unknown => "Nothing is known of why it ends.",
+        }
+    }
+
+    /// The advice, in order.
+    #[must_use]
+    pub fn steps(self) -> &'static [Step] {
+        const DISK_FULL: &[Step] =
+            &[step("Make room on the disk of the data directory; remove nothing under it by hand.", "df -h"), AGAIN];
+        const OUT_OF_MEMORY: &[Step] = &[
+            step(
+                "Give it more memory, or take away what else runs in its control group.",
+                "systemctl show ringfort -p MemoryMax",
+            ),
+            step("See what it did before: the report has its memory and its last lines.", "ringfort crashes show ID"),
+            AGAIN,
+        ];
+        const STORE: &[Step] = &[
+            step("Look at the disk: the kernel says what it met.", "dmesg --level=err,warn"),
+            LOOK,
+            step(
+                "In a cluster: replace the disk and let the machine come back empty; the others give it all back.",
+                "ringfort replace NAME",
+            ),
+            step(
+                "Alone, and only where the data is lost for sure: go on without what cannot be read.",
+                "ringfort doctor --accept-loss",
+            ),
+            AGAIN,
+        ];
+        const NOT_YET: &[Step] = &[
+            step("Read the last lines of the log: they say what is missing.", "ringfort rescue"),
+            step("Check the configuration; put the one of before back where it was changed.", "ringfort config check"),
+            AGAIN,
+        ];
+        const EXIT: &[Step] = &[
+            step("Read the last lines of the log and the report.", "ringfort crashes show ID"),
+            step("Check the configuration; put the one of before back where it was changed.", "ringfort config check"),
+            RELEASE,
+            AGAIN,
+        ];
+        const BUG: &[Step] = &[SEND, RELEASE, LOOK, AGAIN];
+        const STUCK: &[Step] = &[
+            step(
+                "Look at the disk and at what else uses it: a disk that hangs makes everything wait.",
+                "dmesg --level=err,warn",
+            ),
+            SEND,
+            RELEASE,
+            AGAIN,
+        ];
+        match self {
+            Self::DiskFull => DISK_FULL,
+            Self::OutOfMemory => OUT_OF_MEMORY,
+            Self::Store => STORE,
+            Self::NotYet => NOT_YET,
+            Self::Exit | Self::Unknown => EXIT,
+            Self::Panic | Self::Signal => BUG,
+            Self::Stuck => STUCK,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{Cause, LastEnd, Lives, Next, RESCUE_WORD_BYTES_MAX, RescueHandover, WELL_AFTER, pause};
+    use crate::crash::Kind;
+    use ringfort_base::limits::RESCUE_AFTER_ENDS;
+
+    const SHORT: Duration = Duration::from_millis(29_999);
+
+    fn ends(lives: &mut Lives, lived: &[Duration]) -> Vec<Next> {
+        lived.iter().map(|lived| lives.ended(*lived, 7)).collect()
+    }
+
+    #[test]
+    fn five_ends_in_a_row_each_soon_after_its_start_lead_to_the_rescue_console() {
+        let mut lives = Lives::default();
+        let pauses = [200, 1000, 2000, 4000].map(|ms| Next::Again(Duration::from_millis(ms)));
+        assert_eq!(ends(&mut lives, &[SHORT; 4]), pauses);
+        assert_eq!(ends(&mut lives, &[SHORT]), [Next::Rescue]);
+        assert_eq!((lives.ends(), lives.since_ms()), (RESCUE_AFTER_ENDS, 7));
+        let until_then: Duration = (0..RESCUE_AFTER_ENDS).map(pause).sum();
+        assert!(until_then < Duration::from_secs(60) && pause(1000) == Duration::from_secs(5), "{until_then:?}");
+    }
+
+    #[test]
+    fn a_life_that_was_well_begins_the_count_anew_and_is_none_of_the_five() {
+        let mut lives = Lives::default();
+        ends(&mut lives, &[SHORT; 4]);
+        assert_eq!(ends(&mut lives, &[WELL_AFTER]), [Next::Again(pause(0))]);
+        assert_eq!(lives.ends(), 0);
+        assert!(ends(&mut lives, &[SHORT; 4]).iter().all(|next| *next != Next::Rescue));
+        assert_eq!(ends(&mut lives, &[SHORT]), [Next::Rescue]);
+    }
+
+    #[test]
+    fn a_try_from_the_rescue_console_that_ends_early_leads_back_at_once_and_a_long_one_out_of_it() {
+        let mut lives = Lives::default();
+        ends(&mut lives, &[SHORT; 5]);
+        assert_eq!(ends(&mut lives, &[SHORT, Duration::ZERO]), [Next::Rescue; 2]);
+        assert_eq!((lives.ends(), lives.since_ms()), (7, 7));
+        assert_eq!(ends(&mut lives, &[WELL_AFTER, SHORT]), [Next::Again(pause(0)); 2]);
+    }
+
+    #[test]
+    fn what_is_told_fits_into_a_word_and_is_read_as_it_was() {
+        let last = LastEnd { id: None, kind: Kind::Exit, reason: "\u{0}é\"".repeat(10_000), at_ms: 3 };
+        let told = RescueHandover { ends: 5, since_ms: 1, next_ms: 2, last: Some(last) };
+        let word = told.encode();
+        assert!(word.len() <= RESCUE_WORD_BYTES_MAX, "{}", word.len());
+        let read = RescueHandover::parse(&word).unwrap();
+        assert_eq!((read.ends, read.since_ms, read.next_ms), (5, 1, 2));
+        assert!(told.last.unwrap().reason.starts_with(read.last.unwrap().reason.trim_end_matches('…')));
+        assert_eq!(RescueHandover::parse(""), None);
+        assert_eq!(RescueHandover::parse(&" ".repeat(RESCUE_WORD_BYTES_MAX + 1)), None);
+    }
+
+    #[test]
+    fn what_to_do_is_chosen_by_the_reason_and_always_ends_with_a_start() {
+        let of = |kind, reason: &str, lacks_room| {
+            let last = LastEnd { id: None, kind, reason: reason.to_owned(), at_ms: 0 };
+            Cause::judge(Some(&last), lacks_room)
+        };
+        let cases = [
+            (of(Kind::Exit, "exit status 74: reading or writing failed", false), Cause::Store),
+            (of(Kind::Exit, "exit status 74: reading or writing failed", true), Cause::DiskFull),
+            (of(Kind::Exit, "exit status 75: it could not start", false), Cause::NotYet),
+            (of(Kind::Exit, "exit status 1: none of ours", false), Cause::Exit),
+            (of(Kind::Oom, "SIGKILL: …", false), Cause::OutOfMemory),
+            (of(Kind::Panic, "panic: no", false), Cause::Panic),
+            (of(Kind::Watchdog, "its runtime did not turn", false), Cause::Stuck),
+            (Cause::judge(None, false), Cause::Unknown),
+        ];
+        for (judged, cause) in cases {
+            assert_eq!(judged, cause);
+            assert_eq!(cause.steps().last().unwrap().command, "ringfort rescue --again");
+        }
+    }
+}

@@ -1,0 +1,579 @@
+//! The timeline lists changes and links each to its cause. Every node records what it sees, and the queried node merges
+//! the records. Reports of the same change become one entry. Rules find causes across nodes.
+
+use std::collections::BTreeMap;
+
+use crate::crash::UNNOTED;
+use crate::event::Kind;
+use crate::logline::{Record, text};
+use crate::mentions;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::TIMELINE_CAUSE_MS;
+use ringfort_base::sort;
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::diagnostics::search::Level;
+use ringfort_proto::diagnostics::stamp::Stamp;
+
+pub mod orders;
+#[cfg(test)]
+mod tests;
+
+/// Reports of the same change within this time become one entry. The last node sees a change a few seconds after the
+/// first.
+const TIMELINE_TOGETHER_MS: u64 = 10_000;
+/// A condition that ended longer ago than this is not a cause. An alarm is raised a few seconds after its cause.
+const TIMELINE_OVER_MS: u64 = 5_000;
+/// Two tasks record a lost machine and raise its alarms, and on a busy node the first may be this much later.
+const TIMELINE_LAG_MS: u64 = 2_000;
+
+/// The log target of entries.
+pub const TARGET: &str = "timeline";
+
+/// `NODE.RUN.NUMBER`, of the reporting node.
+pub type EntryId = String;
+
+/// A change as one node saw it. On disk and on the wire it is a log [`Record`] with the target [`TARGET`], so the black
+/// box stores it like any line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    pub id: EntryId,
+    /// A hybrid stamp, so that causes sort before their effects.
+    pub stamp: Stamp,
+    pub teller: NodeId,
+    /// The name of a [`Kind`]. It is a string because a later release may report other kinds.
+    pub kind: String,
+    /// `None` if it concerns the whole cluster.
+    pub node: Option<NodeId>,
+    pub code: Option<String>,
+    /// A number by which all nodes identify the subject, or 0.
+    pub epoch: u64,
+    /// Who ordered it.
+    pub by: Option<String>,
+    pub text: String,
+}
+
+/// A merged entry with its links.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Linked {
+    /// The first report.
+    pub entry: Entry,
+    /// All reporting nodes, in order.
+    pub told_by: Vec<NodeId>,
+    pub cause: Option<EntryId>,
+    /// For a cleared alarm, the entry that raised it.
+    pub ends: Option<EntryId>,
+}
+
+impl Entry {
+    #[must_use]
+    pub fn at_ms(&self) -> u64 {
+        self.stamp.ms()
+    }
+
+    /// `life` and `n` are the run and the number in its id.
+    #[must_use]
+    pub fn to_record(&self, life: u64, n: u64) -> Record {
+        let known = [
+            ("kind", Some(self.kind.clone())),
+            ("life", Some(life.to_string())),
+            ("about", self.node.map(|node| node.to_string())),
+            ("code", self.code.clone()),
+            ("epoch", (self.epoch > 0).then(|| self.epoch.to_string())),
+            ("by", self.by.clone()),
+        ];
+        let level = match self.kind() {
+            Some(Kind::AlarmRaised | Kind::MemberDown | Kind::Crash | Kind::Failure | Kind::RecoveryBegun) => {
+                Level::Warn
+            }
+            Some(_) | None => Level::Info,
+        };
+        Record {
+            stamp: self.stamp,
+            node: self.teller,
+            n,
+            level,
+            target: TARGET.to_owned(),
+            message: self.text.clone(),
+            fields: known.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect(),
+            spans: Vec::new(),
+        }
+    }
+
+    /// `None` if the record is not an entry. Escapes unsafe characters.
+    #[must_use]
+    pub fn of_record(record: Record) -> Option<Self> {
+        let Record { stamp, node, n, target, message, mut fields, .. } = text::plain_record(record);
+        let number = |text: String| text.parse::<u64>().ok();
+        let kind = fields.remove("kind")?;
+        let life = number(fields.remove("life")?)?;
+        (target == TARGET).then(|| Self {
+            id: format!("{node}.{life}.{n}"),
+            stamp,
+            teller: node,
+            kind,
+            node: fields.remove("about").and_then(number).map(NodeId),
+            code: fields.remove("code"),
+            epoch: fields.remove("epoch").and_then(number).unwrap_or_default(),
+            by: fields.remove("by"),
+            text: message,
+        })
+    }
+
+    fn kind(&self) -> Option<Kind> {
+        Kind::named(&self.kind)
+    }
+
+    fn code(&self) -> Option<Code> {
+        self.code.as_deref().and_then(Code::named)
+    }
+
+    /// Whether the node only guessed afterwards how it crashed. A peer that heard of the crash at the time knows
+    /// better.
+    fn is_supposed(&self) -> bool {
+        self.kind() == Some(Kind::Crash) && self.text.contains(UNNOTED)
+    }
+
+    fn is_of_the_same(&self, other: &Self) -> bool {
+        (&self.kind, self.place(), &self.code, self.epoch) == (&other.kind, other.place(), &other.code, other.epoch)
+            && (self.node == other.node || mentions::covers(&self.text, &other.text))
+    }
+
+    /// Its node, unless it is an alarm that many nodes raise for one cause.
+    fn place(&self) -> Option<NodeId> {
+        self.node.filter(|_| !self.code().is_some_and(Code::is_shared))
+    }
+}
+
+/// The next stamp after `last`.
+#[must_use]
+pub fn stamp_after(last: u64, clock: u64) -> u64 {
+    clock.max(last.saturating_add(1))
+}
+
+/// Merges the entries of all nodes, oldest first, and links each to its cause.
+#[must_use]
+pub fn link(mut entries: Vec<Entry>) -> Vec<Linked> {
+    sort::by(&mut entries, |one, other| (one.stamp, &one.id).cmp(&(other.stamp, &other.id)));
+    entries.dedup_by(|one, other| one.id == other.id);
+    let mut linked = together(entries);
+    let found: Vec<_> = (0..linked.len()).map(|at| (cause(&linked, at), ends(&linked, at))).collect();
+    for (link, (cause, ends)) in linked.iter_mut().zip(found) {
+        (link.cause, link.ends) = (cause, ends);
+    }
+    linked
+}
+
+/// For a cleared alarm, the nearest earlier entry that raised it, however old.
+fn ends(linked: &[Linked], at: usize) -> Option<EntryId> {
+    let end = &linked.get(at)?.entry;
+    if end.kind() != Some(Kind::AlarmCleared) {
+        return None;
+    }
+    let begins = |entry: &Entry| {
+        entry.kind() == Some(Kind::AlarmRaised) && entry.code == end.code && entry.place() == end.place()
+    };
+    let begun = linked.get(..at)?.iter().rev().find(|link| begins(&link.entry));
+    begun.map(|link| link.entry.id.clone())
+}
+
+/// Merges different nodes' reports of one change. A second report from the same node means that it happened again.
+fn together(entries: Vec<Entry>) -> Vec<Linked> {
+    let mut linked: Vec<Linked> = Vec::new();
+    let mut open: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> = BTreeMap::new();
+    for entry in entries {
+        let key = (entry.kind.clone(), entry.place(), entry.code.clone(), entry.epoch);
+        let known = open.get(&key).filter(|at| is_known(&linked, **at, &entry)).and_then(|at| linked.get_mut(*at));
+        match known {
+            Some(known) => {
+                known.told_by.push(entry.teller);
+                if known.entry.is_supposed() {
+                    known.entry.text = entry.text;
+                }
+            }
+            None => {
+                open.insert(key, linked.len());
+                linked.push(Linked { told_by: vec![entry.teller], entry, cause: None, ends: None });
+            }
+        }
+    }
+    linked
+}
+
+/// Whether `entry` reports the same change as `linked[at]`.
+fn is_known(linked: &[Linked], at: usize, entry: &Entry) -> bool {
+    let Some(known) = linked.get(at) else { return false };
+    let apart_ms = |before: &Linked| entry.at_ms().saturating_sub(before.entry.at_ms());
+    let near = entry.epoch > 0 || apart_ms(known) <= TIMELINE_TOGETHER_MS;
+    // A node makes its guess when it restarts. If it restarted in between, the known entry is of an earlier crash.
+    let began = |link: &Linked| {
+        let began = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
+        began && link.entry.node == entry.node && apart_ms(link) > TIMELINE_OVER_MS
+    };
+    let its_last = || apart_ms(known) <= TIMELINE_CAUSE_MS && !linked.iter().skip(at + 1).any(began);
+    (near || entry.is_supposed() && its_last())
+        && !known.told_by.contains(&entry.teller)
+        && known.entry.is_of_the_same(entry)
+}
+
+/// Selects the entries that may be the cause of another.
+struct Rule {
+    kind: Kind,
+    code: Option<Code>,
+    /// The cause must concern the same node.
+    same_node: bool,
+    /// The cause may be reported after its effect, until the node is up again.
+    also_later: bool,
+    /// The cause may be reported shortly after its effect. It may not precede the node's last suspicion or failure.
+    about_then: bool,
+    /// It may be recorded this long after its effect.
+    lag_ms: Option<u64>,
+}
+
+impl Rule {
+    fn of(kind: Kind) -> Self {
+        Self { kind, code: None, same_node: false, also_later: false, about_then: false, lag_ms: None }
+    }
+
+    fn same(kind: Kind) -> Self {
+        Self { same_node: true, ..Self::of(kind) }
+    }
+
+    /// A node's start or admission, which peers may see just before the node reports it.
+    fn arrival(kind: Kind) -> Self {
+        Self { about_then: true, ..Self::same(kind) }
+    }
+
+    /// A crash, which is often reported only afterwards.
+    fn end() -> Self {
+        Self::later(Kind::Crash)
+    }
+
+    /// A cause on the same node that may be reported afterwards.
+    fn later(kind: Kind) -> Self {
+        Self { also_later: true, ..Self::same(kind) }
+    }
+
+    /// A lost machine that is recorded just after its alarm.
+    fn lost_meanwhile(same_node: bool) -> Self {
+        Self { same_node, lag_ms: Some(TIMELINE_LAG_MS), ..Self::of(Kind::MemberDown) }
+    }
+
+    fn raised(code: Code, same_node: bool) -> Self {
+        Self { code: Some(code), same_node, ..Self::of(Kind::AlarmRaised) }
+    }
+
+    fn fits(&self, effect: &Entry, cause: &Entry) -> bool {
+        cause.kind() == Some(self.kind)
+            && self.code.is_none_or(|code| cause.code() == Some(code))
+            && (!self.same_node || cause.node == effect.node)
+            && (self.kind != Kind::Ordered || orders::is_ordered(effect, &cause.text))
+            && (effect.kind() != Some(Kind::LeaderChanged)
+                || cause.node.is_some_and(|node| is_led_no_more_by(effect, node)))
+            && (effect.kind() != Some(Kind::Crash) || is_why_it_failed(effect, cause))
+    }
+}
+
+/// Whether the cause had ended before the effect: the machine was up again, the alarm was cleared, or the machine that
+/// raised it had restarted.
+fn is_over(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
+    let Some(cause) = linked.get(cause_at).map(|link| &link.entry) else { return true };
+    let between = linked.get(cause_at + 1..effect_at).unwrap_or_default();
+    let effect_ms = linked.get(effect_at).map_or(0, |link| link.entry.at_ms());
+    // An effect that is seen just after its cause ended may have begun earlier.
+    let long_ago = |link: &&Linked| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_OVER_MS;
+    let mut ends = between.iter().take_while(|link| long_ago(link)).map(|link| &link.entry);
+    match cause.kind() {
+        Some(Kind::Crash | Kind::MemberDown | Kind::MemberGone | Kind::MemberStopping | Kind::NodeStopped) => {
+            ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
+        }
+        Some(Kind::AlarmRaised) => ends.any(|end| {
+            let cleared = end.kind() == Some(Kind::AlarmCleared) && end.code == cause.code && end.node == cause.node;
+            let anew = end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.teller);
+            cleared || anew
+        }),
+        Some(_) | None => false,
+    }
+}
+
+/// Whether the text of a `LeaderChanged` entry names this node as the previous leader.
+fn is_led_no_more_by(effect: &Entry, node: NodeId) -> bool {
+    let before = effect.text.split_once("instead of node ").map(|(_, rest)| rest);
+    before.is_some_and(|rest| rest.split(|c: char| !c.is_ascii_digit()).next() == Some(node.to_string().as_str()))
+}
+
+/// Whether an alarm explains a crash. A full or slow disk does not explain one that gives another reason.
+fn is_why_it_failed(crash: &Entry, alarm: &Entry) -> bool {
+    let says = |words: &[&str]| words.iter().any(|words| crash.text.contains(words));
+    match alarm.code() {
+        Some(Code::SlowDisk) => says(&["did not turn", "did not answer", "sync"]),
+        Some(Code::DiskFull) => says(&["room", "No space left", "exit status 74", "exit status 75"]),
+        Some(_) | None => true,
+    }
+}
+
+/// The nearest match of the first rule that has any.
+fn cause(linked: &[Linked], at: usize) -> Option<EntryId> {
+    let effect = &linked.get(at)?.entry;
+    rules(effect).iter().find_map(|rule| rule.find(linked, at, effect)).map(|link| link.entry.id.clone())
+}
+
+impl Rule {
+    fn find<'l>(&self, linked: &'l [Linked], at: usize, effect: &Entry) -> Option<&'l Linked> {
+        let is = |link: &Linked, kind| link.entry.kind() == Some(kind) && link.entry.node == effect.node;
+        let apart_ms = |link: &Linked| effect.at_ms().abs_diff(link.entry.at_ms());
+        if let Some(lag_ms) = self.lag_ms {
+            let mut soon = linked.get(at + 1..)?.iter().take_while(|link| apart_ms(link) <= lag_ms);
+            return soon.find(|link| self.fits(effect, &link.entry));
+        }
+        let near = |link: &&Linked| apart_ms(link) <= TIMELINE_CAUSE_MS;
+        let gone = |link: &&Linked| is(link, Kind::MemberDown) || is(link, Kind::MemberSuspect);
+        let lost = |link: &&Linked| self.about_then && gone(link);
+        let earlier = linked.get(..at)?.iter().enumerate().rev().take_while(|(_, link)| near(link) && !lost(link));
+        let fits = |(was_at, link): &(usize, &Linked)| self.fits(effect, &link.entry) && !is_over(linked, *was_at, at);
+        let before = earlier.into_iter().find(fits).map(|(_, link)| link);
+        if before.is_some() || !(self.also_later || self.about_then) {
+            return before;
+        }
+        let mut up_ms = None;
+        let mut over = |link: &&Linked| {
+            if !self.also_later {
+                return apart_ms(link) > TIMELINE_TOGETHER_MS;
+            }
+            // Peers see that the node is up before it reports how it crashed.
+            if up_ms.is_none() && is(link, Kind::MemberUp) {
+                up_ms = Some(link.entry.at_ms());
+            }
+            up_ms.is_some_and(|up_ms| link.entry.at_ms().saturating_sub(up_ms) > TIMELINE_OVER_MS)
+        };
+        let behind = linked.get(at + 1..)?.iter().take_while(|link| !over(link));
+        behind.into_iter().find(|link| self.fits(effect, &link.entry))
+    }
+}
+
+fn rules(effect: &Entry) -> Vec<Rule> {
+    let Some(kind) = effect.kind() else { return Vec::new() };
+    match kind {
+        Kind::AlarmRaised => effect.code().map_or_else(Vec::new, raised),
+        Kind::AlarmCleared => effect.code().map_or_else(Vec::new, cleared),
+        Kind::MemberDown => vec![
+            Rule::end(),
+            Rule::same(Kind::MemberStopping),
+            Rule::same(Kind::NodeStopped),
+            Rule::later(Kind::MemberMoved),
+        ],
+        Kind::MemberMoved => vec![Rule::arrival(Kind::NodeStarted)],
+        Kind::MemberGone | Kind::MemberStopping => {
+            vec![Rule::same(Kind::NodeStopped), Rule::same(Kind::MemberStopping)]
+        }
+        Kind::MemberUp => vec![Rule::arrival(Kind::NodeStarted), Rule::arrival(Kind::MemberJoined)],
+        Kind::NodeStarted => vec![Rule::same(Kind::Crash), Rule::same(Kind::NodeStopped)],
+        Kind::MemberJoined
+        | Kind::MemberLeaving
+        | Kind::MemberDrained
+        | Kind::MemberUndrained
+        | Kind::PlanCleared
+        | Kind::HandoffPaused
+        | Kind::HandoffResumed => vec![Rule::of(Kind::Ordered)],
+        Kind::MemberRemoved => vec![Rule::of(Kind::Ordered), Rule::same(Kind::MemberLeaving)],
+        Kind::PlanStaged | Kind::LayoutCommitted => vec![
+            Rule::of(Kind::Ordered),
+            Rule::of(Kind::MemberRemoved),
+            Rule::of(Kind::MemberLeaving),
+            Rule::of(Kind::MemberJoined),
+        ],
+        Kind::LayoutPhase | Kind::LayoutAtRest => vec![Rule::of(Kind::LayoutCommitted)],
+        Kind::Repaired => vec![
+            Rule::raised(Code::LinkBroken, false),
+            Rule::of(Kind::RecoveryEnded),
+            Rule::of(Kind::MemberUp),
+            Rule::of(Kind::NodeStarted),
+        ],
+        Kind::RecoveryBegun => vec![Rule::same(Kind::NodeStarted)],
+        Kind::RecoveryEnded => vec![Rule::same(Kind::RecoveryBegun)],
+        Kind::Crash => vec![Rule::raised(Code::DiskFull, true), Rule::raised(Code::SlowDisk, true)],
+        Kind::LeaderChanged => vec![
+            Rule::of(Kind::Crash),
+            Rule::of(Kind::MemberDown),
+            Rule::of(Kind::NodeStopped),
+            Rule::of(Kind::MemberStopping),
+            Rule::of(Kind::MemberSuspect),
+        ],
+        Kind::NodeStopped
+        | Kind::Failure
+        | Kind::MemberSuspect
+        | Kind::Ordered
+        | Kind::DataChanged
+        | Kind::ConfigReloaded => Vec::new(),
+    }
+}
+
+/// An alarm follows from an event, or from an alarm that it may fold under.
+#[expect(clippy::too_many_lines, reason = "a list: one line for each alarm")]
+fn raised(code: Code) -> Vec<Rule> {
+    let mut rules = match code {
+        Code::CrashLoop => vec![Rule::same(Kind::Crash)],
+        Code::MemberDown | Code::MemberVanished => vec![
+            Rule::end(),
+            Rule::later(Kind::MemberMoved),
+            Rule::same(Kind::MemberDown),
+            Rule::same(Kind::MemberGone),
+            Rule::same(Kind::MemberStopping),
+            Rule::lost_meanwhile(true),
+        ],
+        Code::VoterLost => {
+            vec![Rule::same(Kind::MemberDown), Rule::same(Kind::MemberGone), Rule::end(), Rule::lost_meanwhile(true)]
+        }
+        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => vec![
+            Rule::of(Kind::MemberDown),
+            Rule::of(Kind::MemberGone),
+            Rule::of(Kind::RecoveryBegun),
+            Rule::lost_meanwhile(false),
+        ],
+        Code::Recovering => vec![Rule::same(Kind::RecoveryBegun), Rule::same(Kind::NodeStarted)],
+        Code::HandoffPaused => vec![Rule::of(Kind::HandoffPaused)],
+        Code::TransferStuck => vec![Rule::of(Kind::MemberDown), Rule::of(Kind::LayoutCommitted)],
+        Code::Removed => vec![Rule::same(Kind::MemberRemoved)],
+        Code::AccessRefused
+        | Code::RequestsRefused
+        | Code::TaskFailing
+        | Code::SourceFailed
+        | Code::SinkBehind
+        | Code::SinkParked
+        | Code::LogFull => vec![Rule::of(Kind::Ordered)],
+        Code::CertificateEnds => vec![Rule::of(Kind::ConfigReloaded)],
+        Code::Twin
+        | Code::FilesGone
+        | Code::FilesUsedUp
+        | Code::ThreadsUsedUp
+        | Code::MemoryShort
+        | Code::Starved
+        | Code::ConfigRefused
+        | Code::ProgramReplaced
+        | Code::BackupFailed
+        | Code::MailFailing
+        | Code::SnmpFailing
+        | Code::AuthorityStuck
+        | Code::SignOnFailing
+        | Code::SyslogFailing
+        | Code::SiteFailing
+        | Code::SiteClockSkew
+        | Code::SavesFenced
+        | Code::IndexFailing
+        | Code::FileBucketFailing
+        | Code::AppFailing
+        | Code::AppAlarm
+        | Code::AppBehind
+        | Code::JobsDead
+        | Code::QueueUnattended
+        | Code::RestoreUnfinished
+        | Code::UpdateFailed
+        | Code::DiskFull
+        | Code::IndexFailed
+        | Code::CorruptRecord
+        | Code::DiskForecast
+        | Code::SlowDisk
+        | Code::IndexSlow
+        | Code::IndexBehind
+        | Code::LogDropped
+        | Code::LinkBroken
+        | Code::LinkFlaps
+        | Code::LinkSlow
+        | Code::MemberFlaps
+        | Code::ClockSkew => Vec::new(),
+    };
+    rules.extend(code.follows_from().iter().map(|parent| Rule::raised(*parent, is_its_own(code, *parent))));
+    rules
+}
+
+/// Whether `parent` causes `code` only on the same node.
+fn is_its_own(code: Code, parent: Code) -> bool {
+    matches!(
+        (code, parent),
+        (
+            Code::VoterLost
+                | Code::MemberDown
+                | Code::MemberVanished
+                | Code::MemberFlaps
+                | Code::LinkFlaps
+                | Code::LinkSlow
+                | Code::Recovering
+                | Code::DiskFull
+                | Code::Starved
+                | Code::SlowDisk
+                | Code::IndexSlow,
+            _
+        ) | (
+            Code::RequestsRefused,
+            Code::FilesGone
+                | Code::DiskFull
+                | Code::IndexFailed
+                | Code::Recovering
+                | Code::IndexBehind
+                | Code::ThreadsUsedUp
+                | Code::MemoryShort
+                | Code::Starved
+        ) | (Code::IndexBehind | Code::TransferStuck, Code::DiskFull | Code::SlowDisk | Code::IndexFailed)
+    )
+}
+
+/// The events that may have cleared an alarm.
+fn cleared(code: Code) -> Vec<Rule> {
+    match code {
+        Code::CrashLoop | Code::MemberDown | Code::MemberVanished | Code::VoterLost => {
+            vec![Rule::same(Kind::MemberUp), Rule::same(Kind::MemberRemoved)]
+        }
+        Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => {
+            vec![Rule::of(Kind::MemberUp), Rule::of(Kind::LayoutCommitted)]
+        }
+        Code::Recovering => vec![Rule::same(Kind::RecoveryEnded)],
+        Code::HandoffPaused => vec![Rule::of(Kind::HandoffResumed), Rule::of(Kind::LayoutAtRest)],
+        Code::CertificateEnds | Code::ConfigRefused => vec![Rule::same(Kind::ConfigReloaded)],
+        Code::Removed
+        | Code::FilesGone
+        | Code::FilesUsedUp
+        | Code::ThreadsUsedUp
+        | Code::MemoryShort
+        | Code::Starved
+        | Code::AccessRefused
+        | Code::RequestsRefused
+        | Code::ProgramReplaced
+        | Code::BackupFailed
+        | Code::TaskFailing
+        | Code::MailFailing
+        | Code::SnmpFailing
+        | Code::AuthorityStuck
+        | Code::SignOnFailing
+        | Code::SyslogFailing
+        | Code::SiteFailing
+        | Code::SiteClockSkew
+        | Code::SourceFailed
+        | Code::SinkBehind
+        | Code::SinkParked
+        | Code::SavesFenced
+        | Code::IndexFailing
+        | Code::FileBucketFailing
+        | Code::AppFailing
+        | Code::AppAlarm
+        | Code::AppBehind
+        | Code::JobsDead
+        | Code::QueueUnattended
+        | Code::LogFull
+        | Code::RestoreUnfinished
+        | Code::UpdateFailed
+        | Code::Twin
+        | Code::DiskFull
+        | Code::IndexFailed
+        | Code::CorruptRecord
+        | Code::DiskForecast
+        | Code::SlowDisk
+        | Code::IndexSlow
+        | Code::IndexBehind
+        | Code::TransferStuck
+        | Code::LogDropped
+        | Code::LinkBroken
+        | Code::LinkFlaps
+        | Code::LinkSlow
+        | Code::MemberFlaps
+        | Code::ClockSkew => Vec::new(),
+    }
+}
