@@ -22,20 +22,30 @@ pub(super) fn begin() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
     use std::time::Duration;
 
     use ringfort_runtime::worker;
+    use tokio::sync::oneshot;
     use tokio::time::sleep;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn timers_go_on_while_one_thread_is_blocked() {
         super::begin().unwrap();
-        let (release, released) = std::sync::mpsc::sync_channel(1);
+
+        let (blocking, is_blocking) = oneshot::channel();
+        let (release, released) = mpsc::sync_channel(1);
         let blocked = worker::spawn("blocked", async move {
+            // A task that a timer wakes runs on the thread that drives the timers.
             sleep(Duration::from_millis(100)).await;
+            blocking.send(()).unwrap();
             released.recv_timeout(Duration::from_secs(30))
         });
-        sleep(Duration::from_millis(400)).await;
+
+        // This timer starts after that thread is taken, so only the other thread can fire it.
+        is_blocking.await.unwrap();
+        sleep(Duration::from_millis(10)).await;
+
         release.send(()).unwrap();
         blocked.await.unwrap().unwrap();
     }

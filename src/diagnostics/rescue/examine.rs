@@ -128,7 +128,7 @@ mod tests {
     use super::Examining;
     use ringfort_store::identity;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[tokio::test]
     async fn one_goes_on_at_a_time_and_the_last_one_is_remembered() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
@@ -137,10 +137,14 @@ mod tests {
         identity::confirm(&dir, &identity::create(&dir, "n1").unwrap()).unwrap();
         let mut examining = Examining::default();
         assert!(examining.view().is_none() && !examining.stop());
+
+        // This runtime has one thread, so the first examination cannot finish before the test yields.
         examining.begin(&data);
         let first = examining.0.clone().unwrap();
         examining.begin(&data);
-        assert!(Arc::ptr_eq(&first, examining.0.as_ref().unwrap()) || !first.seen().running);
+        assert!(first.seen().running);
+        assert!(Arc::ptr_eq(&first, examining.0.as_ref().unwrap()));
+
         while examining.view().unwrap().running {
             tokio::task::yield_now().await;
         }

@@ -130,18 +130,17 @@ async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_and_says_why()
     cluster.leader().await;
     (1..=3).for_each(|node| cluster.isolate(node));
     let leader = cluster.all().into_iter().find(|group| group.0.leads().is_some()).unwrap();
-    let began = time::mono();
-    let outcome = leader.propose(put("cut")).await;
-    assert!(is_refusal(&outcome) && began.elapsed() < Duration::from_secs(2), "{outcome:?} {:?}", began.elapsed());
+    // `timeout` polls the proposal before its own timer, so a stalled machine cannot fail this.
+    let outcome = tokio::time::timeout(Duration::from_secs(2), leader.propose(put("cut"))).await.unwrap();
+    assert!(is_refusal(&outcome), "{outcome:?}");
+
     // When their lease is over, all of them know.
     for group in cluster.all() {
         eventually("no contact", || group.contact().is_none_or(|age| age > Duration::from_secs(2)).then_some(())).await;
         assert_eq!(group.leader(), None);
-        let began = time::mono();
-        let outcome = group.propose(put("late")).await;
+        let outcome = tokio::time::timeout(Duration::from_secs(2), group.propose(put("late"))).await.unwrap();
         let Err(ProposeError::Unavailable { reason }) = &outcome else { panic!("{outcome:?}") };
         assert!(reason.contains("leader") || reason.contains("majority"), "{reason}");
-        assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
     }
     cluster.heal();
     assert_eq!(cluster.node(2).propose(put("healed")).await, Ok(Applied::Made));
