@@ -15,7 +15,6 @@
 )]
 
 mod support;
-mod tidy;
 
 /// Who may do what: tokens, sessions, TLS and the audit.
 mod access {

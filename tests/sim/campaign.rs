@@ -195,10 +195,7 @@ impl Campaign {
             } else {
                 ""
             };
-            text += &format!(
-                "\n{}\nreplay it with: cargo run --profile test -p ringfort-sim -- --seed {seed}{watched} --trace",
-                report.in_words()
-            );
+            text += &format!("\n{}\nreplay it with: cargo sim --seed {seed}{watched} --trace", report.in_words());
         }
         text
     }

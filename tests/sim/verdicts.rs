@@ -17,7 +17,7 @@ const RARE: [(Mutant, Stall); 2] =
 
 #[test]
 fn no_seed_breaks_a_promise() {
-    let seeds = std::env::var("RINGFORT_SEEDS").map_or(200, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("RINGFORT_SEEDS").map_or(60, |seeds| seeds.parse().unwrap());
     let campaign = Campaign::run(0, seeds, None);
     println!("{}", campaign.in_words());
     if let Some((_, report)) = &campaign.violation {

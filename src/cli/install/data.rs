@@ -87,11 +87,12 @@ fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Resul
 }
 
 #[cfg(test)]
-mod tests {
+mod root {
     use std::fs;
     use std::os::unix::fs::{MetadataExt, symlink};
 
     #[test]
+    #[ignore = "needs root, to give files to another user; `tests/run` runs it"]
     fn install_and_uninstall_follow_no_link_and_make_nothing_of_the_service_roots() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);

@@ -115,6 +115,7 @@ fn shown(html: &str) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "measures speed; `tests/run --performance` runs it"]
 fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
     let begun = time::mono();
     let html = page(rows(10_000), choice("/members"));

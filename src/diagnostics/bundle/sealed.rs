@@ -33,6 +33,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the tool age; `tests/run` runs it"]
     fn the_tool_age_and_this_program_read_each_other() {
         let key = Command::new("age-keygen").output().expect("the tool age").stdout;
         let dir = tempfile::tempdir().unwrap();

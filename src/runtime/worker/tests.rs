@@ -75,6 +75,7 @@ async fn a_sample_tells_how_busy_a_task_was_since() {
 }
 
 #[tokio::test]
+#[ignore = "measures speed; `tests/run --performance` runs it"]
 async fn timed_measuring_costs_little() {
     const TURNS: u32 = 50_000;
     let begun = time::mono();

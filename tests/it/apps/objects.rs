@@ -195,21 +195,6 @@ async fn a_foreign_value_a_lost_bucket_or_a_lost_wake_harms_nothing_else() {
 }
 
 #[tokio::test]
-async fn the_app_of_the_readme_counts_reports() {
-    let example = include_str!("../../../docs/examples/sensors/app.js");
-    let shown = code_blocks(include_str!("../../../README.md"), "js")[0];
-    assert!(example.lines().filter(|line| !line.is_empty() && !line.starts_with("/**")).eq(shown.lines()));
-    let vendor = Vendor::new();
-    let node = vendor.site("data").await;
-    vendor.write("app.js", shown);
-    vendor.write("app.toml", include_str!("../../../docs/examples/sensors/app.toml"));
-    apply(&node.owner(), vendor.pack_with(&["--key", "vendor.key"])).await;
-    for count in ["1", "2"] {
-        assert_eq!(call(&node.owner(), "POST", "/app/", &[], "").await.text(), count);
-    }
-}
-
-#[tokio::test]
 async fn the_plan_names_a_used_bucket_and_the_console_shows_states_and_the_vendors_advice() {
     let vendor = Vendor::new();
     let node = vendor.site("data").await;

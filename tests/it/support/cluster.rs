@@ -11,6 +11,7 @@ use ringfort::store::data_dir::DataDir;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
+use crate::support::timing::{PATIENCE, eventually_within};
 use crate::support::{self, call, client, eventually, spawn_logged};
 
 /// Cuts lanes of all nodes: it names a file that lists them.
@@ -67,17 +68,23 @@ impl Cluster {
         Self::start_by(command, nodes).await
     }
 
-    async fn start_by(mut command: Command, nodes: u16) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+    async fn start_by(command: Command, nodes: u16) -> Self {
+        Self::start_in(tempfile::tempdir().unwrap(), command, &["--nodes", &nodes.to_string()]).await
+    }
+
+    /// Runs `dev` in `dir` with these arguments.
+    pub async fn start_in(dir: tempfile::TempDir, mut command: Command, arguments: &[&str]) -> Self {
         // Cuts nothing as long as it is not there.
         let cuts = dir.path().join("cuts");
         // What the nodes print is looked for in its log.
-        command.args(["dev", "-v", "--nodes", &nodes.to_string(), "--port", &free_ports(18).to_string(), "--data"]);
+        command.args(["dev", "-v"]).args(arguments).args(["--port", &free_ports(18).to_string(), "--data"]);
         command.arg(dir.path().join("d")).current_dir(dir.path()).env(CUT_FILE, cuts);
         let mut dev = spawn_logged(command, &dir.path().join("log"));
         let file = dir.path().join("d/dev.json");
         let log = dir.path().join("log");
-        let document = eventually("dev.json", async || {
+        // An unoptimised binary on a busy machine needs minutes to import the airports.
+        let timeout = if arguments.contains(&"--import") { 10 * PATIENCE } else { PATIENCE };
+        let document = eventually_within(timeout, "dev.json", async || {
             let ended = dev.try_wait().unwrap();
             assert!(ended.is_none(), "{ended:?}: {}", std::fs::read_to_string(&log).unwrap_or_default());
             std::fs::read(&file).ok().map(|text| serde_json::from_slice::<Value>(&text).unwrap())

@@ -23,22 +23,32 @@ pub fn assert_speed(holds: bool, measured: impl std::fmt::Display) {
 
 /// Polls with [`backoff`] until `probe` returns a value. Panics after [`PATIENCE`].
 pub async fn eventually<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
-    poll(what, backoff, probe).await
+    eventually_within(PATIENCE, what, probe).await
+}
+
+/// Like [`eventually`], with another timeout.
+pub async fn eventually_within<T>(timeout: Duration, what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
+    poll(timeout, what, backoff, probe).await
 }
 
 /// Like [`eventually`], but without backoff, for a state that lasts only a moment.
 pub async fn catch_transient<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
-    poll(what, |_| POLL_MIN, probe).await
+    poll(PATIENCE, what, |_| POLL_MIN, probe).await
 }
 
-async fn poll<T>(what: &str, pause: fn(Duration) -> Duration, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+async fn poll<T>(
+    timeout: Duration,
+    what: &str,
+    pause: fn(Duration) -> Duration,
+    mut probe: impl AsyncFnMut() -> Option<T>,
+) -> T {
     let began = Instant::now();
     loop {
         if let Some(found) = probe().await {
             return found;
         }
 
-        assert!(began.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        assert!(began.elapsed() < timeout, "timed out waiting for: {what}");
         tokio::time::sleep(pause(began.elapsed())).await;
     }
 }

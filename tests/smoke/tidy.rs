@@ -32,6 +32,11 @@ const LAYERS: [(&str, &str); 21] = [
 ];
 
 fn sources() -> Vec<(String, String)> {
+    rust_files("src")
+}
+
+/// The path and the text of each Rust file below `dir`.
+fn rust_files(dir: &str) -> Vec<(String, String)> {
     fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
@@ -44,7 +49,7 @@ fn sources() -> Vec<(String, String)> {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
-    walk(&root.join("src"), &mut found);
+    walk(&root.join(dir), &mut found);
     found.sort();
     let name = |path: &Path| path.strip_prefix(root).unwrap().to_str().unwrap().to_owned();
     found.iter().map(|path| (name(path), fs::read_to_string(path).unwrap())).collect()
@@ -64,7 +69,9 @@ fn only_their_owners_use_the_crates_that_touch_disk_and_consensus() {
 
 #[test]
 fn the_pure_cores_do_no_io_and_read_no_clock() {
-    for (file, text) in sources().iter().filter(|(file, _)| file.starts_with("src/proto")) {
+    for (file, text) in
+        sources().iter().filter(|(file, _)| file.starts_with("src/proto") || file.starts_with("src/observe"))
+    {
         for banned in
             ["std::fs", "std::net", "tokio::", "std::thread", "Instant", "SystemTime", "async fn", "Mutex", "rng::"]
         {
@@ -108,6 +115,23 @@ fn the_modules_of_http_import_each_other_in_no_circle() {
         imports.remove(&leaf);
     }
     assert_eq!(imports, BTreeMap::new());
+}
+
+#[test]
+fn integration_tests_share_code_only_through_support() {
+    for (file, text) in rust_files("tests/it") {
+        for path in text.split("crate::").skip(1) {
+            assert!(path.starts_with("support"), "{file} imports crate::{}", path.lines().next().unwrap());
+        }
+
+        let has_tests = text.contains("#[test]") || text.contains("#[tokio::test");
+        if file.starts_with("tests/it/support") {
+            assert!(!has_tests, "{file} has a test, which would run in two targets");
+        } else if has_tests {
+            // An indented `use super::` belongs to an inline module, and stays within the file.
+            assert!(!text.contains("\nuse super::") && !text.contains("\npub "), "{file} shares code");
+        }
+    }
 }
 
 #[test]
