@@ -1,6 +1,7 @@
 //! Data of every feature of the old release passes an update, a rollback, a second update and the newest format level.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use ringfort::cli::client::Client;
 use ringfort::proto::control::format::Level;
@@ -172,9 +173,7 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
         let unfinished = (409, "update_not_finished".to_owned());
         assert_eq!(ask(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await.problem(), unfinished);
     }
-    let backup = ask(&office, "GET", "backup", Value::Null).await.body;
-    let rolled_back = Node::start_with(&dir.path().join("restored"), &as_old(), &[]).await;
-    assert_eq!(call(&rolled_back.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
+    old_release_restores_a_backup(&office, &dir.path().join("restored")).await;
 
     assert_eq!(site.order("rollback").await.status, 200);
     site.until_they_run(&[0, 1, 2], &old()).await;
@@ -195,6 +194,18 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     } else {
         new_links_need_the_new_release(&office, &plant).await;
     }
+}
+
+async fn old_release_restores_a_backup(source: &Client, data: &Path) {
+    let backup = ask(source, "GET", "backup", Value::Null).await.body;
+    let node = Node::start_with(data, &as_old(), &[]).await;
+    if old_level() >= Level::TWO {
+        // The backup contains an unsigned app.
+        done(&node.owner(), "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
+    }
+
+    let restored = call(&node.owner(), "POST", "/v1/restore", &[], backup).await;
+    assert_eq!(restored.status, 200, "{restored:?}");
 }
 
 async fn new_links_need_the_new_release(office: &Client, plant: &Client) {
