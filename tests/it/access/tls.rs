@@ -496,6 +496,24 @@ async fn a_certificate_that_cannot_be_read_for_a_while_is_an_alarm_for_that_whil
 mod root {
     use super::*;
 
+    fn curl_puts_and_gets(here: &Path, curl: impl Fn(&[&str]) -> Ended) {
+        let get = format!("{URL}/v1/kv/b/by-curl");
+        let token = format!("Authorization: Bearer {}", std::fs::read_to_string(here.join("token")).unwrap());
+        let put = ["--cacert", "ca.pem", "-H", &token, "-X", "PUT", "-d", "by curl", &get];
+        assert!(good(curl(&put)).out.contains("\"synced\":true"));
+        let secure = good(curl(&["--cacert", "ca.pem", "-H", &token, "-i", &get]));
+        assert!(
+            secure.out.contains("by curl") && secure.out.contains("strict-transport-security: max-age="),
+            "{secure:?}"
+        );
+        let version = "%{http_version}";
+        assert_eq!(good(curl(&["--cacert", "ca.pem", "-H", &token, "-o", "/dev/null", "-w", version, &get])).out, "2");
+        assert_eq!(curl(&["--cacert", "other.pem", "-H", &token, &get]).code, 60);
+        assert_eq!(curl(&["--cacert", "ca.pem", "--tls-max", "1.1", &get]).code, 35);
+        let plain = good(curl(&["-i", "http://10.9.8.7:7480/healthz"]));
+        assert!(plain.out.starts_with("HTTP/1.1 400") && plain.out.contains("speaks HTTPS"), "{plain:?}");
+    }
+
     /// Needs root: it makes network and mount namespaces.
     #[tokio::test]
     async fn a_stranger_pins_the_authority_by_its_fingerprint_and_then_puts_and_gets() {
@@ -562,21 +580,7 @@ mod root {
         fails(&refused, 77, "is not made out for `box7`");
 
         let curl = |words: &[&str]| beside(&node, here, "curl", &[&["-sS"], words].concat());
-        let get = format!("{URL}/v1/kv/b/by-curl");
-        let token = format!("Authorization: Bearer {}", std::fs::read_to_string(here.join("token")).unwrap());
-        let put = ["--cacert", "ca.pem", "-H", &token, "-X", "PUT", "-d", "by curl", &get];
-        assert!(good(curl(&put)).out.contains("\"synced\":true"));
-        let secure = good(curl(&["--cacert", "ca.pem", "-H", &token, "-i", &get]));
-        assert!(
-            secure.out.contains("by curl") && secure.out.contains("strict-transport-security: max-age="),
-            "{secure:?}"
-        );
-        let version = "%{http_version}";
-        assert_eq!(good(curl(&["--cacert", "ca.pem", "-H", &token, "-o", "/dev/null", "-w", version, &get])).out, "2");
-        assert_eq!(curl(&["--cacert", "other.pem", "-H", &token, &get]).code, 60);
-        assert_eq!(curl(&["--cacert", "ca.pem", "--tls-max", "1.1", &get]).code, 35);
-        let plain = good(curl(&["-i", "http://10.9.8.7:7480/healthz"]));
-        assert!(plain.out.starts_with("HTTP/1.1 400") && plain.out.contains("speaks HTTPS"), "{plain:?}");
+        curl_puts_and_gets(here, curl);
 
         // An address that comes later is in the certificate soon, without a restart.
         good(beside(&node, here, "ip", &["address", "add", "10.9.8.6/32", "dev", "lo"]));
