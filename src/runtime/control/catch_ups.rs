@@ -34,6 +34,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    use futures_util::future::join_all;
     use tokio::sync::Semaphore;
 
     use super::CatchUps;
