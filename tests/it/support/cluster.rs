@@ -11,6 +11,7 @@ use ringfort::store::data_dir::DataDir;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
+use crate::support::process::has_thread_in;
 use crate::support::timing::{PATIENCE, eventually_within};
 use crate::support::{self, call, client, eventually, spawn_logged};
 
@@ -36,20 +37,6 @@ pub fn free_ports(count: u16) -> u16 {
     // Below those that the system gives to clients: theirs stay taken for a while.
     let first = 10_000 + u16::try_from(std::process::id() % 625).unwrap() * BLOCK;
     (first..32_000).step_by(BLOCK.into()).filter(reserve).find(fits).unwrap()
-}
-
-/// Whether a thread of this process group runs, or could be woken.
-fn has_live_thread(group: Pid) -> bool {
-    let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let state_in_group = |dir: &PathBuf| {
-        let stat = std::fs::read_to_string(dir.join("stat")).ok()?;
-        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-        let state = fields.next()?.to_owned();
-        (fields.nth(1)? == group.as_raw_nonzero().to_string()).then_some(state)
-    };
-    let processes = entries("/proc".into()).filter(|process| state_in_group(process).is_some());
-    let mut states = processes.flat_map(|process| entries(process.join("task"))).filter_map(|it| state_in_group(&it));
-    states.any(|state| state == "R" || state == "S")
 }
 
 impl Cluster {
@@ -126,7 +113,10 @@ impl Cluster {
         kill_process_group(self.pid(node), signal).unwrap();
         // A process stops only when one of its threads gets a processor. Until then the others may still answer.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(2);
-        while signal == Signal::STOP && has_live_thread(self.pid(node)) && std::time::Instant::now() < deadline {
+        while signal == Signal::STOP
+            && has_thread_in(self.pid(node), &["R", "S"])
+            && std::time::Instant::now() < deadline
+        {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
     }

@@ -12,6 +12,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags};
 use serde_json::{Value, json};
 
+use crate::support::process::has_thread_in;
 use crate::support::{Ask, BINARY, PATIENCE, client};
 
 /// What a node logs when connections outlast its shutdown grace period.
@@ -130,6 +131,13 @@ impl Node {
         let group = rustix::process::Pid::from_raw(self.pid()).unwrap();
         let _gone = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
         let _reaped = self.child.wait();
+
+        // The worker can outlive its supervisor for a moment, and its control socket accepts connections until then.
+        // The deadline is for a thread that waits on a frozen file system.
+        let deadline = Instant::now() + Duration::from_secs(5);
+        while has_thread_in(group, &["R", "S", "D"]) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 
     /// Asks the supervisor to stop and waits for its end.
