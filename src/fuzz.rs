@@ -1,5 +1,5 @@
 //! What reads bytes from outside or from disk, as functions of bytes alone: for the fuzzers in `tests/fuzz` and for the
-//! replay of their seeds in `tests/it/corpus.rs`. Each panics where something does not hold.
+//! replay of their seeds in `tests/it/system/corpus.rs`. Each panics where something does not hold.
 
 pub mod apps;
 

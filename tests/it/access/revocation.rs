@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 
 use crate::support::console::Browser;
 use crate::support::members::{cluster, get, invite, owned_by, start};
+use crate::support::timing::poll_fast;
 use crate::support::{Ask, Node, call, client, command, ended, eventually, send};
 
 /// Sends a request that must succeed.
@@ -41,7 +42,7 @@ async fn a_refused_write_shows_values_only_to_a_caller_who_may_read() {
     let path = "/v1/kv/b/k";
     let beside = [("ringfort-context", "none")];
     let reader = node.client("reader", &["device:read", "device:write"]).await;
-    let full = eventually("too many siblings", async || {
+    let full = poll_fast("too many siblings", async || {
         Some(call(&reader, "PUT", path, &beside, value).await).filter(|reply| reply.status == 409)
     })
     .await;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::apps::{self, SETUP, Vendor, apply, ctx, reports, set};
 use crate::support::http::get;
-use crate::support::manual::{code_blocks, run_manual};
+use crate::support::manual::run_manual;
 use crate::support::objects::{pack, run, start, until};
 use crate::support::{Node, bundle, call, client, eventually};
 

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::support::apps::{PROBE, SETUP, Vendor, apply, ctx, start_cluster};
 use crate::support::http::get;
-use crate::support::timing::{assert_within, catch_transient, is_timed, throttle};
+use crate::support::timing::{assert_within, is_timed, poll_fast, throttle};
 use crate::support::{Node, call, eventually};
 
 async fn until_all_run(devices: &[Client], version: &str) {
@@ -97,8 +97,7 @@ async fn an_interrupted_deployment_is_finished_elsewhere_and_late_machines_follo
     let dying = cluster.client(2);
     let interrupted = dying.send(hyper::Method::PUT, "/v1/app", &[], ringfort_net::client::full(package.clone()));
     let _no_answer = tokio::join!(interrupted, async {
-        catch_transient("its first step", async || (get(&admin, "/v1/buckets/b100").await.status == 200).then_some(()))
-            .await;
+        poll_fast("its first step", async || (get(&admin, "/v1/buckets/b100").await.status == 200).then_some(())).await;
         cluster.signal(2, Signal::KILL);
     });
     eventually("the rest", async || {

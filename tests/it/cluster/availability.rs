@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, free_ports, rounds};
-use crate::support::timing::catch_transient;
+use crate::support::timing::poll_fast;
 use crate::support::{self, Ask, assert_speed, call, client, eventually};
 
 /// After so long a device asks the next node.
@@ -64,8 +64,7 @@ impl Devices {
     }
 
     async fn victim_is_asked(&self) {
-        catch_transient("a request at the victim", async || (self.at_victim.load(Ordering::Relaxed) > 0).then_some(()))
-            .await;
+        poll_fast("a request at the victim", async || (self.at_victim.load(Ordering::Relaxed) > 0).then_some(())).await;
     }
 
     async fn end(self) -> Outcomes {

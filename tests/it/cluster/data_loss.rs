@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
 use crate::support::damage::{copy, damage};
-use crate::support::timing::{catch_transient, is_timed, throttle};
+use crate::support::timing::{is_timed, poll_fast, throttle};
 use crate::support::{self, PATIENCE, call, client, eventually};
 
 /// The one that loses something.
@@ -83,7 +83,7 @@ async fn says_that_it_lost_something(cluster: &Cluster) -> String {
     let victim = cluster.client(VICTIM);
     let mut seen = false;
     let mut why = None;
-    catch_transient("a node that recovers and says why", async || {
+    poll_fast("a node that recovers and says why", async || {
         let members = get(&other, "/v1/members").await?;
         seen |= members["members"][VICTIM]["serving"] == "recovering";
         if let Some(status) = get(&victim, "/v1/status").await {
@@ -193,7 +193,7 @@ async fn has_noted(cluster: &Cluster, node: usize, acked: &Acked) {
     let file = cluster.data(node).join("journal/memory");
     let mut heard = None;
     let mut tries = 0;
-    eventually("a note of what is remembered", async || {
+    poll_fast("a note of what is remembered", async || {
         tries += 1;
         let key = format!("noted-{node}-{tries}");
         let value = format!("by {node}");

@@ -12,7 +12,7 @@ use ringfort::proto::cluster::ring::partition_of;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{free_ports, rounds};
-use crate::support::timing::{catch_transient, throttle};
+use crate::support::timing::{poll_fast, throttle};
 use crate::support::{self, Ask, call, client, eventually};
 
 /// A node of its own, started by hand.
@@ -108,7 +108,7 @@ async fn a_receiver_that_is_killed_goes_on_where_it_was_and_nobody_forgets_befor
     let port = free_ports(1);
     let invite = nodes[0].invite().await;
     let mut last = Single::start_at(dir.path(), "n4", Some(&invite), port).await;
-    let (left, brought) = catch_transient("some of it merged", async || {
+    let (left, brought) = poll_fast("some of it merged", async || {
         let ring = last.node.owner().ask(Method::GET, "/v1/ring").await.ok()?;
         let left = ring["handoff"]["partitions"].as_u64()?;
         let bytes = ring["handoff"]["bytes"].as_u64()?;

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::support::console::Browser;
 use crate::support::members::{cluster, get, invite, owned_by, start};
-use crate::support::timing::catch_transient;
+use crate::support::timing::poll_fast;
 use crate::support::{Ask, Node, call, eventually};
 
 /// What stands between two pieces of a page.
@@ -94,7 +94,7 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
 
     // One that stopped in order, as for a reboot, is waited for.
     second.stop();
-    catch_transient("it restarts", async || (member(&node, 1).await["state"] == "leaving").then_some(())).await;
+    poll_fast("it restarts", async || (member(&node, 1).await["state"] == "leaving").then_some(())).await;
     let page = ann.page("/members/2").await;
     assert!(page.contains("It is restarting. Wait until it is back") && page.contains("name=\"gone\""), "{page}");
     for way in ["remove", "replace"] {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, stopped};
 use crate::support::timeline::{chain, entries};
+use crate::support::timing::poll_fast;
 use crate::support::{call, command, ended, eventually};
 
 /// The machine that something is wrong with, and its number.
@@ -116,7 +117,7 @@ async fn devices_that_are_refused_time_and_again_are_an_alarm_with_the_reason_an
     let put = async || call(&client, "PUT", "/v1/kv/meters/k", &[], "1").await.status;
     assert_eq!(put().await, 200);
     assert_eq!(call(&cluster.client(0), "DELETE", "/v1/buckets/meters", &[], "").await.status, 204);
-    let alarm = eventually("it is told", async || {
+    let alarm = poll_fast("it is told", async || {
         for _ in 0..5 {
             put().await;
         }
@@ -143,7 +144,7 @@ async fn devices_that_are_refused_time_and_again_are_an_alarm_with_the_reason_an
 async fn of_one_that_fell_silent_it_is_told_that_its_machine_answers_and_where_it_is_found_again() {
     let mut cluster = Cluster::start(3).await;
     cluster.signal(VICTIM, Signal::KILL);
-    let alarm = eventually("it is told what the last try says", async || {
+    let alarm = poll_fast("it is told what the last try says", async || {
         let alarm = told(&cluster, 0, "member_vanished").await?["alarm"].clone();
         alarm["cause"].as_str()?.contains("refuses connections").then_some(alarm)
     })

@@ -18,6 +18,7 @@ use crate::support::disk::{RESERVE, SmallDisk};
 use crate::support::faults::{self, VICTIM, delay_syncs, worker};
 use crate::support::members::{self, invite};
 use crate::support::timeline::chain;
+use crate::support::timing::poll_fast;
 use crate::support::{self, Ask, Node, Reply, call, damage, eventually, rescue};
 
 /// See [`VICTIM`].
@@ -338,7 +339,8 @@ async fn a_token_that_was_revoked_and_that_devices_still_have_is_named_until_the
         alarms.into_iter().find(|told| told["alarm"]["code"] == "access_refused").map(|mut told| told["alarm"].take())
     };
     let mut every = tokio::time::interval(Duration::from_millis(20));
-    let alarm = eventually("it is told", async || {
+    // The polls are the refused requests, so their rate must not drop.
+    let alarm = poll_fast("it is told", async || {
         every.tick().await;
         assert_eq!(write().await, 401);
         is_raised().await

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::support::cluster::Cluster;
 use crate::support::files::{self, FILE, MIB, get, noise, put, start};
 use crate::support::metrics::metric;
-use crate::support::timing::{catch_transient, setting};
+use crate::support::timing::{poll_fast, setting};
 use crate::support::{self, BINARY, call, eventually};
 
 /// Watches the memory of a node's worker, without the pages of its program.
@@ -99,7 +99,7 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     );
     let mut downloads = shell(&cluster, &dir, &script).spawn().unwrap();
     let first = cluster.client(0);
-    catch_transient("all three download", async || {
+    poll_fast("all three download", async || {
         memory[0].growth_mib();
         let is_under_way = metric(&first, "ringfort_file_read_bytes_total").await >= mib * MIB as u64 / 8;
         (is_under_way && metric(&first, "ringfort_file_downloads_open").await >= 3).then_some(())

@@ -16,6 +16,7 @@ use crate::support::fleets::{definition, device, factory, set_up, write};
 use crate::support::manual::run_manual;
 use crate::support::members::{cluster, get};
 use crate::support::settings::in_force;
+use crate::support::timing::poll_fast;
 use crate::support::{
     self, Node, Reply, assert_speed, call, client, command, ended, eventually, ringfort_in, send, timing,
 };
@@ -245,7 +246,7 @@ async fn a_key_is_rotated_and_a_device_in_a_tight_loop_is_slowed_alone() {
             [303, statuses[0], statuses[1]]
         );
     }
-    let slowed = eventually("429", async || Some(write(&of_new, "m1").await).filter(|it| it.status != 200)).await;
+    let slowed = poll_fast("429", async || Some(write(&of_new, "m1").await).filter(|it| it.status != 200)).await;
     assert_eq!((slowed.problem(), slowed.header("retry-after")), ((429, "too_many_requests".to_owned()), Some("1")));
     let other = device(&node, &new, "m2").await;
     let batch = json!({ "ops": vec![json!({ "op": "delete", "bucket": "readings", "key": "m2/k" }); 200] });

@@ -12,6 +12,7 @@ use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
 use crate::support::receiver::{Receiver, table};
 use crate::support::sinks::{Shop, create, id, post, put, put_many, settled, sum, totals, until};
+use crate::support::timing::poll_fast;
 use crate::support::{Node, call, eventually};
 
 fn assert_signed(receiver: &Receiver, secret: &str, content_type: &str) {
@@ -233,7 +234,7 @@ async fn a_dead_receiver_raises_an_alarm_and_a_full_log_refuses_writes_until_it_
     let sink = until(&shop.client, "erp", "a failure", |sink| sink["state"] == "failing").await;
     assert!(sink["last_error"].as_str().unwrap().contains("401") && sink["oldest"].is_string(), "{sink}");
     let mut stored = 1;
-    let refused = eventually("a full log", async || {
+    let refused = poll_fast("a full log", async || {
         let reply = write(format!("kv/orders/{stored}")).await;
         stored += usize::from(reply.status == 200);
         (reply.status != 200).then_some(reply)

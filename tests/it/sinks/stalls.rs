@@ -12,6 +12,7 @@ use crate::support::console::Browser;
 use crate::support::maps::{self, patch};
 use crate::support::receiver::{Receiver, table};
 use crate::support::sinks::{Shop, create, id, next, park_one, post, put, put_many, settled, totals, until};
+use crate::support::timing::poll_fast;
 use crate::support::{call, eventually};
 
 fn says(sink: &Value, text: &str) -> bool {
@@ -197,7 +198,7 @@ async fn a_delete_that_a_full_log_refuses_keeps_the_strong_fields() {
         written += 1;
         (ask(&shop.client, "PUT", &format!("kv/visitors/{written:01000}"), json!({})).await.status == 507).then_some(())
     };
-    eventually("a full log", is_full).await;
+    poll_fast("a full log", is_full).await;
     assert_eq!(ask(&shop.client, "DELETE", "kv/visitors/ann", Value::Null).await.status, 507);
     assert_eq!(get(&shop.client, "kv/visitors/ann").await, before);
 }

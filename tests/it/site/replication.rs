@@ -13,7 +13,7 @@ use crate::support::cluster::Cluster;
 use crate::support::line::{Line, State};
 use crate::support::metrics::metric_sum;
 use crate::support::site::{self, create, has_alarm, invite, link, reaches, write};
-use crate::support::timing::{catch_transient, throttle};
+use crate::support::timing::{poll_fast, throttle};
 use crate::support::{Node, PATIENCE, eventually};
 
 /// A bucket of each kind.
@@ -75,10 +75,8 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
     // The cut comes while changes cross the line.
     let cut = async {
         let before = metric_sum(&all, "ringfort_site_keys_sent_total").await;
-        catch_transient("traffic", async || {
-            (metric_sum(&all, "ringfort_site_keys_sent_total").await > before).then_some(())
-        })
-        .await;
+        poll_fast("traffic", async || (metric_sum(&all, "ringfort_site_keys_sent_total").await > before).then_some(()))
+            .await;
         line.set(State::Cut);
     };
     tokio::join!(cut, write_many(office, "office", count, json!(1)), write_many(plant, "plant", count, json!(2)));

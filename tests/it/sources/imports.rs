@@ -15,7 +15,7 @@ use crate::support::manual::code_blocks;
 use crate::support::nginx::{Nginx, TOKEN};
 use crate::support::sources::{server_that_says, settled};
 use crate::support::tasks::RARELY;
-use crate::support::timing::catch_transient;
+use crate::support::timing::poll_fast;
 use crate::support::{self, Node, airports, assert_speed, call, eventually, process};
 
 const AIRPORTS: u64 = 28_298;
@@ -159,7 +159,7 @@ async fn another_machine_finishes_the_import_of_a_killed_one() {
             .await;
     let runner = by[1..].parse::<usize>().unwrap() - 1;
     let other = cluster.client((runner + 1) % 3);
-    catch_transient("the first rows", async || (journal_records(&other).await > 100).then_some(())).await;
+    poll_fast("the first rows", async || (journal_records(&other).await > 100).then_some(())).await;
     cluster.signal(runner, Signal::KILL);
     let source = settled(&other, "s", 1).await;
     let [added, changed, _, unchanged, _] = counts(&source);

@@ -8,6 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::disk::{RESERVE, SmallDisk, has_alarm};
+use crate::support::timing::poll_fast;
 use crate::support::wire::{self, Readings, Wire};
 use crate::support::{Ask, BINARY, Node, call, eventually, timing};
 
@@ -252,7 +253,7 @@ mod root {
         assert_eq!(put(&node, "a").await.status, 200);
         let worker = node.status().await["worker_pid"].to_string();
         let mut strace = Command::new("strace").args(NO_BLOCKS).args(["-p", &worker]).spawn().unwrap();
-        let refused = eventually("a write finds no room", async || {
+        let refused = poll_fast("a write finds no room", async || {
             let answer = put(&node, "refused").await;
             (answer.status != 200).then_some(answer)
         })

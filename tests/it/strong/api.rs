@@ -12,7 +12,7 @@ use crate::support::cluster::{Cluster, kill};
 use crate::support::manual::run_manual;
 use crate::support::metrics::metric;
 use crate::support::strong::create;
-use crate::support::timing::catch_transient;
+use crate::support::timing::poll_fast;
 use crate::support::watch::{change, watch};
 use crate::support::{self, Node, PATIENCE, Reply, assert_speed, call, eventually};
 
@@ -138,7 +138,7 @@ async fn changes_are_announced([a, b, c]: &[Client; 3]) {
         call(a, "GET", &format!("/v1/kv/s/w/1?wait={wait}"), &[("if-none-match", etag(known))], "").await
     };
     let once_it_waits = async |method: &str, body: &'static str| {
-        catch_transient("it waits", async || (metric(a, "ringfort_long_polls").await == 1).then_some(())).await;
+        poll_fast("it waits", async || (metric(a, "ringfort_long_polls").await == 1).then_some(())).await;
         assert_eq!(put(b, "s/w/1", &ABSENT, "other").await.status, 412);
         assert_eq!(call(c, method, "/v1/kv/s/w/1", &[], body).await.status, 200);
     };

@@ -31,8 +31,8 @@ pub async fn eventually_within<T>(timeout: Duration, what: &str, probe: impl Asy
     poll(timeout, what, backoff, probe).await
 }
 
-/// Like [`eventually`], but without backoff, for a state that lasts only a moment.
-pub async fn catch_transient<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
+/// Like [`eventually`], but without backoff: for a state that lasts only a moment, or a probe that is itself the load.
+pub async fn poll_fast<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
     poll(PATIENCE, what, |_| POLL_MIN, probe).await
 }
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::metrics::metric;
-use crate::support::timing::catch_transient;
+use crate::support::timing::poll_fast;
 use crate::support::watch::{change, done, lone_node, next, watch};
 use crate::support::{Ask, call, client, eventually};
 
@@ -92,7 +92,7 @@ async fn a_stream_stays_in_its_token_s_part_and_ends_with_it_or_with_a_drain() {
     let appended = done(&meter, "POST", "/v1/kv/b?prefix=m7/", 1).await;
     assert_eq!(change(&mut own).await["key"], appended["key"]);
     let once_it_waits = async |method, path| {
-        catch_transient("it waits", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
+        poll_fast("it waits", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
         done(&admin, method, path, "{}").await
     };
     let (waited, _) = tokio::join!(

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::metrics::metric;
-use crate::support::timing::catch_transient;
+use crate::support::timing::poll_fast;
 use crate::support::watch::{done, lone_node};
 use crate::support::{assert_speed, call, eventually};
 
@@ -18,7 +18,7 @@ async fn a_long_poll_answers_as_a_read_would_when_the_value_changes() {
         call(&admin, "GET", &format!("/v1/kv/b/k{wait}"), headers, "").await
     };
     let once_it_waits = async |method, query: &str, body| {
-        catch_transient("it waits", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
+        poll_fast("it waits", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
         done(&admin, method, &format!("/v1/kv/b/k{query}"), body).await;
     };
     assert_eq!(poll("?wait=100ms", &[]).await.status, 404);
