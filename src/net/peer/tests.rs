@@ -101,7 +101,16 @@ impl Inbox for Tray {
             if body.starts_with(b"late") {
                 tokio::task::yield_now().await;
             }
-            body.into_iter().rev().collect()
+
+            // Unoptimised, reversing the largest body at once would block the pings until the connection times out.
+            let mut reversed = Vec::with_capacity(body.len());
+            for chunk in body.rchunks(64 * 1024) {
+                if !reversed.is_empty() {
+                    tokio::task::yield_now().await;
+                }
+                reversed.extend(chunk.iter().rev());
+            }
+            reversed
         }
         .boxed()
     }
