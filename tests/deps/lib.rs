@@ -1,1 +1,6 @@
-//! Empty: only the manifest of this crate matters.
+//! The dev-dependency of every crate. Its manifest gives all tests one build of the dependencies.
+
+/// The number of rounds or seeds of an expensive unit test: `quick` by default, and `full` in `tests/run --rounds`.
+pub fn rounds<T>(quick: T, full: T) -> T {
+    if std::env::var_os("RINGFORT_ALL_ROUNDS").is_some() { full } else { quick }
+}

@@ -3,6 +3,7 @@
 use super::history::{History, Merged, PARTS, SERIES_MAX};
 use super::{Measure, OK, PRESENT, Series, WAITING, trends};
 use ringfort_base::codec;
+use ringfort_test_deps::rounds;
 
 const MINUTE: u64 = 6;
 const HOUR: u64 = 360;
@@ -136,11 +137,12 @@ fn rhythms_are_no_finding_once_they_have_been_seen() {
         }),
         ("rare requests", 0, |step| u64::from(roll([step, 2, 0], 20) == 0)),
     ];
+    let stride = rounds(7 * 53, 53);
     for (name, learnt, site) in sites {
         let mut history = [History::default()];
         for step in 0..learnt + 8 * DAY {
             history[0].add(DAY + step, [(reads(OK), site(step))]);
-            if step >= learnt && step % 53 == 0 {
+            if step >= learnt && step % stride == 0 {
                 assert_eq!(texts(&history), [""; 0], "{name}, day {}, minute {}", step / DAY, step % DAY / MINUTE);
             }
         }
@@ -165,7 +167,7 @@ fn devices_that_come_and_go_are_no_finding() {
 
 #[test]
 fn chance_in_small_counts_is_no_finding_and_the_end_of_bursts_is_one() {
-    for seed in 0..300 {
+    for seed in 0..rounds(30, 300) {
         let mut history = [History::default()];
         for step in 0..15 * MINUTE {
             let count = (0..40).filter(|client| roll([seed, step, *client], 10 + seed % 10 * 10) == 0).count();

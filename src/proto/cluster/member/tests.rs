@@ -9,6 +9,7 @@ use crate::cluster::member::message::{
 use crate::cluster::member::view::{Link, Reason, Status};
 use crate::cluster::member::{Effect, HEALTH_SCORE_MAX, Membership, Setup};
 use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_test_deps::rounds;
 
 struct Node {
     cluster: ClusterId,
@@ -199,7 +200,7 @@ fn kills(nodes: u64, kills: u64, loss_percent: u64) -> Vec<u64> {
 #[test]
 fn a_death_is_known_to_everybody_within_six_seconds() {
     for (nodes, loss) in [(3, 0), (5, 0), (3, 2), (5, 2)] {
-        let mut took = kills(nodes, 1000, loss);
+        let mut took = kills(nodes, rounds(100, 1000), loss);
         let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(&mut took, percent));
         println!(
             "{nodes} nodes, {loss} % lost: a death is known after {p50} ms (p50), {p99} ms (p99), {max} ms at most"

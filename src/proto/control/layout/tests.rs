@@ -14,6 +14,7 @@ use crate::control::{Applied, Command, Refused, State};
 use crate::kv::bucket::Definition;
 use ringfort_base::checksum;
 use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_test_deps::rounds;
 
 fn change(state: &mut State, change: Change) -> Result<Applied, Refused> {
     state.apply(Command::Cluster(change))
@@ -485,7 +486,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(Config { cases: 40, failure_persistence: None, ..Config::default() })]
+    #![proptest_config(Config { cases: rounds(6, 40), failure_persistence: None, ..Config::default() })]
 
     #[test]
     fn any_commands_leave_a_state_that_holds_together(steps in prop::collection::vec(any::<Step>(), 0..90)) {

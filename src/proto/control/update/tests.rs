@@ -11,6 +11,7 @@ use crate::control::update::{Action, CRASH_LOOP, Local, Progress, ReleaseFile, R
 use crate::control::{Applied, Command, Refused, State};
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
+use ringfort_test_deps::rounds;
 
 const FILE: ReleaseFile = ReleaseFile { bytes: 9, sha256: [1; 32] };
 
@@ -122,7 +123,7 @@ impl Site {
 
 #[test]
 fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look() {
-    for draw in 1..200 {
+    for draw in 1..rounds(11, 200) {
         let mut site = Site::of_three();
         assert_eq!(apply(&mut site.state, offer("0.3.0")), Ok(Applied::Made));
         assert_eq!(site.state.agreed_release(), "0.2.0");
@@ -147,7 +148,7 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look()
 
 #[test]
 fn the_first_failure_stops_all_until_somebody_says_otherwise() {
-    for draw in 1..50 {
+    for draw in 1..rounds(6, 50) {
         let mut site = Site::of_three();
         site.bad = Some((NodeId(2), "0.3.0"));
         apply(&mut site.state, offer("0.3.0")).unwrap();
@@ -243,7 +244,7 @@ fn updated_site() -> Site {
 
 #[test]
 fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
-    for draw in 0..50 {
+    for draw in 0..rounds(5, 50) {
         let mut site = updated_site();
         let machine = site.machines.get_mut(&NodeId(2)).unwrap();
         (machine.running, machine.refused) = ("0.2.0".to_owned(), Some(format!("it {CRASH_LOOP}")));
@@ -264,7 +265,7 @@ fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
 
 #[test]
 fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_returns() {
-    for draw in 0..50 {
+    for draw in 0..rounds(5, 50) {
         let mut site = updated_site();
         site.down.insert(NodeId(1));
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 6 }).unwrap();

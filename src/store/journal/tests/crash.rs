@@ -4,6 +4,7 @@ use crate::journal::log::Log;
 use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
 use crate::journal::tests::{Opened, Records, XorShift, commit, open};
 use crate::journal::{Position, Sizes, log};
+use ringfort_test_deps::rounds;
 
 const SIZES: Sizes = Sizes { first_segment: 4096, segment: 8192 };
 
@@ -77,6 +78,8 @@ struct Run {
     unsynced: bool,
     random: XorShift,
     depth: Depth,
+    /// The power-cut images that were generated. A quick run examines a sample of them.
+    candidates: usize,
     images: usize,
     /// Which syncs since the start made a group durable.
     group_syncs: Vec<u64>,
@@ -96,6 +99,7 @@ impl Run {
             unsynced: false,
             random: XorShift(0x0dd_ba11),
             depth,
+            candidates: 0,
             images: 0,
             group_syncs: Vec::new(),
         }
@@ -219,7 +223,8 @@ impl Run {
         self.examine_image(platter.clone(), true)?;
         let mut failed = Ok(());
         platter.for_each_image(&mut |image| {
-            if failed.is_ok() {
+            self.candidates += 1;
+            if failed.is_ok() && self.candidates.is_multiple_of(rounds(17, 1)) {
                 failed = self.examine_image(image, false);
             }
         });
@@ -293,9 +298,8 @@ fn every_power_cut_keeps_what_was_acked() {
     let mut run = Run::start(Depth::Everything, Faults::default());
     run.script(STEPS).unwrap();
     assert!(run.log().position().segment >= 8, "the script rotates often, not to {:?}", run.log().position());
-    // 44,009 when this was written, in 1.2 s.
     println!("{} images", run.images);
-    assert!((30_000..=120_000).contains(&run.images));
+    assert!((rounds(2_000, 30_000)..=120_000).contains(&run.images));
 }
 
 #[test]
@@ -304,7 +308,7 @@ fn a_sync_that_lies_is_noticed() {
     honest.script(STEPS).unwrap();
     let group_syncs = honest.group_syncs;
     assert!(group_syncs.len() > 40);
-    for sync in group_syncs {
+    for sync in group_syncs.into_iter().step_by(rounds(8, 1)) {
         let faults = Faults { lying_sync: Some(sync), ..Faults::default() };
         let noticed = Run::start(Depth::Strict, faults).script(STEPS);
         let error = noticed.expect_err("an acked group that was not durable was not missed");

@@ -7,6 +7,7 @@ use crate::disk::Disk;
 use crate::journal::tests::memory_disk::{MemoryDisk, Platter};
 use crate::journal::tests::{Records, XorShift, birth, commit, open};
 use crate::journal::{JournalError, Sizes, format, log, recovery, salvage, superblock};
+use ringfort_test_deps::rounds;
 
 const SIZES: Sizes = Sizes { first_segment: 4096, segment: 8192 };
 
@@ -114,7 +115,8 @@ impl Built {
         // Where the last group begins: 64 bytes for a mark.
         let last_group = self.used(&last) - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
-            for offset in 0..len {
+            // An odd stride reaches every position within an aligned header.
+            for offset in (0..len).step_by(rounds(23, 1)) {
                 let bits = if offset % 16 == 0 { 0..8 } else { offset % 8..offset % 8 + 1 };
                 for verdict in bits.map(|bit| self.flip(&name, offset, 1 << bit)) {
                     let expected = if offset >= self.used(&name) || name == superblock::NAME {
@@ -162,7 +164,7 @@ fn random_flips_in_a_full_segment_are_never_silent() {
     let used = vec![usize::try_from(log.position().offset).unwrap()];
     let built = Built { platter: disk.platter(), groups, used, marked: true };
     let name = format::segment_name(1);
-    for _ in 0..10_000 {
+    for _ in 0..rounds(300, 10_000) {
         let offset = random.below(256 * 1024);
         let bit = random.below(8);
         let verdict = built.flip(&name, offset, 1 << bit);

@@ -11,6 +11,7 @@ use crate::cluster::ring::claim::claim;
 use crate::cluster::ring::layout::Candidate;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
+use ringfort_test_deps::rounds;
 
 type Nodes = BTreeMap<NodeId, Candidate>;
 type Lists = Vec<Vec<NodeId>>;
@@ -147,7 +148,7 @@ fn cluster() -> impl Strategy<Value = Vec<(u64, u64, u32)>> {
 }
 
 proptest! {
-    #![proptest_config(Config { cases: 48, ..Config::default() })]
+    #![proptest_config(Config { cases: rounds(6, 48), ..Config::default() })]
 
     #[test]
     fn lists_are_whole_and_their_zones_apart_whatever_was_before(from in cluster(), to in cluster()) {

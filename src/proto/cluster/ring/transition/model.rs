@@ -14,6 +14,7 @@ use crate::cluster::ring::plan::Plan;
 use crate::cluster::ring::sources::Sources;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
+use ringfort_test_deps::rounds;
 
 const P: PartitionId = PartitionId(3);
 const NODES: u64 = 7;
@@ -465,7 +466,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(Config { cases: 300, failure_persistence: None, ..Config::default() })]
+    #![proptest_config(Config { cases: rounds(30, 300), failure_persistence: None, ..Config::default() })]
 
     #[test]
     fn a_read_finds_what_was_acked_and_every_transition_ends(steps in prop::collection::vec(any::<Step>(), 0..400)) {
