@@ -144,7 +144,7 @@ export class Client {
     return (await this.#nodes.send(request, jsonWith<{ version: number }>("version"))).body.version;
   }
 
-  /** Uploads to a `file` bucket. After a break it begins again at another node. Leave the source unchanged until the call ends. */
+  /** Uploads to a `file` bucket. After a break it begins again at another node. */
   async putFile(bucket: string, key: string, source: Uint8Array | Blob, options: UploadOptions = {}): Promise<FileInfo> {
     return upload({ nodes: this.#nodes, bucket, key, signal: checked(options).signal }, source, options);
   }

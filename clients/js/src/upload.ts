@@ -14,8 +14,6 @@ declare function setImmediate(callback: () => void): unknown;
 
 /** The most that is written between two turns of the event loop. */
 const CHUNK_BYTES = 256 * 1024;
-/** Up to this size a copy is cheap, and lets the caller reuse its array at once. */
-const COPY_BYTES_MAX = 4 * 1024 * 1024;
 /** An empty body has another digest, so a node never stores one that claims this. */
 const WRONG_SHA256 = "0".repeat(64);
 const REDIRECT_STATUSES = [301, 302, 303, 307, 308];
@@ -25,7 +23,8 @@ export function uploadBody(source: Uint8Array | Blob): Blob | StreamedBody {
   if (!ArrayBuffer.isView(source)) throw new TypeError(`upload a Uint8Array or a Blob, not ${kindOf(source)}`);
 
   const bytes = new Uint8Array(source.buffer, source.byteOffset, source.byteLength);
-  if (isNodeFetch()) return new StreamedBody(bytes.length <= COPY_BYTES_MAX ? bytes.slice() : bytes);
+  // Without the copy, a caller that reuses its array would store a mix of old and new bytes.
+  if (isNodeFetch()) return new StreamedBody(bytes.slice());
 
   // A `Blob` makes its own copy, but accepts neither shared nor resizable memory.
   const isAccepted = kindOf(bytes.buffer) === "ArrayBuffer" && !(bytes.buffer as { resizable?: boolean }).resizable;

@@ -74,8 +74,14 @@ export const cases = {
     await assertNoCopy(await openAsBlob(await sparseFile(`${directory}/sparse`, BODY_BYTES)));
   },
 
-  async "streaming: an upload holds no copy of an array"() {
-    await assertNoCopy(new Uint8Array(BODY_BYTES));
+  async "streaming: an array may be reused as soon as the call has begun"({ db }) {
+    const source = new Uint8Array(5 * MIB);
+    const sha256 = createHash("sha256").update(source).digest("hex");
+
+    const upload = db.putFile("files", "reused", source);
+    source.fill(1);
+
+    if ((await upload).sha256 !== sha256) throw new Error("the file has bytes that were written after the call");
   },
 
   async "streaming: an upload holds no copy of a Blob"() {

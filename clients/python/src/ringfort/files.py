@@ -1,10 +1,11 @@
 """Uploads files, lists them, and asks for their versions."""
 
+import io
 import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO, Any
 
@@ -14,7 +15,7 @@ from .answers import strong
 from .errors import ConditionFailed, Refused, Unavailable
 from .nodes import Nodes
 from .reads import look_up
-from .upload import BufferReader, Upload
+from .upload import Upload
 from .urls import Key, duration, path_of
 from .values import key_in
 
@@ -61,16 +62,11 @@ def info_of(key: Key, headers: httpx.Headers) -> FileInfo | None:
     return FileInfo(key, int(size), etag[1], headers.get("Ringfort-Content-Type", headers.get("Content-Type", "")))
 
 
-def put(nodes: Nodes, path: str, source: Source | BufferReader, headers: dict[str, str], sha256: str | None) -> FileInfo:
+def put(nodes: Nodes, path: str, source: Source, headers: dict[str, str], sha256: str | None) -> FileInfo:
     if isinstance(source, os.PathLike):
         with open(source, "rb") as file:
             return put(nodes, path, file, headers, sha256)
-
-    if isinstance(source, bytes | bytearray | memoryview):
-        with closing(BufferReader(source)) as reader:
-            return put(nodes, path, reader, headers, sha256)
-
-    body = Upload(source)
+    body = Upload(io.BytesIO(source) if isinstance(source, bytes | bytearray | memoryview) else source)
     headers = headers | ({"Content-Length": str(body.size)} if body.size else {})
     query = {"sha256": sha256}
     return info_in(nodes.ask("PUT", path, "repeat", query=query, headers=headers, body=body, each=UPLOAD_SILENCE_S))

@@ -7,39 +7,10 @@ from typing import IO
 PIECE_BYTES = 64 * 1024
 
 
-class BufferReader:
-    """Reads a buffer in place. `io.BytesIO` would copy all of a `bytearray` or a `memoryview`."""
-
-    def __init__(self, buffer: bytes | bytearray | memoryview) -> None:
-        with memoryview(buffer) as view:
-            # Only a contiguous view that is not empty can be cast to bytes.
-            self._view = view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
-        self._position = 0
-
-    def read(self, size: int) -> bytes:
-        piece = self._view[self._position : self._position + size].tobytes()
-        self._position += len(piece)
-        return piece
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> None:
-        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self._view)}
-        self._position = origins[whence] + offset
-
-    def tell(self) -> int:
-        return self._position
-
-    def close(self) -> None:
-        """Lets the owner resize or close the buffer again."""
-        self._view.release()
-
-
 class Upload:
     """A binary file from its present position on. Each iteration is one try."""
 
-    def __init__(self, source: IO[bytes] | BufferReader) -> None:
+    def __init__(self, source: IO[bytes]) -> None:
         if not hasattr(source, "read") or not isinstance(source.read(0), bytes):
             raise TypeError(f"upload bytes, a pathlib.Path or a binary file, not {type(source).__name__}")
         self._source = source
