@@ -136,6 +136,17 @@ fn encode_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
     finish_header(bytes)
 }
 
+/// Returns the length of `bytes` without its trailing zeros.
+#[must_use]
+pub fn written_len(mut bytes: &[u8]) -> usize {
+    // Most of a new segment is zeros, and `memcmp` skips them far faster than a loop over bytes.
+    while let Some(rest) = bytes.strip_suffix(&[0; 512]) {
+        bytes = rest;
+    }
+
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+}
+
 /// Returns `None` unless the bytes are a valid group header of this journal.
 #[must_use]
 pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {

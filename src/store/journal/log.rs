@@ -234,7 +234,7 @@ impl<D: Disk> Log<D> {
         assert!(behind.offset <= self.current.size, "a group fits into an empty segment");
         // Skip trailing zeros, which are already on disk. A partial write then always lacks a nonzero byte and fails
         // its checksum, so recovery cannot take it for complete.
-        let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let len = format::written_len(&bytes);
         if let Err(source) =
             disk::write_all_at(&self.current.file, bytes.get(..len).unwrap_or_default(), self.at.offset)
         {

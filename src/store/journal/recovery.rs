@@ -157,7 +157,7 @@ fn create<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, names: &[String]) -
 
 fn is_unused<D: Disk>(disk: &D, name: &str) -> Result<bool, JournalError> {
     let (_, bytes) = load(disk, name)?;
-    Ok(bytes.iter().skip(format::SEGMENT_HEADER_BYTES).all(|byte| *byte == 0))
+    Ok(is_zero(&bytes, format::SEGMENT_HEADER_BYTES as u64))
 }
 
 fn load<D: Disk>(disk: &D, name: &str) -> Result<(D::File, Vec<u8>), JournalError> {
@@ -295,7 +295,7 @@ impl<D: Disk> Scan<'_, D> {
     fn cut(&mut self, at: Position, mut bytes: Vec<u8>) -> Owed {
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
         let tail = bytes.get(start..).unwrap_or_default();
-        let unfinished = tail.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
+        let unfinished = format::written_len(tail) as u64;
         if unfinished > 0 {
             let records = format::decode_header(self.superblock.tag, tail).map(|header| header.records);
             self.report.cut = Some(Cut { group: at.group, bytes: unfinished, records });
@@ -332,14 +332,15 @@ impl<D: Disk> Scan<'_, D> {
 }
 
 fn is_zero(bytes: &[u8], from: u64) -> bool {
-    let from = usize::try_from(from).unwrap_or(usize::MAX);
-    bytes.get(from..).unwrap_or_default().iter().all(|byte| *byte == 0)
+    format::written_len(bytes) as u64 <= from
 }
 
 /// Every valid group header at or after `start`, with its offset.
 pub(super) fn headers(tag: u64, bytes: &[u8], start: usize) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
     let first = start.next_multiple_of(format::ALIGN);
-    (first..bytes.len())
+
+    // A header starts with its magic, so none starts in the trailing zeros.
+    (first..format::written_len(bytes))
         .step_by(format::ALIGN)
         .filter_map(move |at| Some((at, format::decode_header(tag, bytes.get(at..)?)?)))
 }

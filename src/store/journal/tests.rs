@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::journal::log::Log;
 use crate::journal::recovery::Birth;
 use crate::journal::tests::memory_disk::MemoryDisk;
-use crate::journal::{JournalError, Report, Sizes, recovery, writer};
+use crate::journal::{JournalError, Report, Sizes, format, recovery, writer};
 use ringfort_base::id::{ClusterId, NodeId};
 
 /// The tag of every journal here unless a test wants another.
@@ -93,4 +93,17 @@ fn after_a_storm_a_lone_writer_soon_waits_for_nobody() {
         assert!(groups < 100, "it waits for {writers} for ever");
     }
     assert_eq!(writer::threads::still_writing(8, 64), 64);
+}
+
+#[test]
+fn the_written_length_ends_at_the_last_nonzero_byte() {
+    for len in [0, 1, 511, 512, 513, 1024, 1500] {
+        assert_eq!(format::written_len(&vec![0; len]), 0);
+
+        for last in 0..len {
+            let mut bytes = vec![0; len];
+            bytes[last] = 1;
+            assert_eq!(format::written_len(&bytes), last + 1, "of {len} bytes");
+        }
+    }
 }
