@@ -177,8 +177,10 @@ async fn a_flipped_bit_in_the_index_files_is_never_silent() {
 /// The node refuses to start with 65 and names `named`.
 fn refuses(data: &Path, named: &str) {
     let mut node = Node::spawn(data, &[], &[]);
-    let deadline = Instant::now() + PATIENCE;
-    let ended = node.wait_until(deadline);
+    let began = Instant::now();
+    let ended = node.wait_until(began + PATIENCE);
+
+    timing::assert_within(20, began.elapsed(), "the refusal");
     assert_eq!(ended.and_then(|status| status.code()), Some(65), "{}", node.log());
     assert!(node.log().contains(named), "{named} is not in:\n{}", node.log());
 }

@@ -293,7 +293,10 @@ mod root {
         std::fs::create_dir(&data).unwrap();
         std::os::unix::fs::chown(&data, Some(12_345), None).unwrap();
         let mut node = Node::spawn(&data, &[], &[]);
-        let ended = node.wait_until(Instant::now() + PATIENCE);
+        let began = Instant::now();
+        let ended = node.wait_until(began + PATIENCE);
+
+        timing::assert_within(20, began.elapsed(), "the refusal");
         assert_eq!(ended.and_then(|status| status.code()), Some(77), "{}", node.log());
         assert!(node.log().contains("belongs to user 12345"), "{}", node.log());
     }
