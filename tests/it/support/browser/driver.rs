@@ -19,11 +19,16 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use crate::support::PATIENCE;
+use crate::support::browser::inspect::all_views;
 use crate::support::timing::backoff;
 
 /// How WebDriver names a reference to an element in JSON (W3C WebDriver, 12.1).
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 const STALE: &str = "stale element reference";
+
+/// Debian's Chromium without its user interface, which needs half the processor time. The script in `/usr/bin` does not
+/// `exec` it, so killing that would leave the browser running.
+const HEADLESS_SHELL: &str = "/usr/lib/chromium/chromium-headless-shell";
 
 /// No sandbox, because tests run as root in places without user namespaces; nothing that calls home.
 const FLAGS: [&str; 13] = [
@@ -132,13 +137,19 @@ impl Browser {
         let mut flags: Vec<String> = FLAGS.map(str::to_owned).to_vec();
         flags.push(format!("--user-data-dir={}", browser.profile.path().display()));
         flags.extend(certificate.map(|file| format!("--ignore-certificate-errors-spki-list={}", digest_of_key(file))));
-        let wish = json!({ "capabilities": { "alwaysMatch": {
-            "browserName": "chrome",
-            "goog:chromeOptions": { "args": flags },
+
+        let (name, options) = if Path::new(HEADLESS_SHELL).exists() && !all_views() {
+            ("chrome-headless-shell", json!({ "args": flags, "binary": HEADLESS_SHELL }))
+        } else {
+            ("chrome", json!({ "args": flags }))
+        };
+        let capabilities = json!({ "capabilities": { "alwaysMatch": {
+            "browserName": name,
+            "goog:chromeOptions": options,
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
             "timeouts": { "script": 60_000, "pageLoad": 60_000 },
         }}});
-        let made = browser.request(Method::POST, "/session", &wish).await;
+        let made = browser.request(Method::POST, "/session", &capabilities).await;
         browser.session = made["sessionId"].as_str().unwrap().to_owned();
         let pid = made["capabilities"]["goog:processID"].as_i64().and_then(|pid| i32::try_from(pid).ok());
         browser.chromium = pid.and_then(Pid::from_raw);
