@@ -18,7 +18,7 @@ export class Refused extends Error {
     /** The milliseconds that `Retry-After` asks for, or 0. */
     readonly retryAfter = 0,
   ) {
-    super(`${status} ${problem.code ?? ""}: ${problem.detail ?? ""}`);
+    super(`${status}${problem.code ? ` ${problem.code}` : ""}: ${problem.detail ?? ""}`);
     this.code = problem.code ?? "";
   }
 }

@@ -70,6 +70,8 @@ export async function upload({ nodes, bucket, key, signal }: FileCall, source: U
   const contentType = options.contentType || body.type;
   if (contentType) headers["Content-Type"] = contentType;
   if (options.ifAbsent) headers["If-None-Match"] = "*";
+  // Throws for an invalid header, which `fetch` would report like a network failure.
+  new Headers(headers);
 
   if (signal?.aborted) throw new Unavailable(`the upload of ${key} was aborted`);
   const request: Request = { method: "PUT", target: path, retry: "upload", headers, body, wait: uploadMs(body.size), signal };

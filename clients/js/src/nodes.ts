@@ -187,6 +187,10 @@ export class Nodes {
         if (cause instanceof Refused && isFinal(cause)) {
           throw isInDoubt ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause }) : cause;
         }
+        const sourceError = request.body instanceof StreamedBody && request.body.sourceError;
+        if (sourceError) {
+          throw isInDoubt ? new UnknownOutcome(`${what}: a repeat could not read the source`, { cause: sourceError }) : sourceError;
+        }
         // Each repeat would count towards a rollback of the app.
         if (request.isForApp && request.retry === "safe" && cause instanceof Refused && cause.status === 500) throw cause;
         this.demote(url);

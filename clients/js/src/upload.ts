@@ -9,7 +9,7 @@ export type FetchOptions = Omit<RequestInit, "headers"> & { headers?: Record<str
 type Fetch = (url: string, options: FetchOptions) => Promise<Response>;
 
 // Only Node has these.
-declare const process: { versions?: { undici?: string } } | undefined;
+declare const process: { versions?: { node?: string; undici?: string } } | undefined;
 declare function setImmediate(callback: () => void): unknown;
 
 /** The most that is written between two turns of the event loop. */
@@ -37,6 +37,8 @@ export class StreamedBody {
   readonly type: string;
   /** Until a try has sent the last byte, no node can have stored the file. */
   wasSentWhole = false;
+  /** Why the source could not be read. Another try would fail in the same way. */
+  sourceError?: Error;
 
   constructor(readonly source: Uint8Array | Blob) {
     this.size = ArrayBuffer.isView(source) ? source.length : source.size;
@@ -61,12 +63,12 @@ export class StreamedBody {
     };
 
     try {
-      const response = await fetch(url, streamed);
+      const { body, status, headers } = await fetch(url, streamed);
 
       // Without the clone, undici's abort listener can be garbage collected once the headers have arrived.
-      return new Response(response.body?.pipeThrough(new TransformStream(), { signal }), response);
+      return new Response(body?.pipeThrough(new TransformStream(), { signal }), { status, headers });
     } catch (error) {
-      const redirect = mayBeRedirect(error) ? await probeRedirect(fetch, url, signal) : undefined;
+      const redirect = !this.sourceError && mayBeRedirect(error) ? await probeRedirect(fetch, url, signal) : undefined;
       if (redirect) return redirect;
       throw error;
     }
@@ -75,31 +77,61 @@ export class StreamedBody {
   #stream(signal: AbortSignal): ReadableStream<Uint8Array> {
     const chunks = chunksOf(this.source);
     let left = this.size;
+    let hasBegun = false;
 
-    // Closes the file behind a `Blob`. undici would read it to its end, even after an abort.
-    signal.addEventListener("abort", () => void chunks.return().catch(() => undefined));
+    // The try is over by then, so a failed read affects nothing.
+    signal.addEventListener("abort", () => {
+      if (hasBegun) discard(chunks, left).catch(() => undefined);
+    });
 
-    const pull = async (controller: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
-      // A node discards a refused body so fast that no write has to wait. Without this turn of the event loop, the refusal would stay
-      // unread until the node closes the connection.
-      await new Promise<void>((resolve) => setImmediate(resolve));
-
+    const read = async (): Promise<Uint8Array | void> => {
+      hasBegun = true;
       const { value: chunk } = await chunks.next();
       left -= chunk?.length ?? 0;
 
       // `openAsBlob` gives a file's size modulo 4 GiB, so the last chunk waits until the source has really ended.
       const hasEnded = !chunk || (left === 0 && (await chunks.next()).done);
+      if (hasEnded ? left !== 0 : left <= 0) {
+        throw new RangeError(`the Blob is not ${this.size} bytes long, as it claims; a file of 4 GiB or more is too large to upload`);
+      }
+      return chunk;
+    };
+
+    const pull = async (controller: ReadableStreamDefaultController<Uint8Array>): Promise<void> => {
+      // A node discards a refused body so fast that no write has to wait. Without this turn of the event loop, the refusal would stay
+      // unread until the node closes the connection.
+      await nextTurn();
       signal.throwIfAborted();
-      if (hasEnded ? left !== 0 : left <= 0) throw new RangeError(`the source of the upload is not ${this.size} bytes long, as it claims`);
+
+      const chunk = await read().catch((error: unknown) => {
+        if (!signal.aborted) this.sourceError = error as Error;
+        throw error;
+      });
+      signal.throwIfAborted();
 
       if (chunk) controller.enqueue(chunk);
-      if (hasEnded) {
+      if (left === 0) {
         this.wasSentWhole = true;
         controller.close();
       }
     };
 
     return new ReadableStream({ pull }, { highWaterMark: 0 });
+  }
+}
+
+function nextTurn(): Promise<void> {
+  return new Promise((resolve) => setImmediate(resolve));
+}
+
+/** Reads the rest of a source. Node closes the file behind a `Blob` at its end, but not when its stream is cancelled. */
+async function discard(chunks: AsyncIterable<Uint8Array>, expectedBytes: number): Promise<void> {
+  let bytes = 0;
+
+  for await (const chunk of chunks) {
+    bytes += chunk.length;
+    if (bytes > expectedBytes) return;
+    await nextTurn();
   }
 }
 
@@ -112,11 +144,20 @@ function isNodeFetch(): boolean {
   return headers.has("Content-Length") && !headers.has("Content-Type");
 }
 
-async function* chunksOf(source: Uint8Array | Blob): AsyncGenerator<Uint8Array, void> {
-  // Not `Blob.slice`: in early releases of Node 20, a slice of a slice of a file has the wrong bytes.
-  const parts = ArrayBuffer.isView(source) ? [source] : source.stream();
+async function* partsOf(source: Uint8Array | Blob): AsyncGenerator<Uint8Array, void> {
+  if (ArrayBuffer.isView(source)) {
+    yield source;
+  } else if (/^20\.[0-6]\./.test(process?.versions?.node ?? "")) {
+    // In early releases of Node 20, the stream of a `Blob` with several parts never ends.
+    yield new Uint8Array(await source.arrayBuffer());
+  } else {
+    // Not `Blob.slice`, which would hide that a file is longer than its `Blob` claims.
+    yield* source.stream();
+  }
+}
 
-  for await (const part of parts) {
+async function* chunksOf(source: Uint8Array | Blob): AsyncGenerator<Uint8Array, void> {
+  for await (const part of partsOf(source)) {
     for (let start = 0; start < part.length; start += CHUNK_BYTES) yield part.subarray(start, start + CHUNK_BYTES);
   }
 }

@@ -4,7 +4,7 @@ import { execFile } from "node:child_process";
 import { createHash, randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { openAsBlob } from "node:fs";
-import { stat, truncate, writeFile } from "node:fs/promises";
+import { readdir, readlink, rm, stat, truncate, writeFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
@@ -101,14 +101,47 @@ export const cases = {
     }
   },
 
-  async "streaming: a file of more than 4 GiB is not stored in part"({ db, urls, token, directory }) {
-    const hasty = new Client({ url: urls[0], token, discover: false, timeout: 1 });
-
+  async "streaming: a file of more than 4 GiB is not stored in part"({ db, directory }) {
     for (const excess of [0, 65_536]) {
       const source = await openAsBlob(await sparseFile(`${directory}/huge`, 2 ** 32 + excess));
-      const error = await fails(hasty.putFile("files", "huge", source), Error);
-      same([await db.fileInfo("files", "huge"), error instanceof UnknownOutcome], [undefined, false]);
+
+      // A release of Node that reports the real size gets 413.
+      await fails(db.putFile("files", "huge", source), source.size === excess ? RangeError : Refused);
+      same(await db.fileInfo("files", "huge"), undefined);
     }
+  },
+
+  async "streaming: a refused upload closes its file"({ directory }) {
+    const path = await sparseFile(`${directory}/refused`, BODY_BYTES);
+    const source = await openAsBlob(path);
+    const isOpen = async () => {
+      const links = (await readdir("/proc/self/fd")).map((fd) => readlink(`/proc/self/fd/${fd}`).catch(() => "closed"));
+      return (await Promise.all(links)).includes(path);
+    };
+
+    const refuse = (request, response) => response.writeHead(412).end();
+    await withServer(refuse, (db) => fails(db.putFile("files", "k", source), Refused));
+
+    await until(async () => !(await isOpen()));
+  },
+
+  async "streaming: a local error is thrown as it is"({ db, directory }) {
+    const path = await sparseFile(`${directory}/deleted`, MIB);
+    const source = await openAsBlob(path);
+    await rm(path);
+
+    same((await fails(db.putFile("files", "deleted", source), Error)).name, "NotReadableError");
+    await fails(db.putFile("files", "deleted", new Uint8Array(1), { contentType: "a\nb" }), TypeError);
+  },
+
+  async "streaming: a refusal may have a reason phrase in Latin-1"() {
+    const refuse = (request, response) => response.writeHead(403, "Accès refusé").end();
+
+    same((await withServer(refuse, (db) => fails(db.putFile("files", "k", new Uint8Array(1)), Refused))).status, 403);
+  },
+
+  async "streaming: a Blob of several parts arrives whole"({ db }) {
+    same((await db.putFile("files", "parts", new Blob(["a", "b"]))).size, 2);
   },
 
   async "streaming: a refusal is read although the socket never blocks"({ db }) {
