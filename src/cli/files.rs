@@ -1,21 +1,26 @@
 //! `ringfort file`.
 
+mod checked;
 mod download;
 
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{Args, Subcommand};
 use hyper::{Method, StatusCode};
 use serde_json::json;
 
 use crate::client::{Client, escape};
+use crate::files::checked::CheckedReader;
 use crate::kv::quoted;
 use crate::output::{self, Done, Failure};
 use crate::transfer::source::Source;
 use crate::transfer::{self, Progress};
 use ringfort_api::files::{FileList, FileView};
 use ringfort_base::exit::Exit;
-use ringfort_base::units;
+use ringfort_base::{units, user_file};
 use ringfort_net::client::full;
 
 /// `ringfort file`.
@@ -120,19 +125,37 @@ fn target(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
 async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     let PutArguments { bucket, key, file, content_type, sha256, if_match, if_absent } = arguments;
     let path = transfer::with_query(&path(bucket, key)?, &[("sha256", sha256.as_deref())]);
-    let Source { reader, len } = Source::open(file)?;
-    // The files of `/proc` claim to be empty.
-    let length = len.filter(|len| *len > 0).map(|len| len.to_string());
+    let has_changed = Arc::new(AtomicBool::new(false));
+    let Source { reader, len } = open(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
+
+    let length = len.map(|len| len.to_string());
     let mut headers = vec![("content-type", content_type.as_str())];
     headers.extend(length.as_deref().map(|length| ("content-length", length)));
     headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
     headers.extend(if_absent.then_some(("if-none-match", "*")));
+
     let progress = Progress::new(len, "uploading", false);
     let answer = client.send(Method::PUT, &path, &headers, transfer::upload_body(reader, progress.clone())).await;
     progress.bar.finish_and_clear();
+
+    if has_changed.load(Ordering::Acquire) {
+        let message = format!("{} changed during the upload; nothing was stored", file.display());
+        return Err(Failure::new(Exit::BadData, message));
+    }
     output::answer(&answer?.json().await?, as_json, |FileView { size, sha256, .. }| {
         output::note(format_args!("stored {}; SHA-256 {sha256}", units::size(size)));
     })
+}
+
+fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
+    let file = user_file::open(path)?;
+    let len = file.metadata()?.len();
+
+    // The files of `/proc` claim to be empty.
+    if len == 0 || user_file::is_stream(path) {
+        return Ok(Source { reader: Box::new(file), len: None });
+    }
+    Ok(Source { reader: Box::new(CheckedReader::new(file, len, Arc::clone(has_changed))?), len: Some(len) })
 }
 
 async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Done {

@@ -158,6 +158,7 @@ mod documents {
 mod files {
     mod api;
     mod backups;
+    mod changed_source;
     mod load;
     mod sweeps;
 }

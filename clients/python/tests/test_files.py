@@ -147,6 +147,26 @@ class FilesTest(ClusterCase):
         self.assertRaises(OSError, self.db.put_file, "file", "shrunk", Shrinking(DATA))
         self.assertIsNone(self.db.file_info("file", "shrunk"))
 
+    def changing_file(self, offset):
+        """Opens a file that gets new bytes at `offset` once its start has been read."""
+        self.path.write_bytes(DATA)
+        os.utime(self.path, (0, 0))
+
+        class Changing(io.FileIO):
+            def read(self, size):
+                if self.tell():
+                    os.pwrite(self.fileno(), b"new", offset)
+                return super().read(size)
+
+        return self.enterContext(Changing(self.path, "r+"))
+
+    def test_a_file_that_is_overwritten_stores_nothing(self):
+        self.assertRaisesRegex(OSError, "changed", self.db.put_file, "file", "torn", self.changing_file(0))
+        self.assertIsNone(self.db.file_info("file", "torn"))
+
+    def test_a_file_that_grows_is_stored_with_its_first_length(self):
+        self.assertEqual(self.db.put_file("file", "grown", self.changing_file(len(DATA))).sha256, SHA256)
+
     def test_a_condition_that_fails_after_a_lost_answer_is_in_doubt(self):
         relay = Relay(self.urls[0])
         db, relay.lose = self.client(relay.url), 1
