@@ -33,12 +33,22 @@ async fn the_first_command_of_the_readme_serves_the_airports_and_the_app() {
     assert_eq!(cluster.urls().len(), 3);
 
     // Each node reaches the same object, so the count continues from node to node.
-    for (index, url) in cluster.urls().iter().enumerate() {
+    let (mut calls, mut count) = (0, 0);
+    for url in &cluster.urls() {
         let device = client(url, cluster.document["device_token"].as_str());
         assert_eq!(request(&device, "GET", "airports/EDDF", "").await.json()["iata"], "FRA");
 
         let sensor = client(url, cluster.document["app_tokens"]["sensors"].as_str());
-        assert_eq!(call(&sensor, "GET", "/app/", &[], "").await.text(), (index + 1).to_string());
+        let reply = eventually("the app's response", async || {
+            calls += 1;
+            Some(call(&sensor, "GET", "/app/", &[], "").await).filter(|reply| !matches!(reply.status, 503 | 504))
+        })
+        .await;
+
+        // A call that timed out may have counted too.
+        let possible = count + 1..=calls;
+        count = reply.json().as_u64().unwrap_or_else(|| panic!("{reply:?}"));
+        assert!(possible.contains(&count), "{count} is not in {possible:?}");
     }
 }
 

@@ -8,7 +8,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::node::DevNode;
-use super::order;
+use super::{order, patiently};
 use crate::app::{self, pack};
 use crate::client::Client;
 use crate::output::{self, Done, Failure, read};
@@ -139,7 +139,9 @@ impl DevApp {
         let began = time::mono();
         let package = pack::build(&self.source, None)?;
         // A developer wants to see a failing version, not the one before it.
-        let plan: Plan = read(&app::send(node, Method::PUT, "/v1/app?no_rollback=true", &package.bytes).await?)?;
+        let deploy = || app::send(node, Method::PUT, "/v1/app?no_rollback=true", &package.bytes);
+        let plan: Plan = read(&patiently(deploy).await?)?;
+
         for fleet in package.manifest.fleets.keys() {
             self.add_key(node, fleet).await?;
             self.tokens.insert(

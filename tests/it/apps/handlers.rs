@@ -3,12 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::apps::{PROBE, SETUP, Vendor, apply, ctx, probe, reports};
-use crate::support::cluster::free_ports;
+use crate::support::cluster::{Cluster, free_ports};
 use crate::support::http::get;
 use crate::support::manual::{code_blocks, run_manual};
 use crate::support::timing::assert_within;
@@ -169,6 +170,28 @@ async fn no_write_is_lost_to_another_devices_key_a_missing_etag_or_an_ended_call
     assert_eq!(get(&device, "/app/late").await.status, 200);
     reports(&node.owner(), 2).await;
     assert_eq!(get(&node.owner(), "/v1/kv/readings/late").await.status, 404);
+}
+
+#[tokio::test]
+async fn dev_retries_a_deployment_that_finds_no_quorum() {
+    let vendor = Vendor::new();
+    assert_eq!(vendor.run(&["app", "new", "rooms"]).code, 0);
+    let source = vendor.path("rooms");
+    let arguments = ["--nodes", "3", "--app", source.to_str().unwrap()];
+    let cluster = Cluster::start_in(tempfile::tempdir().unwrap(), Command::new(support::BINARY), &arguments).await;
+
+    for node in [1, 2] {
+        cluster.signal(node, Signal::STOP);
+    }
+    vendor.write("rooms/app.js", PROBE);
+    // Longer than the node waits for a quorum.
+    tokio::time::sleep(Duration::from_secs(9)).await;
+    for node in [1, 2] {
+        cluster.signal(node, Signal::CONT);
+    }
+
+    let device = client(&cluster.urls()[0], cluster.document["app_tokens"]["sensors"].as_str());
+    eventually("the change", async || (get(&device, "/app/version").await.status == 200).then_some(())).await;
 }
 
 #[tokio::test]
