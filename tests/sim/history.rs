@@ -65,18 +65,3 @@ pub fn find_flaw(steps: &[Step]) -> Option<String> {
     let stuck = steps.iter().filter(|step| step.ended == Some(at));
     Some(format!("no order explains {:?}; one reaches it with {value:?}", stuck.collect::<Vec<_>>()))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::{OpId, Step, find_flaw};
-
-    #[test]
-    fn a_stale_read_is_a_flaw_and_a_late_unknown_write_is_none() {
-        let write = |began, ended, value| Step { began, ended, expects: None, writes: Some(Some(OpId(value))) };
-        let read =
-            |began, value| Step { began, ended: Some(began + 1), expects: Some(Some(OpId(value))), writes: None };
-        assert!(find_flaw(&[write(0, Some(1), 1), write(2, Some(3), 2), read(4, 1)]).is_some());
-        assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1)]).is_none());
-        assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1), read(6, 2)]).is_some());
-    }
-}

@@ -33,6 +33,7 @@ pub use campaign::{
 };
 pub use check::Promise;
 pub use faults::Fault;
+pub use history::{Step, find_flaw};
 pub use ringfort_proto::mutant::Mutant;
 pub use world::stalls::Stall;
 pub use world::{Plan, Report, run};

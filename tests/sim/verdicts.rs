@@ -1,12 +1,14 @@
 //! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
+use ringfort_base::id::OpId;
 use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
 };
 use ringfort_sim::{
-    FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, Stall, sites,
+    FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, Stall, Step, find_flaw,
+    sites,
 };
 
 /// Seeds within which a mutant has to be caught.
@@ -396,4 +398,13 @@ fn every_mutant_of_outboxes_is_caught() {
             Plan { strong: true, sinks: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
         assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
     }
+}
+
+#[test]
+fn a_stale_read_is_a_flaw_and_a_late_unknown_write_is_none() {
+    let write = |began, ended, value| Step { began, ended, expects: None, writes: Some(Some(OpId(value))) };
+    let read = |began, value| Step { began, ended: Some(began + 1), expects: Some(Some(OpId(value))), writes: None };
+    assert!(find_flaw(&[write(0, Some(1), 1), write(2, Some(3), 2), read(4, 1)]).is_some());
+    assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1)]).is_none());
+    assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1), read(6, 2)]).is_some());
 }
