@@ -1,4 +1,4 @@
-//! Drives `proto::diagnostics::alarm` and collects the alarms of all nodes. The checks run on each query, and every
+//! Drives `observe::alarm` and collects the alarms of all nodes. The checks run on each query, and every
 //! second from the event task.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Drives `proto::diagnostics::availability`: checks each second whether all data can be read and written through this
+//! Drives `observe::availability`: checks each second whether all data can be read and written through this
 //! machine, keeps the record in `blackbox/availability.json`, and merges the records of all machines.
 
 use std::collections::BTreeSet;

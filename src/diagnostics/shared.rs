@@ -1,4 +1,4 @@
-//! Lists the shared state: the table of `proto::diagnostics::shared`, with this node's live figures.
+//! Lists the shared state: the table of `observe::shared`, with this node's live figures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

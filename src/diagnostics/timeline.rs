@@ -1,4 +1,4 @@
-//! Stores this node's events and merges those of all nodes with `proto::diagnostics::timeline`. The latest events stay
+//! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest events stay
 //! in memory, and the lasting kinds also go to disk. A full or slow disk loses entries and blocks nothing.
 
 pub(crate) mod suspects;

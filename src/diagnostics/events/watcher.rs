@@ -1,4 +1,4 @@
-//! Watches the cluster, and records each change as an event. `proto::diagnostics::event` decides what a change is.
+//! Watches the cluster, and records each change as an event. `observe::event` decides what a change is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
