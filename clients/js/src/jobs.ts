@@ -2,6 +2,7 @@
 
 import { encode, kindOf } from "./encode.js";
 import { Refused } from "./errors.js";
+import { Loss } from "./loss.js";
 import type { Nodes, Request } from "./nodes.js";
 import { pauseAfter } from "./pauses.js";
 import { noContent } from "./readers.js";
@@ -51,7 +52,7 @@ function textOf(error: unknown): string {
 export class Lease<T> {
   readonly job: Job<T>;
   readonly #receipt: string;
-  readonly #lost = new AbortController();
+  readonly #loss = new Loss();
   #lifetime: Lifetime;
   #isReported = false;
 
@@ -84,14 +85,15 @@ export class Lease<T> {
       let report = this.job.done;
       try {
         if (!this.start.isCertain()) throw new Error("the job reached its worker after its TTL or its lease");
-        if (kindOf(await handle(this.job, this.#lost.signal)).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
+        if (kindOf(await handle(this.job, this.#loss.signalFor(handle))).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
         if (this.#isReported) return;
       } catch (error) {
         report = () => this.job.fail(error);
         onError(error);
       }
-      // The function may have returned early, so its work does not count as done.
-      if (this.#lost.signal.aborted) return onError(this.#lost.signal.reason);
+
+      if (this.#loss.reasonToGiveUp) return onError(this.#loss.reasonToGiveUp);
+
       do {
         try {
           return await report();
@@ -109,7 +111,7 @@ export class Lease<T> {
   async #keep(ended: AbortSignal): Promise<void> {
     for (let pause = 0; ; ) {
       await sleep(Math.max(pause, this.#lifetime.ms / 3 - this.#lifetime.since.elapsed()), ended);
-      if (ended.aborted || this.#lost.signal.aborted) return;
+      if (ended.aborted || this.#loss.reasonToGiveUp) return;
       try {
         await this.#extend(undefined, ended);
         pause = 0;
@@ -127,7 +129,11 @@ export class Lease<T> {
   }
 
   #lose(ended: AbortSignal, cause: unknown): void {
-    if (!ended.aborted && !this.#isReported) this.#lost.abort(new Error(`the worker has lost the job ${this.job.id}`, { cause }));
+    if (ended.aborted || this.#isReported) return;
+
+    const reason = new Error(`the worker has lost the job ${this.job.id}`, { cause });
+    if (cause instanceof Refused) this.#loss.confirm(reason);
+    else this.#loss.suspect(reason);
   }
 
   async #report(verb: string, fields: object): Promise<void> {

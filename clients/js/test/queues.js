@@ -13,6 +13,25 @@ function withAnswers({ urls, token }, answer, work) {
   return withFetch((url, init, real) => (url.includes("/v1/queue/") ? answer(new URL(url).pathname.split("/").at(-1), init) : real(url, init)), () => work(queue));
 }
 
+/** Runs a worker for one job, and returns its reports and errors. `answers` replaces the answers to some verbs. */
+async function workOnce(setup, handle, { answers = {}, lease, stop = new AbortController() } = {}) {
+  const [reports, errors] = [[], []];
+  let takes = 0;
+
+  const answer = (verb) => {
+    if (verb === "take" && ++takes > 1) {
+      stop.abort();
+      return Response.json({ jobs: [] });
+    }
+
+    if (["done", "fail", "release"].includes(verb)) reports.push(verb);
+    return (answers[verb] ?? (verb === "take" ? taken : noted))();
+  };
+
+  await withAnswers(setup, answer, (queue) => queue.work(handle, { lease, signal: stop.signal, onError: (error) => errors.push(error) }));
+  return { reports, errors };
+}
+
 export const cases = {
   async "queues: values come back as they were put, and in order"({ db }) {
     const [queue, group, ids] = [db.queue("jobs"), "a/b +é", []];
@@ -101,6 +120,25 @@ export const cases = {
       const options = { lease: 200, signal: stop.signal, onError: ({ message }) => errors.push(message) };
       await withAnswers(setup, answer, (queue) => queue.work((_, lost) => until(() => lost.aborted), options));
       same([asked, errors], [["take", "extend"], ["the worker has lost the job 1"]]);
+    }
+  },
+
+  async "queues: a job that outlasts its lease is reported, unless its function could hear of that"(setup) {
+    const outlast = () => new Promise((resolve) => setTimeout(resolve, 100));
+    const wrapped = (handle) => (...given) => handle(...given);
+    const rows = [
+      [(job) => outlast().then(() => job.id), ["done"]],
+      [wrapped(outlast), ["done"]],
+      [() => outlast().then(() => Promise.reject(new Error("jammed"))), ["fail"]],
+      [(_, lost) => new Promise((resolve) => (AbortSignal.any([lost]).onabort = resolve)), []],
+      [wrapped((_, lost) => until(() => lost.aborted)), []],
+      [wrapped((_, lost) => new Promise((resolve) => lost.addEventListener("abort", resolve))), []],
+      [wrapped((_, lost) => new Promise((resolve) => (lost.onabort = resolve))), []],
+    ];
+
+    for (const [handle, wanted] of rows) {
+      const { reports } = await workOnce(setup, handle, { lease: 20, answers: { extend: page } });
+      same(reports, wanted);
     }
   },
 };
