@@ -19,7 +19,7 @@ import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
 
 export { Refused, Unavailable, UnknownOutcome } from "./errors.js";
 export type { Handler, Job } from "./jobs.js";
-export type { Counts, DeadJob, JobOptions, Queue, TakeOptions, WorkOptions } from "./queues.js";
+export type { Counts, DeadJob, JobOptions, PutResult, Queue, TakeOptions, WorkOptions } from "./queues.js";
 export type { AppOptions, AppResponse, Conditions, Document, Entry, FileInfo, Message, ObjectOptions, Presence, Present, Range, Term, UploadOptions, WatchEvent };
 
 export interface Options {

@@ -22,6 +22,12 @@ export interface JobOptions {
   once?: string;
 }
 
+export interface PutResult {
+  id: string;
+  /** The queue already knew this `once` key, and made no new job. The earlier one may be done or dead. */
+  duplicate: boolean;
+}
+
 export interface TakeOptions {
   group?: string;
   wait?: number;
@@ -95,13 +101,23 @@ export class Queue<T = unknown> {
 
   /** Returns the job's id, or that of the earlier job with this `once` key. A full group throws `Refused`. */
   async put(value: T, options: JobOptions = {}): Promise<string> {
+    return (await this.putJob(value, options)).id;
+  }
+
+  /** As `put`, and also says whether the put was a duplicate. */
+  async putJob(value: T, options: JobOptions = {}): Promise<PutResult> {
     const { group, delay, ttl, tries, backoff, once = uuid7() } = only(options, ["group", "delay", "ttl", "tries", "backoff", "once"]);
     if (typeof once !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(once)) throw new TypeError("`once` is one line of ASCII without spaces at its ends");
+
     const path = target(["queue", this.name], { group, delay: duration(delay), ttl: duration(ttl), tries, backoff: duration(backoff) });
     const { body, headers } = await encode(value);
     const request: Request = { method: "POST", target: path, retry: "repeat", headers: { ...headers, "Idempotency-Key": once }, body };
+
     // A gateway's own JSON may well have an `id`.
-    return (await this.#nodes.send(request, jsonWith<{ id: string; duplicate: boolean }>("duplicate"))).body.id;
+    const answer = await this.#nodes.send(request, jsonWith<PutResult>("duplicate"));
+
+    // A generated key can only match an earlier try of this very call.
+    return { id: answer.body.id, duplicate: answer.body.duplicate && options.once !== undefined };
   }
 
   /** Up to `limit` jobs; none if none is ready within `wait`. Nothing extends their leases for you. */

@@ -141,4 +141,15 @@ export const cases = {
       same(reports, wanted);
     }
   },
+
+  async "queues: a duplicate says so, but the repeat of a put without a key is none"({ db, urls, token, lossy }) {
+    const [queue, group] = [db.queue("jobs"), "duplicates"];
+    const first = await queue.putJob(1, { group, once: "a" });
+    same(first.duplicate, false);
+    same(await queue.putJob(1, { group, once: "a" }), { id: first.id, duplicate: true });
+
+    const repeating = new Client({ url: [lossy, urls[1]], token, discover: false }).queue("jobs");
+    same((await repeating.putJob(2, { group })).duplicate, false);
+    same(await queue.cancel({ group }), 2);
+  },
 };

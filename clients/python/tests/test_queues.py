@@ -44,6 +44,16 @@ class QueuesTest(ClusterCase):
         self.assertRaisesRegex(ringfort.Refused, "429 group_full", queue.put, "x" * 60_000, group="g")
         self.assertEqual(queue.cancel(group="g"), 6)
 
+    def test_a_duplicate_says_so_but_the_repeat_of_a_put_without_a_key_is_none(self):
+        queue, relay = self.queue("duplicates"), Relay(self.urls[0])
+        first = queue.put_job(1, group="g", once="a")
+        self.assertFalse(first.duplicate)
+        self.assertEqual(queue.put_job(1, group="g", once="a"), ringfort.PutResult(first.id, duplicate=True))
+
+        relay.lose = 1
+        repeated = self.client(relay.url, discover=False).queue(queue.name).put_job(2, group="g")
+        self.assertEqual((repeated.duplicate, relay.lose, queue.cancel(group="g")), (False, 0, 2))
+
     def test_a_worker_reports_each_end(self):
         queue, stop, seen = self.queue("ends"), threading.Event(), []
         ids = [queue.put(value, group="g", tries=2, backoff=0.001) for value in ("raise", "refuse", "stop")]

@@ -9,7 +9,7 @@ from .held import Held
 from .jobs import Job
 from .presence import Presence, Present
 from .program import Program, Run
-from .queues import Counts, DeadJob, Queue
+from .queues import Counts, DeadJob, PutResult, Queue
 from .values import Entry
 from .watch import Event
 
@@ -32,6 +32,7 @@ __all__ = [
     "Presence",
     "Present",
     "Program",
+    "PutResult",
     "Queue",
     "Refused",
     "Run",

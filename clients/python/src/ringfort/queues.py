@@ -29,6 +29,13 @@ ROUND_S = 0.5
 
 
 @dataclass(frozen=True)
+class PutResult:
+    id: str
+    duplicate: bool
+    """The queue already knew this `once` key, and made no new job. The earlier one may be done or dead."""
+
+
+@dataclass(frozen=True)
 class Counts:
     ready: int
     running: int
@@ -68,12 +75,31 @@ class Queue:
         once: str | None = None,
     ) -> str:
         """Returns the job's id, or that of the earlier job with this `once` key. A full group raises `Refused`."""
+        return self.put_job(value, group=group, delay=delay, ttl=ttl, tries=tries, backoff=backoff, once=once).id
+
+    def put_job(
+        self,
+        value: Any,
+        *,
+        group: str | None = None,
+        delay: float | None = None,
+        ttl: float | None = None,
+        tries: int | None = None,
+        backoff: float | None = None,
+        once: str | None = None,
+    ) -> PutResult:
+        """As `put`, and also says whether the put was a duplicate."""
         if once is not None and not re.fullmatch(r"[!-~]([ -~]*[!-~])?", once):
             raise ValueError("`once` is one line of ASCII without spaces at its ends")
+
         body, headers = encode(value)
         headers["Idempotency-Key"] = once or str(uuid.uuid4())
         query = {"group": group, "delay": duration(delay), "ttl": duration(ttl), "tries": tries, "backoff": duration(backoff)}
-        return self._ask("POST", "", "repeat", id_in, query=query, headers=headers, body=body)[0]
+
+        result, _ = self._ask("POST", "", "repeat", put_result_in, query=query, headers=headers, body=body)
+
+        # A generated key can only match an earlier try of this very call.
+        return PutResult(result.id, result.duplicate and once is not None)
 
     def take(self, *, group: str | None = None, wait: float = 0, lease: float = 60, limit: int = 1) -> list[Job]:
         """Up to `limit` jobs; none if none is ready within `wait`. Nothing extends their leases for you."""
@@ -176,11 +202,9 @@ class Queue:
         return parsed[-1], retry_after(response)
 
 
-def id_in(answer: dict[str, Any]) -> str:
-    # A gateway's own JSON may well have an `id`.
-    if "duplicate" not in answer:
-        raise KeyError("duplicate")
-    return str(answer["id"])
+def put_result_in(answer: dict[str, Any]) -> PutResult:
+    # `duplicate` has no default, because a gateway's own JSON may well have an `id`.
+    return PutResult(str(answer["id"]), bool(answer["duplicate"]))
 
 
 def rows_in(answer: dict[str, Any]) -> list[dict[str, Any]]:
