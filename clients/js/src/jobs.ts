@@ -1,5 +1,6 @@
 // A job that was taken from a queue, and how a worker sees it through.
 
+import { isPlannedStop, isTransient } from "./blame.js";
 import { encode, kindOf } from "./encode.js";
 import { Refused } from "./errors.js";
 import { Loss } from "./loss.js";
@@ -20,6 +21,8 @@ export interface Job<T = unknown> {
   done: () => Promise<void>;
   /** The job is tried again after its back-off, or after `delay`. With `retry: false` it is dead at once. */
   fail: (error?: unknown, options?: { delay?: number; retry?: boolean }) => Promise<void>;
+  /** Gives the try back. The job is ready again after a second. */
+  release: () => Promise<void>;
   /** Begins the lease anew, by default with the same length. */
   extend: (lease?: number) => Promise<void>;
 }
@@ -31,6 +34,8 @@ export interface Taken<T> extends Pick<Job<T>, "id" | "group" | "try" | "tries" 
   receipt: string;
   start_within_ms: number;
 }
+
+type Report = () => Promise<void>;
 
 /** A node keeps no more of an error. */
 const ERROR_BYTES_MAX = 1024;
@@ -73,6 +78,7 @@ export class Lease<T> {
       value,
       done: () => this.#report("done", {}),
       fail: async (error = "", options = {}) => this.#report("fail", { error: textOf(error), delay: duration(checked(options).delay), retry: options.retry }),
+      release: () => this.#report("release", {}),
       extend: (lease) => this.#extend(lease),
     };
   }
@@ -81,18 +87,10 @@ export class Lease<T> {
     const ended = new AbortController();
     void this.#keep(ended.signal);
     void this.#watch(ended.signal);
-    try {
-      let report = this.job.done;
-      try {
-        if (!this.start.isCertain()) throw new Error("the job reached its worker after its TTL or its lease");
-        if (kindOf(await handle(this.job, this.#loss.signalFor(handle))).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
-        if (this.#isReported) return;
-      } catch (error) {
-        report = () => this.job.fail(error);
-        onError(error);
-      }
 
-      if (this.#loss.reasonToGiveUp) return onError(this.#loss.reasonToGiveUp);
+    try {
+      const report = await this.#attempt(handle, onError, stop);
+      if (!report) return;
 
       do {
         try {
@@ -105,6 +103,50 @@ export class Lease<T> {
       } while (!stop?.aborted);
     } finally {
       ended.abort();
+    }
+  }
+
+  /** Runs the function if the job may start, and returns the report that is due. */
+  async #attempt(handle: Handler<T>, onError: (error: unknown) => void, stop?: AbortSignal): Promise<Report | undefined> {
+    if (stop?.aborted) return () => this.#releaseOrFail("the worker stopped before it started the job");
+
+    if (!this.start.isCertain()) {
+      const error = new Error("the job reached its worker after its TTL or its lease");
+      onError(error);
+      return () => this.#releaseOrFail(error);
+    }
+
+    let report = this.job.done;
+    try {
+      const result = await handle(this.job, this.#loss.signalFor(handle));
+      if (kindOf(result).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
+      if (this.#isReported) return undefined;
+    } catch (error) {
+      if (isPlannedStop(error, stop)) return () => this.#releaseOrFail(error);
+
+      onError(error);
+
+      // Even if the outage has outlasted the lease: the receipt is valid until the next take.
+      if (isTransient(error, { queue: this.queue, group: this.job.group })) return () => this.#releaseOrFail(error);
+      report = () => this.job.fail(error);
+    }
+
+    if (this.#loss.reasonToGiveUp) {
+      onError(this.#loss.reasonToGiveUp);
+      return undefined;
+    }
+
+    return report;
+  }
+
+  async #releaseOrFail(reason: unknown): Promise<void> {
+    try {
+      await this.job.release();
+    } catch (error) {
+      if (!(error instanceof Refused) || error.code === "stale_receipt") throw error;
+
+      // Ringfort 0.4.0 lacks the route. Without a report, the job would wait for the end of its lease.
+      await this.job.fail(reason);
     }
   }
 

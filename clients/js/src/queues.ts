@@ -1,5 +1,6 @@
 // Puts jobs into a queue, takes them, and looks after the dead ones.
 
+import { noteRefusedPut } from "./blame.js";
 import { encode } from "./encode.js";
 import { Unavailable, retryAfter } from "./errors.js";
 import { type Handler, type Job, Lease, type Taken } from "./jobs.js";
@@ -37,7 +38,7 @@ export interface TakeOptions {
 }
 
 export interface WorkOptions extends Omit<TakeOptions, "limit"> {
-  /** Once it aborts, the worker finishes its take, which lasts up to `wait` (5,000 ms), and its job. */
+  /** Once it aborts, the worker finishes its job, or its take, which lasts up to `wait` (5,000 ms). It starts no further job. */
   signal?: AbortSignal;
   /** Hears of failed tries, lost jobs and outages in place of the console. */
   onError?: (error: unknown) => void;
@@ -114,7 +115,10 @@ export class Queue<T = unknown> {
     const request: Request = { method: "POST", target: path, retry: "repeat", headers: { ...headers, "Idempotency-Key": once }, body };
 
     // A gateway's own JSON may well have an `id`.
-    const answer = await this.#nodes.send(request, jsonWith<PutResult>("duplicate"));
+    const answer = await this.#nodes.send(request, jsonWith<PutResult>("duplicate")).catch((error: unknown) => {
+      noteRefusedPut(error, { queue: this.name, group: group === undefined ? undefined : String(group) });
+      throw error;
+    });
 
     // A generated key can only match an earlier try of this very call.
     return { id: answer.body.id, duplicate: answer.body.duplicate && options.once !== undefined };
@@ -128,7 +132,10 @@ export class Queue<T = unknown> {
     return leases.map(({ job }) => job);
   }
 
-  /** Awaits `handle` for one job after the other, also through outages. A return means done, and a throw a failed try. */
+  /**
+   * Awaits `handle` for one job after the other, also through outages. A return means done, and a throw a failed try.
+   * A planned stop or a transient refusal by Ringfort gives the try back.
+   */
   async work(handle: Handler<T>, options: WorkOptions = {}): Promise<void> {
     const { group, wait = 5000, lease, signal, onError = console.error } = only(options, ["group", "wait", "lease", "signal", "onError"]);
     if (typeof handle !== "function") throw new TypeError("give the function for each job first, and then the options");

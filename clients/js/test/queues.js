@@ -3,9 +3,10 @@
 import { Client, Refused, Unavailable, UnknownOutcome } from "../dist/index.js";
 import { all, fails, same, until, withFetch } from "./support.js";
 
-const taken = () => Response.json({ jobs: [{ id: "1", group: null, try: 1, tries: 5, receipt: "r", start_within_ms: 60_000, value: 1 }] });
+const taken = (fields) => Response.json({ jobs: [{ id: "1", group: null, try: 1, tries: 5, receipt: "r", start_within_ms: 60_000, value: 1, ...fields }] });
 const page = () => new Response("<p>Sign in</p>");
 const noted = () => new Response(null, { status: 204 });
+const refusing = (status, code) => () => Response.json({ code }, { status, headers: { "Content-Type": "application/problem+json" } });
 
 /** Runs `work(queue)` while `answer(verb)` stands in for the nodes. Each failed try is an outage. */
 function withAnswers({ urls, token }, answer, work) {
@@ -18,14 +19,14 @@ async function workOnce(setup, handle, { answers = {}, lease, stop = new AbortCo
   const [reports, errors] = [[], []];
   let takes = 0;
 
-  const answer = (verb) => {
+  const answer = (verb, init) => {
     if (verb === "take" && ++takes > 1) {
       stop.abort();
       return Response.json({ jobs: [] });
     }
 
     if (["done", "fail", "release"].includes(verb)) reports.push(verb);
-    return (answers[verb] ?? (verb === "take" ? taken : noted))();
+    return (answers[verb] ?? (verb === "take" ? taken : noted))(init);
   };
 
   await withAnswers(setup, answer, (queue) => queue.work(handle, { lease, signal: stop.signal, onError: (error) => errors.push(error) }));
@@ -84,15 +85,14 @@ export const cases = {
   },
 
   async "queues: a job whose answer is late is not started, and a mistyped option is refused"(setup) {
-    const late = { ...(await taken().json()).jobs[0], start_within_ms: 0 };
-    const [stop, asked] = [new AbortController(), []];
-    const answer = (verb) => (asked.push(verb), stop.abort(), verb === "take" ? Response.json({ jobs: [late] }) : noted());
-    await withAnswers(setup, answer, async (queue) => {
+    let runs = 0;
+    const { reports } = await workOnce(setup, () => runs++, { answers: { take: () => taken({ start_within_ms: 0 }) } });
+    same([runs, reports], [0, ["release"]]);
+
+    await withAnswers(setup, noted, async (queue) => {
       await fails(queue.put(1, { grup: "a" }), TypeError);
       await fails(queue.put(1, { ttl: "1m" }), TypeError);
-      await queue.work(() => asked.push("run"), { signal: stop.signal, onError() {} });
     });
-    same(asked, ["take", "fail"]);
   },
 
   async "queues: a worker pauses as asked, and reports after an outage"(setup) {
@@ -107,14 +107,12 @@ export const cases = {
     same([asked.map(({ verb }) => verb), asked[2].at - asked[1].at >= 990], [["take", "take", "take", "done", "done"], true]);
   },
 
-  async "queues: a stop cuts no take off, and a function that gives up a lost job has not done it"(setup) {
-    const stale = () => Response.json({ code: "stale_receipt" }, { status: 409, headers: { "Content-Type": "application/problem+json" } });
-    for (const extend of [stale, () => new Promise(() => {})]) {
+  async "queues: a function that gives up a lost job has not done it"(setup) {
+    for (const extend of [refusing(409, "stale_receipt"), () => new Promise(() => {})]) {
       const [stop, asked, errors] = [new AbortController(), [], []];
-      const answer = (verb, { signal }) => {
+      const answer = (verb) => {
         asked.push(verb);
-        stop.abort();
-        signal.throwIfAborted();
+        if (verb === "extend") stop.abort();
         return verb === "extend" ? extend() : taken();
       };
       const options = { lease: 200, signal: stop.signal, onError: ({ message }) => errors.push(message) };
@@ -151,5 +149,91 @@ export const cases = {
     const repeating = new Client({ url: [lossy, urls[1]], token, discover: false }).queue("jobs");
     same((await repeating.putJob(2, { group })).duplicate, false);
     same(await queue.cancel({ group }), 2);
+  },
+
+  async "queues: a stop cuts no take off, and its job is released unstarted"(setup) {
+    const stop = new AbortController();
+    const take = ({ signal }) => {
+      stop.abort();
+      signal.throwIfAborted();
+      return taken();
+    };
+
+    let runs = 0;
+    same(await workOnce(setup, () => runs++, { stop, answers: { take } }), { reports: ["release"], errors: [] });
+    same(runs, 0);
+  },
+
+  async "queues: a job that a stop interrupts is released, but not one that fails meanwhile"(setup) {
+    const rows = [
+      [(reason) => reason, "release"],
+      [(cause) => new Error("aborted", { cause }), "release"],
+      [() => new Error("jammed"), "fail"],
+    ];
+
+    for (const [errorFor, wanted] of rows) {
+      const stop = new AbortController();
+      const handle = () => {
+        stop.abort();
+        throw errorFor(stop.signal.reason);
+      };
+      same((await workOnce(setup, handle, { stop })).reports, [wanted]);
+    }
+  },
+
+  async "queues: a transient refusal costs no try, unless the job would wait for itself"(setup) {
+    const db = new Client({ url: setup.urls[0], token: setup.token, discover: false, timeout: 0 });
+    const full = refusing(429, "group_full");
+    const rows = [
+      [refusing(503, "no_quorum"), "release"],
+      [refusing(504, "outcome_unknown"), "release"],
+      [refusing(507, "disk_full"), "release"],
+      [refusing(429, "too_many_requests"), "release"],
+      [refusing(502), "release"],
+      [() => Promise.reject(new TypeError("fetch failed")), "release"],
+      [refusing(500, "internal"), "fail"],
+      [refusing(404, "no_such_bucket"), "fail"],
+      [full, "fail"],
+      [full, "release", "jobs", "other"],
+      [full, "release", "other", "own"],
+    ];
+
+    for (const [refuse, wanted, queue = "jobs", group = "own"] of rows) {
+      const answers = { take: () => taken({ group: "own" }), [queue]: refuse };
+      const direct = () => db.queue(queue).put(1, { group });
+      const wrapping = () => direct().catch((cause) => Promise.reject(new Error("not booked", { cause })));
+
+      for (const handle of [direct, wrapping]) {
+        const { reports, errors } = await workOnce(setup, handle, { answers });
+        same([reports, errors.length], [[wanted], 1]);
+      }
+    }
+  },
+
+  async "queues: a worker fails a job if the nodes cannot release it"(setup) {
+    const handle = () => Promise.reject(new Unavailable("no node"));
+    const reportsAfter = async (release) => (await workOnce(setup, handle, { answers: { release } })).reports;
+
+    same(await reportsAfter(refusing(404, "no_such_path")), ["release", "fail"]);
+    same(await reportsAfter(refusing(409, "stale_receipt")), ["release"]);
+  },
+
+  async "queues: a release gives the try back"({ db }) {
+    const [queue, group, stop] = [db.queue("jobs"), "releases", new AbortController()];
+    const id = await queue.put(1, { group, tries: 1 });
+
+    const [first] = await queue.take({ group });
+    await first.release();
+    same((await fails(first.release(), Refused)).code, "stale_receipt");
+
+    const handle = () => {
+      stop.abort();
+      throw new Unavailable("no node");
+    };
+    await queue.work(handle, { group, signal: stop.signal, onError() {} });
+
+    const [last] = await queue.take({ group, wait: 30_000 });
+    same([last.id, last.try], [id, 1]);
+    await last.done();
   },
 };

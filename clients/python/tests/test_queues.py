@@ -14,6 +14,44 @@ TAKEN = 200, {}, json.dumps({"jobs": [ROW]}).encode()
 PAGE = 200, {}, b"<h1>Sign in</h1>"
 
 
+def problem(status, code):
+    return status, {"Content-Type": "application/problem+json"}, json.dumps({"code": code}).encode()
+
+
+def raising(error):
+    def handle(_):
+        raise error
+
+    return handle
+
+
+class OneJob:
+    """A worker whose server hands out a job with these `fields`. `answers` go by the last segment of the path."""
+
+    def __init__(self, test, answers=None, **fields):
+        self.answers = {"take": (200, {}, json.dumps({"jobs": [ROW | fields]}).encode())} | (answers or {})
+        self.stop, self.reports, self.on_take = threading.Event(), [], lambda: None
+        self.db = test.client(serve(test, self.answer), timeout=0.01)
+
+    def answer(self, request):
+        verb = request.path.split("?")[0].split("/")[-1]
+        if verb == "take":
+            self.on_take()
+        elif verb in ("done", "fail", "release"):
+            self.reports.append(verb)
+            self.stop.set()
+
+        return self.answers.get(verb, (204, {}, b""))
+
+    def run(self, handle):
+        """Works until the job is reported, and returns the reports."""
+        self.stop.clear()
+        self.reports.clear()
+
+        self.db.queue("q").work(handle, stop=self.stop)
+        return self.reports
+
+
 class QueuesTest(ClusterCase):
     def queue(self, name):
         self.db.create_bucket(name, "queue")
@@ -85,6 +123,24 @@ class QueuesTest(ClusterCase):
             queue.work(handle, lease=2, stop=stop)
         self.assertIn("has lost the job", logs.output[0])
 
+    def test_a_release_gives_the_try_back(self):
+        queue, stop = self.queue("releases"), threading.Event()
+        id = queue.put(1, group="g", tries=1)
+
+        (first,) = queue.take(group="g")
+        first.release()
+        self.assertRaises(ringfort.Fenced, first.release)
+
+        def handle(_):
+            stop.set()
+            raise ringfort.Unavailable("no node")
+
+        with self.assertLogs("ringfort"):
+            queue.work(handle, stop=stop)
+
+        (last,) = queue.take(group="g", wait=30)
+        self.assertEqual((last.id, last.try_), (id, 1))
+
     def test_an_async_function_finishes_no_job(self):
         queue, coroutine = self.queue("async"), asyncio.sleep(0)
         self.addCleanup(coroutine.close)
@@ -125,8 +181,54 @@ class WorkerTest(Case):
         self.assertEqual([path for path in asked if path.endswith(("done", "fail"))], [])
 
     def test_a_job_whose_answer_is_late_is_not_started(self):
-        answers = [(200, {}, json.dumps({"jobs": [ROW | {"start_within_ms": 0}]}).encode()), (204, {}, b"")]
-        stop, asked, ran = threading.Event(), [], []
-        url = serve(self, lambda request: (asked.append(request.path), stop.set(), answers.pop(0))[-1])
-        self.client(url).queue("q").work(ran.append, stop=stop)
-        self.assertEqual((ran, asked[1:]), ([], ["/v1/queue/q/fail"]))
+        worker, ran = OneJob(self, start_within_ms=0), []
+        self.assertEqual((worker.run(ran.append), ran), (["release"], []))
+
+    def test_a_job_that_arrives_after_the_stop_is_not_started(self):
+        worker, ran = OneJob(self), []
+        worker.on_take = worker.stop.set
+        self.assertEqual((worker.run(ran.append), ran), (["release"], []))
+
+    def test_a_job_that_a_planned_stop_interrupts_is_released(self):
+        for error, wanted in [
+            (KeyboardInterrupt(), ["release"]),
+            (SystemExit(), ["release"]),
+            (SystemExit(143), ["release"]),
+            (SystemExit(1), []),
+        ]:
+            worker = OneJob(self)
+            self.assertRaises(type(error), worker.run, raising(error))
+            self.assertEqual(worker.reports, wanted)
+
+    def test_a_transient_refusal_costs_no_try_unless_the_job_would_wait_for_itself(self):
+        for answer, queue, group, wanted in [
+            (problem(503, "no_quorum"), "q", "own", "release"),
+            (problem(504, "outcome_unknown"), "q", "own", "release"),
+            (problem(507, "disk_full"), "q", "own", "release"),
+            (problem(429, "too_many_requests"), "q", "own", "release"),
+            ((502, {}, b"Bad Gateway"), "q", "own", "release"),
+            (PAGE, "q", "own", "release"),
+            (problem(500, "internal"), "q", "own", "fail"),
+            (problem(404, "no_such_bucket"), "q", "own", "fail"),
+            (problem(429, "group_full"), "q", "own", "fail"),
+            (problem(429, "group_full"), "q", "other", "release"),
+            (problem(429, "group_full"), "other", "own", "release"),
+        ]:
+            worker = OneJob(self, {queue: answer}, group="own")
+            with self.assertRaises(ringfort.Error) as raised:
+                worker.db.queue(queue).put(1, group=group)
+
+            wrapper = RuntimeError("not booked")
+            wrapper.__cause__ = raised.exception
+
+            for error in (raised.exception, wrapper):
+                with self.subTest(answer=answer, queue=queue, group=group), self.assertLogs("ringfort"):
+                    self.assertEqual(worker.run(raising(error)), [wanted])
+
+    def test_a_worker_fails_a_job_if_the_nodes_cannot_release_it(self):
+        for answer, wanted in [
+            (problem(404, "no_such_path"), ["release", "fail"]),
+            (problem(409, "stale_receipt"), ["release"]),
+        ]:
+            with self.assertLogs("ringfort"):
+                self.assertEqual(OneJob(self, {"release": answer}).run(raising(ringfort.Unavailable())), wanted)

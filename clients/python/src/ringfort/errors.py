@@ -29,6 +29,9 @@ class Siblings(Error):
 class Refused(Error):
     """A node refused the request. It had no effect."""
 
+    # The queue's path and the group of a refused put, which a node's `group_full` does not name.
+    _put_into: tuple[str, str | None] | None = None
+
     def __init__(self, status: int, problem: dict[str, Any]) -> None:
         super().__init__(status, problem)
         self.status, self.problem = status, problem

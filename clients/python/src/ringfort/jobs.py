@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 
 from .answers import read, sent_at
+from .blame import Place, is_planned_stop, is_transient
 from .errors import Fenced, Refused, Unavailable, UnknownOutcome
 from .nodes import Nodes, Retry
 from .process import this_process
@@ -56,6 +57,11 @@ class Job:
         self._is_reported = True
         self._report("fail", "repeat", {"error": text_of(error), "delay": duration(delay), "retry": retry})
 
+    def release(self) -> None:
+        """Gives the try back. The job is ready again after a second."""
+        self._is_reported = True
+        self._report("release", "repeat", {})
+
     def extend(self, lease: float | None = None) -> None:
         """Begins the lease anew, by default with the same length."""
         lease = self._lease if lease is None else lease
@@ -73,9 +79,14 @@ class Job:
             raise
 
     def _run(self, handle: Callable[["Job"], object], stop: threading.Event) -> None:
-        if time.monotonic() >= self._latest_start:
-            self._finish(TimeoutError("the job reached its worker after its TTL or its lease"), stop)
+        if stop.is_set():
+            self._give_back("the worker stopped before it started the job", stop.is_set)
             return
+
+        if time.monotonic() >= self._latest_start:
+            self._give_back(TimeoutError("the job reached its worker after its TTL or its lease"), stop.is_set)
+            return
+
         ended, process = threading.Event(), this_process()
         threading.Thread(target=self._keep, args=(ended,), daemon=True).start()
         try:
@@ -85,6 +96,12 @@ class Job:
             except Exception as error:
                 log.exception("try %d of the job %s has failed", self.try_, self.id)
                 failure = error
+            except (KeyboardInterrupt, SystemExit) as error:
+                if is_planned_stop(error) and this_process() == process and not self._is_reported:
+                    # The process is about to end, so it does not wait through an outage.
+                    self._give_back(error, is_over=lambda: True)
+                raise
+
             if inspect.isawaitable(result) or isinstance(result, Generator | AsyncGenerator | Future):
                 self._finish(TypeError(NOT_PLAIN), stop)
                 # Going on would fail every job of the queue.
@@ -108,19 +125,42 @@ class Job:
     def _finish(self, failure: Exception | None, stop: threading.Event) -> None:
         if failure is None and self._is_reported:
             return
+
+        # Even if the outage has outlasted the lease: the receipt is valid until the next take.
+        if failure is not None and is_transient(failure, Place(self._path, self.group)):
+            self._give_back(failure, stop.is_set)
+            return
+
         # A function that has seen `is_lost` may have returned early. One that has not is done, however late.
         if self._is_lost:
             log.warning("the worker has lost the job %s", self.id)
             return
+
+        self._deliver(self.done if failure is None else lambda: self.fail(failure), stop.is_set)
+
+    def _give_back(self, reason: BaseException | str, is_over: Callable[[], bool]) -> None:
+        def release_or_fail() -> None:
+            try:
+                self.release()
+            except Fenced:
+                raise
+            except Refused:
+                # Ringfort 0.4.0 lacks the route. Without a report, the job would wait for the end of its lease.
+                self.fail(reason)
+
+        self._deliver(release_or_fail, is_over)
+
+    def _deliver(self, report: Callable[[], None], is_over: Callable[[], bool]) -> None:
+        """Repeats a report through an outage."""
         while True:
             try:
-                return self.done() if failure is None else self.fail(failure)
+                return report()
             except (Refused, Unavailable, UnknownOutcome) as error:
                 log.warning("the report of the job %s has failed: %s", self.id, error)
                 if isinstance(error, Refused):
                     return
-                self._nodes.pause(error.retry_after, stop.is_set)
-                if stop.is_set() or self._nodes.is_closed:
+                self._nodes.pause(error.retry_after, is_over)
+                if is_over() or self._nodes.is_closed:
                     return
 
 

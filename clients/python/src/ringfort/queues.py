@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 import httpx
 
 from .answers import object_in, read, retry_after
-from .errors import Unavailable
+from .blame import Place, note_refused_put
+from .errors import Error, Unavailable
 from .jobs import NOT_PLAIN, Job
 from .nodes import Nodes, Retry
 from .urls import duration, path_of
@@ -96,7 +97,11 @@ class Queue:
         headers["Idempotency-Key"] = once or str(uuid.uuid4())
         query = {"group": group, "delay": duration(delay), "ttl": duration(ttl), "tries": tries, "backoff": duration(backoff)}
 
-        result, _ = self._ask("POST", "", "repeat", put_result_in, query=query, headers=headers, body=body)
+        try:
+            result, _ = self._ask("POST", "", "repeat", put_result_in, query=query, headers=headers, body=body)
+        except Error as error:
+            note_refused_put(error, Place(self._path, None if group is None else str(group)))
+            raise
 
         # A generated key can only match an earlier try of this very call.
         return PutResult(result.id, result.duplicate and once is not None)
@@ -119,7 +124,8 @@ class Queue:
         stop: threading.Event | None = None,
     ) -> None:
         """Calls `handle` for one job after the other, also through outages. A return means done, and an exception a
-        failed try. After `stop` it finishes its take, which lasts up to `wait`, and its job."""
+        failed try. A planned stop or a transient refusal by Ringfort gives the try back. After `stop` it finishes its
+        job, or its take, which lasts up to `wait`, and starts no further job."""
         if not callable(handle) or inspect.iscoroutinefunction(handle):
             raise TypeError(NOT_PLAIN)
         stop = stop or threading.Event()
