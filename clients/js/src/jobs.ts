@@ -2,7 +2,7 @@
 
 import { isPlannedStop, isTransient } from "./blame.js";
 import { encode, kindOf } from "./encode.js";
-import { Refused } from "./errors.js";
+import { Refused, UnknownOutcome } from "./errors.js";
 import { Loss } from "./loss.js";
 import type { Nodes, Request } from "./nodes.js";
 import { pauseAfter } from "./pauses.js";
@@ -139,14 +139,27 @@ export class Lease<T> {
     return report;
   }
 
+  /** Ringfort 0.4.0 lacks the route. Without a report, the job would wait there for the end of its lease. */
   async #releaseOrFail(reason: unknown): Promise<void> {
+    let outcome = await this.#tryRelease();
+
+    // A browser hides the 404 of another origin, which then looks like an outage. In a real one the extension throws.
+    if (outcome === "unanswered") {
+      await this.#extend();
+      outcome = await this.#tryRelease();
+    }
+
+    if (outcome !== "released") await this.job.fail(reason);
+  }
+
+  async #tryRelease(): Promise<"released" | "refused" | "unanswered"> {
     try {
       await this.job.release();
+      return "released";
     } catch (error) {
-      if (!(error instanceof Refused) || error.code === "stale_receipt") throw error;
-
-      // Ringfort 0.4.0 lacks the route. Without a report, the job would wait for the end of its lease.
-      await this.job.fail(reason);
+      if (error instanceof Refused && error.code !== "stale_receipt") return "refused";
+      if (error instanceof UnknownOutcome && error.cause instanceof TypeError) return "unanswered";
+      throw error;
     }
   }
 

@@ -216,6 +216,11 @@ export const cases = {
 
     same(await reportsAfter(refusing(404, "no_such_path")), ["release", "fail"]);
     same(await reportsAfter(refusing(409, "stale_receipt")), ["release"]);
+
+    // A browser hides the 404 of another origin. One lost answer must not be taken for that.
+    const hidden = (times) => () => (times-- > 0 ? Promise.reject(new TypeError("Failed to fetch")) : noted());
+    same(await reportsAfter(hidden(5)), ["release", "release", "fail"]);
+    same(await reportsAfter(hidden(1)), ["release", "release"]);
   },
 
   async "queues: a release gives the try back"({ db }) {
