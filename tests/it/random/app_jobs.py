@@ -107,7 +107,7 @@ def give_the_app_work(world):
 
 @AFTER_RESTORE.append
 def work_goes_on(world, restored, site, saved):
-    """With a new job. A backup is not of one moment, so it may have neither an older job nor the note of its end."""
+    """The restored app runs a new job and its task. `--overlap` checks the jobs that were under way in a backup."""
     if world.has("app-jobs") and versions(restored):
         enqueue(world, restored, FATES[:1])
         run_task(world, restored, site)
