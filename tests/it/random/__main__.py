@@ -4,6 +4,8 @@ Exit status: 0 without a violation, 1 with one, 2 if the test itself failed or w
 
 A feature is one module, named in FEATURES. It declares its steps with `world.step`, and may add to `TRAITS` and
 the lists of checks there. Any change to the steps gives each seed another run.
+
+These steps run one at a time. For steps and faults that overlap under load, see `--overlap --help`.
 """
 import argparse
 import collections
@@ -19,6 +21,7 @@ import tempfile
 import time
 import traceback
 
+import overlap.run
 from nodes import Violation
 from world import AFTER_STEP, AT_END, STEPS, TRAITS, World
 
@@ -95,6 +98,12 @@ def run(options, seed, end, counts):
 
 
 def main():
+    for number in STOPS:
+        signal.signal(number, stop)
+
+    if "--overlap" in sys.argv:
+        return overlap.run.main()
+
     for feature in FEATURES:
         importlib.import_module(feature)
     names = "\n".join(["steps: " + " ".join(STEPS), *(f"{name}: {what}" for name, what in TRAITS.items())])
@@ -109,8 +118,6 @@ def main():
     parser.add_argument("--short", action="store_true", help="the run of the check: " + " ".join(SHORT_RUN))
     options = parser.parse_args(sys.argv[1:] + (SHORT_RUN if "--short" in sys.argv else []))
     counts = collections.Counter()
-    for number in STOPS:
-        signal.signal(number, stop)
     end = time.monotonic() + 60 * (options.minutes or float("inf"))
     for seed in itertools.count(options.seed):
         status = run(options, seed, end, counts)
