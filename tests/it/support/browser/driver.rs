@@ -20,6 +20,7 @@ use tokio::net::TcpStream;
 
 use crate::support::PATIENCE;
 use crate::support::browser::inspect::all_views;
+use crate::support::cluster::free_ports;
 use crate::support::timing::backoff;
 
 /// How WebDriver names a reference to an element in JSON (W3C WebDriver, 12.1).
@@ -71,13 +72,11 @@ fn path_of(url: &str) -> String {
     rest.split_once('/').map_or_else(|| "/".to_owned(), |(_, path)| format!("/{path}"))
 }
 
-/// The port that chromedriver chose.
-fn port_of(said: &mut impl BufRead) -> Option<String> {
-    said.lines().find_map(|line| {
-        let line = line.ok()?;
-        let (_, port) = line.split_once("started successfully on port ")?;
-        Some(port.trim_end_matches('.').to_owned())
-    })
+fn wait_until_listening(output: &mut impl BufRead) {
+    let mut text = String::new();
+    while !text.contains("started successfully") {
+        assert!(output.read_line(&mut text).unwrap() > 0, "chromedriver ended at its start:\n{text}");
+    }
 }
 
 /// SHA-256 of the public key of the first certificate in a file, as Chromium wants it named.
@@ -102,7 +101,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts chromedriver on a port it chooses, and Chromium with a profile of its own.
+    /// Starts chromedriver, and Chromium with a profile of its own.
     pub async fn start() -> Self {
         Self::start_with(None).await
     }
@@ -113,8 +112,10 @@ impl Browser {
     }
 
     async fn start_with(certificate: Option<&Path>) -> Self {
+        // With port 0 it picks one that is free for IPv6, and exits if another test uses that port for IPv4.
+        let port = free_ports(1);
         let mut driver = Command::new("chromedriver")
-            .args(["--port=0", "--log-level=SEVERE"])
+            .args([&format!("--port={port}"), "--log-level=SEVERE"])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -123,7 +124,7 @@ impl Browser {
                 panic!("chromedriver cannot be started ({error}): install chromium and chromium-driver, or run tests/browser-tools")
             });
         let mut said = BufReader::new(driver.stdout.take().unwrap());
-        let port = port_of(&mut said).expect("chromedriver ended before it said its port");
+        wait_until_listening(&mut said);
         let profile = tempfile::tempdir().unwrap();
         let mut browser = Self {
             driver,
