@@ -220,12 +220,13 @@ impl Control {
         }
     }
 
-    /// Finds a node by its id, or a current member by its name.
+    /// Finds a node by its id, or by its name. A current member comes before a removed one of the same name.
     pub fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
         let by_number = which.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
         let by_name = || state.members.keys().find(|id| state.member(**id).is_some_and(|member| member.name == which));
-        let found = by_number.or_else(|| by_name().copied());
+        let removed = || state.members.iter().rfind(|(_, member)| member.name == which).map(|(id, _)| id);
+        let found = by_number.or_else(|| by_name().or_else(removed).copied());
         found.ok_or_else(|| NodeError::NotFound { what: "node", name: which.to_owned() })
     }
 
