@@ -11,7 +11,7 @@ use crate::kv::bucket::Kind;
 use crate::kv::index;
 use crate::log::sink::SinkCommand;
 use crate::tasks::state::TaskCommand;
-use ringfort_base::id::BucketId;
+use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::release;
 
 #[cfg(test)]
@@ -21,7 +21,7 @@ mod tests;
 pub struct Level(pub u8);
 
 /// The first release of each level above the base, in order.
-const FIRST_RELEASES: [&str; 2] = ["0.3.0", "0.4.0"];
+const FIRST_RELEASES: [&str; 3] = ["0.3.0", "0.4.0", "0.5.0"];
 
 impl Level {
     /// All that release 0.2.0 reads.
@@ -30,8 +30,10 @@ impl Level {
     pub const ONE: Self = Self(1);
     /// All that release 0.4.0 adds.
     pub const TWO: Self = Self(2);
+    /// All that release 0.5.0 adds.
+    pub const THREE: Self = Self(3);
     /// The highest that this program reads.
-    pub const NEWEST: Self = Self::TWO;
+    pub const NEWEST: Self = Self::THREE;
 
     /// The highest level that a release reads, as far as this program knows.
     #[must_use]
@@ -116,6 +118,12 @@ impl State {
     #[must_use]
     pub fn level(&self) -> Level {
         self.sections.format.as_ref().map_or(Level::BASE, |format| format.level)
+    }
+
+    /// Whether a node understands the messages of this level. That is enough for one that stores no new format.
+    #[must_use]
+    pub fn understands(&self, node: NodeId, level: Level) -> bool {
+        self.level() >= level || self.member(node).is_some_and(|member| Level::of(&member.release) >= level)
     }
 
     /// Fails while a machine runs an older release, or a rollback could bring one back.
