@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -11,6 +12,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_base::{allocator, exit};
 use ringfort_cluster::last_words;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::disk::{DataDisk, Health};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
@@ -58,6 +61,9 @@ pub struct DiskMonitor {
     telemetry: Arc<Telemetry>,
     roots: Roots,
     files: Mutex<Files>,
+    cluster: Arc<Cluster>,
+    /// Until when the disk counts as stalled, by the steady clock.
+    stalled_until_ms: AtomicU64,
 }
 
 impl DiskMonitor {
@@ -69,6 +75,8 @@ impl DiskMonitor {
             telemetry: runtime.telemetry.clone(),
             roots: Roots::note(runtime.disk.dir()),
             files: Mutex::default(),
+            cluster: runtime.cluster.clone(),
+            stalled_until_ms: AtomicU64::new(0),
         }
     }
 
@@ -116,9 +124,26 @@ impl DiskMonitor {
             if let Err(error) = self.check_disk() {
                 tracing::error!(%error, "free space cannot be seen");
             }
+            self.publish_fitness();
             self.check_files().await;
             self.look_at_index();
         }
+    }
+
+    fn publish_fitness(&self) {
+        /// A write that takes longer has stalled.
+        const STALL_MS: u64 = 1_500;
+        /// Keeps work from moving back between two slow writes.
+        const STALL_REMEMBERED_MS: u64 = 10_000;
+
+        let now_ms = ringfort_base::time::steady_ms().0;
+        let began_ms = self.store.journal().stats().began_ms.load(Ordering::Relaxed);
+        if began_ms > 0 && now_ms > began_ms + STALL_MS {
+            self.stalled_until_ms.store(now_ms + STALL_REMEMBERED_MS, Ordering::Relaxed);
+        }
+
+        let is_stalled = now_ms < self.stalled_until_ms.load(Ordering::Relaxed) || self.disk.health().index_slow;
+        self.cluster.set_impaired(Impairment::Disk, is_stalled || self.disk.check_space().is_err());
     }
 
     fn look_at_index(&self) {

@@ -141,7 +141,7 @@ impl Finder {
         let mut cursor = Cursor::default();
         loop {
             tick::next(SEARCH_EVERY).await;
-            if !cluster.knows_time() || !cluster.is_serving() || self.round(&mut cursor, &handle).await.is_none() {
+            if cluster.time().is_none() || !cluster.is_serving() || self.round(&mut cursor, &handle).await.is_none() {
                 cursor = Cursor::default();
             }
         }

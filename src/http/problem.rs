@@ -258,6 +258,7 @@ impl Problem {
             }
             NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").outcome("failed").retry_after(10),
             NodeError::OutboxFull => not_done("outbox_full").retry_after(1),
+            NodeError::ClockDisputed => not_done("clock_disputed").retry_after(5),
             NodeError::GroupFull => new(StatusCode::TOO_MANY_REQUESTS, "group_full").outcome("failed").retry_after(1),
             NodeError::StaleReceipt => new(StatusCode::CONFLICT, "stale_receipt"),
             NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),

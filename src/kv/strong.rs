@@ -305,7 +305,7 @@ impl Strong {
 
     /// Proposes a request of another node.
     pub async fn take_over(self: &Arc<Self>, key: &WireKey, request: Request) -> Response {
-        let lacks_time = matches!(request.operation, Operation::Queue(_)) && !self.cluster.knows_time();
+        let lacks_time = matches!(request.operation, Operation::Queue(_)) && self.cluster.time().is_none();
         // After a pause of this process the sender has given up, and its client may have written again.
         let Some(key) = key.get().filter(|_| !pulse::just_stood_still() && !lacks_time) else {
             return Response::Refused(Why::NotYet);
@@ -344,15 +344,24 @@ impl Strong {
         })
     }
 
-    /// The node that proposes for a contended key. `None` if this node does.
+    /// The node that proposes for a contended key, and runs its calls and timers. `None` if this node does.
     pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
-        let (rules, _) = rules_of(&self.control.view(), key)?;
+        let me = self.cluster.who.node;
+        self.live_owners(key).first().copied().filter(|first| *first != me)
+    }
+
+    /// The owners that this node reaches, the fit ones first.
+    pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
+        let Some((rules, _)) = rules_of(&self.control.view(), key) else { return Vec::new() };
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;
         let is_up = |node| peer_status.get(&node).is_some_and(|peer| peer.status == Status::Up);
-        let is_live =
-            |node: &NodeId| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node));
-        rules.reads.owners.into_iter().find(is_live).filter(|first| *first != me)
+
+        let mut owners = rules.reads.owners;
+        owners.retain(|node| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node)));
+        let unfit: Vec<_> = owners.extract_if(.., |node| !self.cluster.is_fit(*node)).collect();
+        owners.extend(unfit);
+        owners
     }
 
     fn is_contended(&self, key: &IndexKey) -> bool {

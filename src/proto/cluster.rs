@@ -12,3 +12,4 @@ pub mod merkle;
 pub mod purge;
 pub mod redirect;
 pub mod ring;
+pub mod time;

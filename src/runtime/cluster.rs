@@ -2,7 +2,7 @@
 //! them, and the time that they agree on.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -17,26 +17,24 @@ use crate::error::NodeError;
 use crate::stopping::Stopping;
 use crate::worker;
 use ringfort_base::id::{ClusterId, NodeId, PartitionId};
-use ringfort_base::limits::{HEARD_LATELY, REPLICAS_MAX, TASK_ASK_MS_MAX};
+use ringfort_base::limits::{HEARD_LATELY, REPLICAS_MAX};
 use ringfort_base::{rng, time};
 use ringfort_net::peer::round_trips::Pings;
 use ringfort_proto::cluster::durability::DurablePositions;
 use ringfort_proto::cluster::member::view::Status;
-use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::part::Drain;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Ended, Notice, Request, RequestFrame, Response, ResponseFrame};
-use ringfort_proto::tasks::schedule;
 use ringfort_store::marks::{Marks, MarksFile};
 use ringfort_store::memory::MemoryFile;
 
+mod clocks;
+pub mod fitness;
 pub mod hints;
 pub mod questions;
 pub mod status;
 pub mod view;
 
-/// Clock reports arrive by gossip up to this late. A node prefers its own clock while that is this close to the median.
-const CLOCK_REPORT_LAG_MS: u64 = 1000;
 /// How long a node that did not answer is asked last. It is short, because the node may return at any moment.
 const SILENCE_REMEMBERED: Duration = Duration::from_secs(1);
 
@@ -73,6 +71,8 @@ pub struct Cluster {
     /// See [`Self::has_met`].
     met: AtomicBool,
     report: Mutex<OwnReport>,
+    /// The bits of [`fitness::Impairment`].
+    impairments: AtomicU8,
     pub hints: Hints,
     peer_status: watch::Sender<Arc<PeerStatuses>>,
     /// How far this node's clock is behind the median, if that is enough for an alarm. Otherwise 0.
@@ -119,6 +119,7 @@ impl Cluster {
             is_whole: AtomicBool::new(false),
             met: AtomicBool::new(false),
             report: Mutex::default(),
+            impairments: AtomicU8::new(0),
             peer_status,
             behind_ms: AtomicU64::new(0),
             forwards: Mutex::default(),
@@ -337,37 +338,6 @@ impl Cluster {
     #[must_use]
     pub fn sends_away(&self) -> bool {
         self.stopping.has_begun() || self.diverted().is_some()
-    }
-
-    /// The wall clocks of the other members. That of a dead node runs on from its last report, and still outvotes a wrong one.
-    fn other_clocks(&self) -> Vec<Option<u64>> {
-        let state = self.control.state();
-        let peer_status = self.peer_status();
-        let steady_ms = time::steady_ms().0;
-        let others = state
-            .members
-            .iter()
-            .filter(|(node, member)| **node != self.who.node && member.state != MemberState::Removed);
-        others.map(|(node, _)| peer_status.get(node)?.wall_ms(steady_ms)).collect()
-    }
-
-    /// The wall clock of the cluster: this node's own, unless the others outvote it.
-    pub fn time_ms(&self) -> u64 {
-        let own_ms = time::wall_ms();
-        let median_ms = schedule::cluster_time(self.other_clocks().into_iter().flatten().chain([own_ms]).collect());
-        if own_ms.abs_diff(median_ms) <= CLOCK_REPORT_LAG_MS { own_ms } else { median_ms }
-    }
-
-    /// An upper bound of [`Self::time_ms`]. A node whose own clock is wrong knows the time only from reports, which lag.
-    pub fn latest_time_ms(&self) -> u64 {
-        let own_ms = time::wall_ms();
-        let time_ms = self.time_ms();
-        if own_ms.abs_diff(time_ms) < CLOCK_REPORT_LAG_MS { time_ms } else { time_ms + CLOCK_REPORT_LAG_MS }
-    }
-
-    /// A node that has just started does not know yet whether its clock is the wrong one.
-    pub fn knows_time(&self) -> bool {
-        time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX || self.other_clocks().iter().all(Option::is_some)
     }
 
     /// Changes the marks, and returns when the change is durable.

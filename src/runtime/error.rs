@@ -135,6 +135,10 @@ pub enum NodeError {
     LogFull,
     #[error("this key has too many changes that are not in its sinks' log yet; nothing was changed; try again")]
     OutboxFull,
+    #[error(
+        "the clocks of the machines disagree, and this needs the time; nothing was changed; correct the wrong clock"
+    )]
+    ClockDisputed,
     #[error("this group has 256 jobs or 256 KiB of them; nothing was changed; wait until some are done")]
     GroupFull,
     #[error(

@@ -8,11 +8,11 @@ use std::rc::Rc;
 
 use crate::queue::Queue;
 use crate::rng::Rng;
+use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::tasks::definition::{Document, On, Overlap};
 use ringfort_proto::tasks::ledger::{End, Outcome, Row};
 use ringfort_proto::tasks::program::{Holder, Life};
-use ringfort_proto::tasks::schedule::cluster_time;
 use ringfort_proto::tasks::scheduler::{Lease, Now, Scheduler, Step, TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{Change, Decision, Leader, TaskCommand, Tasks};
 
@@ -159,7 +159,8 @@ impl World {
     }
 
     fn wall_ms(&self) -> u64 {
-        cluster_time(self.nodes.iter().map(|node| START_MS + self.now() + node.clock * DAY_MS - DAY_MS).collect())
+        let clocks_ms = self.nodes.iter().map(|node| START_MS + self.now() + node.clock * DAY_MS - DAY_MS).collect();
+        ClusterTime::of(0, clocks_ms, self.nodes.len()).map_or(0, |time| time.now_ms)
     }
 
     fn after(&mut self, ms: u64, event: Event) {

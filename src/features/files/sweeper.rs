@@ -59,7 +59,10 @@ impl Files {
             }
             tick::next(TICK).await;
             let now_ms = self.cluster.time_ms();
-            if now_ms.abs_diff(swept_ms) < EXPIRE_EVERY_MS || !self.cluster.knows_time() || !self.cluster.is_serving() {
+            if now_ms.abs_diff(swept_ms) < EXPIRE_EVERY_MS
+                || self.cluster.time().is_none()
+                || !self.cluster.is_serving()
+            {
                 continue;
             }
             swept_ms = now_ms;

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::{AT_ONCE, SinkService};
-use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::OVERLAY_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_proto::log::backlog::TAKEOVER_MS;
@@ -103,10 +103,20 @@ impl SinkService {
         Ok(())
     }
 
+    /// The nodes that lead before others, because they can run the app's consumers. Empty without a consumer.
+    fn preferred_leaders(&self) -> Vec<NodeId> {
+        let state = self.control.state();
+        if state.sections.sinks.by_name.values().all(|sink| sink.definition.export().is_none()) {
+            return Vec::new();
+        }
+        state.members.keys().copied().filter(|node| self.cluster.is_fit(*node)).collect()
+    }
+
     /// Tells the backlog which partitions this node leads: those of which it is the first live owner.
     fn arrange(&self, started_ms: u64) {
         let view = self.control.view();
         let up = self.members_up();
+        let preferred = self.preferred_leaders();
         let me = self.cluster.who.node;
         let now_ms = now_ms();
         let mut backlog = self.backlog();
@@ -117,7 +127,8 @@ impl SinkService {
             let from_ms = if backlog.knows(log.id) { now_ms } else { started_ms } + TAKEOVER_MS;
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.reads(known.numbers).owners;
-                if owners.iter().find(|owner| up.contains(owner)) == Some(&me) {
+                let live = owners.iter().filter(|owner| up.contains(owner));
+                if live.min_by_key(|owner| !preferred.contains(owner)) == Some(&me) {
                     leads.insert((log.id, partition), if owners.len() == 1 { 0 } else { from_ms });
                 }
             }
@@ -136,7 +147,8 @@ impl SinkService {
         let mut peer_status = self.cluster.peer_status_changes();
         let mut basis = None;
         loop {
-            let now = (self.control.view().index, self.members_up(), self.cluster.is_serving());
+            let now =
+                (self.control.view().index, self.members_up(), self.preferred_leaders(), self.cluster.is_serving());
             if basis.as_ref() != Some(&now) {
                 self.arrange(started_ms);
                 basis = Some(now);

@@ -91,6 +91,12 @@ impl TaskService {
         let mut pause = Duration::ZERO;
         let mut holder = self.holder(None);
         while !self.is_stopping() && self.called_definition(&name).is_some() {
+            let calls_app = self.called_definition(&name).is_some_and(|it| it.export().is_some() && it.on == On::One);
+            if calls_app && self.cluster.yields_work() {
+                sleep(BEAT).await;
+                continue;
+            }
+
             // A drained node polls only occasionally, so the others come first.
             let (wait_ms, rest) = if self.cluster.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };
             let Ok(Some(lease)) = self.take_try(&name, &holder, Duration::from_millis(wait_ms)).await else {

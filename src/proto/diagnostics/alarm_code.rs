@@ -176,6 +176,19 @@ pub const CODES: [Code; 58] = [
 pub struct CodeSet(u64);
 
 impl CodeSet {
+    /// Not an alarm: the node asks others to take over its work. Gossip has no other field that older releases skip.
+    const IMPAIRED: u64 = 1 << 63;
+
+    #[must_use]
+    pub fn impaired(self) -> Self {
+        Self(self.0 | Self::IMPAIRED)
+    }
+
+    #[must_use]
+    pub fn is_impaired(self) -> bool {
+        self.0 & Self::IMPAIRED != 0
+    }
+
     /// Skips bits that this release does not know.
     pub fn iter(self) -> impl Iterator<Item = Code> {
         CODES.into_iter().filter(move |code| self.0 & code.bit() != 0)

@@ -131,14 +131,6 @@ impl Calendar {
     }
 }
 
-/// The cluster's time: the median of the wall clocks of its nodes. Of two in the middle the earlier counts, as a late tick
-/// still runs and an early one cannot be taken back.
-#[must_use]
-pub fn cluster_time(mut clocks_ms: Vec<u64>) -> u64 {
-    clocks_ms.sort_unstable();
-    clocks_ms.get(clocks_ms.len().saturating_sub(1) / 2).copied().unwrap_or(0)
-}
-
 /// A tick as programs get it: `2026-12-19T01:00:00Z`.
 #[must_use]
 pub fn tick_text(tick_ms: u64) -> String {

@@ -123,7 +123,8 @@ impl Cluster {
     /// The codes of the alarms that are about this node.
     #[must_use]
     pub fn own_alarms(&self) -> CodeSet {
-        self.report.lock().alarms
+        let alarms = self.report.lock().alarms;
+        if self.is_impaired() { alarms.impaired() } else { alarms }
     }
 
     fn not_reached(&self) -> BTreeSet<NodeId> {

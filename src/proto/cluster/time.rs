@@ -1,0 +1,85 @@
+//! Derives the cluster's time from the wall clocks of the nodes that own data.
+//!
+//! While a majority of the clocks agree, the time is their median. Otherwise it is disputed, and only its bounds are
+//! known. A deadline is then set by the latest clock and checked against the earliest, so that nothing happens early.
+
+use ringfort_base::limits::CLOCK_SKEW_MAX;
+use ringfort_base::time::millis;
+
+/// Clocks without NTP drift apart by minutes a year, which must not stop a site. A wrong time zone is at least 30 minutes.
+const DRIFT_MS_MAX: u64 = 25 * 60_000;
+/// Clock reports arrive by gossip up to this late. A node prefers its own clock while that is this close to the median.
+pub const REPORT_LAG_MS: u64 = 1000;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClusterTime {
+    /// In a dispute, the earliest clock.
+    pub now_ms: u64,
+    /// How much later it may be. 0 unless the time is disputed.
+    pub doubt_ms: u64,
+}
+
+impl ClusterTime {
+    #[must_use]
+    pub fn agreed(now_ms: u64) -> Self {
+        Self { now_ms, doubt_ms: 0 }
+    }
+
+    /// `known_ms` has the clocks of some of the `voters`. `None` if they are too few to reveal a wrong one.
+    #[must_use]
+    pub fn of(own_ms: u64, mut known_ms: Vec<u64>, voters: usize) -> Option<Self> {
+        if known_ms.len() < voters.min(2) {
+            return None;
+        }
+        known_ms.sort_unstable();
+        let spread_ms = |clocks: &[u64]| clocks.last().zip(clocks.first()).map_or(0, |(last, first)| last - first);
+
+        // The median of all clocks is stable. That of only some jumps when the others return.
+        let is_stable = known_ms.len() == voters && voters > 2;
+        let tolerance_ms = if is_stable { DRIFT_MS_MAX } else { millis(CLOCK_SKEW_MAX) };
+        if known_ms.windows(known_ms.len() / 2 + 1).all(|majority| spread_ms(majority) > tolerance_ms) {
+            return Some(Self { now_ms: known_ms.first().copied().unwrap_or(own_ms), doubt_ms: spread_ms(&known_ms) });
+        }
+
+        let median_ms = *known_ms.get((known_ms.len() - 1) / 2)?;
+        Some(Self::agreed(if own_ms.abs_diff(median_ms) <= REPORT_LAG_MS { own_ms } else { median_ms }))
+    }
+
+    #[must_use]
+    pub fn latest_ms(self) -> u64 {
+        self.now_ms.saturating_add(self.doubt_ms)
+    }
+
+    /// Whether a TTL that begins now would outlast any outcome of the dispute.
+    #[must_use]
+    pub fn can_measure(self, ttl_ms: u64) -> bool {
+        self.doubt_ms < ttl_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ClusterTime;
+
+    /// The bounds of the time, with all clocks in minutes.
+    fn bounds(known: &[u64], voters: usize) -> Option<[u64; 2]> {
+        let time = ClusterTime::of(0, known.iter().map(|minutes| minutes * 60_000).collect(), voters)?;
+        Some([time.now_ms, time.latest_ms()].map(|ms| ms / 60_000))
+    }
+
+    #[test]
+    fn a_majority_outvotes_a_wrong_clock_and_tolerates_drift() {
+        assert_eq!(bounds(&[500], 1), Some([500, 500]));
+        assert_eq!(bounds(&[500, 500], 3), Some([500, 500]));
+        assert_eq!(bounds(&[500, 380, 500], 3), Some([500, 500]));
+        assert_eq!(bounds(&[490, 500, 510], 3), Some([500, 500]));
+    }
+
+    #[test]
+    fn without_a_majority_only_the_bounds_are_known() {
+        assert_eq!(bounds(&[500], 3), None);
+        assert_eq!(bounds(&[500, 499], 3), Some([499, 500]));
+        assert_eq!(bounds(&[500, 620, 740], 3), Some([500, 740]));
+        assert_eq!(bounds(&[380, 380, 500, 500], 4), Some([380, 500]));
+    }
+}

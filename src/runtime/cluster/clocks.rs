@@ -1,0 +1,68 @@
+//! Collects the clocks from which [`ClusterTime`] is derived.
+
+use std::time::Duration;
+
+use crate::cluster::Cluster;
+use crate::error::NodeError;
+use ringfort_base::limits::TASK_ASK_MS_MAX;
+use ringfort_base::time;
+use ringfort_proto::cluster::time::{ClusterTime, REPORT_LAG_MS};
+
+/// How long a request waits for gossip to bring a second clock.
+const CLOCK_WAIT: Duration = Duration::from_secs(3);
+const CLOCK_POLL: Duration = Duration::from_millis(50);
+
+impl Cluster {
+    /// The known clocks of the nodes that own data, and the number of those nodes. The clock of a dead node runs on from
+    /// its last report, and still outvotes a wrong one.
+    fn clocks(&self, own_ms: u64) -> (Vec<u64>, usize) {
+        let state = self.control.state();
+        let peer_status = self.peer_status();
+        let steady_ms = time::steady_ms().0;
+
+        let voters = state.layout.nodes.keys().filter(|node| state.member(**node).is_some());
+        let clock_of =
+            |node| if node == &self.who.node { Some(own_ms) } else { peer_status.get(node)?.wall_ms(steady_ms) };
+        (voters.clone().filter_map(clock_of).collect(), voters.count())
+    }
+
+    /// `None` while this node knows too few clocks to notice a wrong one.
+    pub fn time(&self) -> Option<ClusterTime> {
+        let own_ms = time::wall_ms();
+        let (known_ms, voters) = self.clocks(own_ms);
+        ClusterTime::of(own_ms, known_ms, voters)
+    }
+
+    /// Like [`Self::time`], but waits a moment on a node that has just started.
+    pub async fn wait_for_time(&self) -> Result<ClusterTime, NodeError> {
+        let began = time::mono();
+        loop {
+            match self.time() {
+                Some(time) => return Ok(time),
+                None if began.elapsed() >= CLOCK_WAIT => return Err(NodeError::TooFewOwners { answered: 1, need: 2 }),
+                None => Box::pin(tokio::time::sleep(CLOCK_POLL)).await,
+            }
+        }
+    }
+
+    /// The earliest that the cluster's time can be, or else this node's own clock.
+    pub fn time_ms(&self) -> u64 {
+        self.time().map_or_else(time::wall_ms, |time| time.now_ms)
+    }
+
+    /// An upper bound of [`Self::time_ms`]. A node whose own clock is wrong knows the time only from reports, which lag.
+    pub fn latest_time_ms(&self) -> u64 {
+        let own_ms = time::wall_ms();
+        let time_ms = self.time_ms();
+        if own_ms.abs_diff(time_ms) < REPORT_LAG_MS { time_ms } else { time_ms + REPORT_LAG_MS }
+    }
+
+    /// Whether this node has heard all clocks, or has waited long enough. For work that must go on in a minority too.
+    pub fn knows_time(&self) -> bool {
+        if time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX {
+            return true;
+        }
+        let (known_ms, voters) = self.clocks(time::wall_ms());
+        known_ms.len() == voters
+    }
+}
