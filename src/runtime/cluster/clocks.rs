@@ -16,14 +16,13 @@ impl Cluster {
     /// The known clocks of the nodes that own data, and the number of those nodes. The clock of a dead node runs on from
     /// its last report, and still outvotes a wrong one.
     fn clocks(&self, own_ms: u64) -> (Vec<u64>, usize) {
-        let state = self.control.state();
+        let view = self.control.view();
         let peer_status = self.peer_status();
         let steady_ms = time::steady_ms().0;
 
-        let voters = state.layout.nodes.keys().filter(|node| state.member(**node).is_some());
         let clock_of =
             |node| if node == &self.who.node { Some(own_ms) } else { peer_status.get(node)?.wall_ms(steady_ms) };
-        (voters.clone().filter_map(clock_of).collect(), voters.count())
+        (view.owners.iter().filter_map(clock_of).collect(), view.owners.len())
     }
 
     /// `None` while this node knows too few clocks to notice a wrong one.
@@ -50,10 +49,10 @@ impl Cluster {
         self.time().map_or_else(time::wall_ms, |time| time.now_ms)
     }
 
-    /// An upper bound of [`Self::time_ms`]. A node whose own clock is wrong knows the time only from reports, which lag.
+    /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only from reports, which lag.
     pub fn latest_time_ms(&self) -> u64 {
         let own_ms = time::wall_ms();
-        let time_ms = self.time_ms();
+        let time_ms = self.time().map_or(own_ms, ClusterTime::latest_ms);
         if own_ms.abs_diff(time_ms) < REPORT_LAG_MS { time_ms } else { time_ms + REPORT_LAG_MS }
     }
 

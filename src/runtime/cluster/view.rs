@@ -96,6 +96,8 @@ pub struct View {
     /// The index that another node must have before it answers a request of this view.
     pub needed: u64,
     pub state: Arc<State>,
+    /// The members that own a partition.
+    pub(super) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, Known>,
     /// See [`View::operation_scope`].
     name_hashes: HashMap<BucketId, u64>,
@@ -135,7 +137,10 @@ impl View {
         let name_hashes = newer.map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes()))).collect();
         let linked = state.site_link().into_iter().flat_map(|link| &link.terms.buckets);
         let linked = linked.filter_map(|name| Some(state.buckets.get(name)?.id)).collect();
-        Self { index, needed: index, logs: state.logs(), state, buckets, name_hashes, linked, closed, mirrors }
+        let mut owners = BTreeSet::new();
+        state.layout.assignments().for_each(|(_, assignment)| owners.extend(assignment.now.owners.iter().copied()));
+        owners.retain(|node| state.member(*node).is_some());
+        Self { index, needed: index, logs: state.logs(), state, owners, buckets, name_hashes, linked, closed, mirrors }
     }
 
     /// How much longer the second site needs this tombstone kept, even if it has received it.
