@@ -50,6 +50,9 @@ impl<'a> Change<'a> {
 /// Called with each key and object of a scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
+/// [`Index::scan`] over the keys of one moment.
+pub type FrozenScan = Box<dyn Fn(&[u8], &[u8], &mut Visit<'_>) -> Result<(), IndexError> + Send + Sync>;
+
 /// A sorted map on disk. Reads from any thread, writes from one.
 pub trait Index: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
@@ -71,6 +74,8 @@ pub trait Index: Send + Sync + 'static {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
     /// Like [`Self::scan`], in reverse order.
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
+    /// The present keys with `pending` applied on top. Its files stay on disk until the result is dropped.
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan;
     /// Returns when all changes so far are durable in synced tables that the index's manifest lists.
     fn settle(&self, deadline: Instant) -> Result<(), IndexError>;
     /// While space is short, the index reclaims even small amounts of it.

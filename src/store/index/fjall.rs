@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree, Database, Keyspace};
 use lsm_tree::compaction::Factory;
+use lsm_tree::{InternalValue, Memtable, SeqNo, Tree, ValueType};
 use parking_lot::{Condvar, Mutex};
 use ringfort_base::cgroup;
 
@@ -25,7 +26,7 @@ use crate::index::bulk::BulkReader;
 use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
 use crate::index::levels::Levels;
-use crate::index::{Change, Index, IndexError, Visit, voice};
+use crate::index::{Change, FrozenScan, Index, IndexError, Visit, voice};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
 
@@ -242,6 +243,31 @@ impl Index for FjallIndex {
         Ok(())
     }
 
+    /// Pins a single version of the tree. A snapshot of fjall would also keep every later memtable in memory.
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
+        let version = self.objects.tree.get_version_history_lock().latest_version();
+        let next = self.database.supervisor.seqno.get();
+
+        let on_top = Arc::new(Memtable::new(0));
+        for (key, object) in pending {
+            on_top.insert(match object {
+                Some(object) => InternalValue::from_components(key, object, next, ValueType::Value),
+                None => InternalValue::new_tombstone(key, next),
+            });
+        }
+
+        Box::new(move |from, to, visit| {
+            let on_top = Some((Arc::clone(&on_top), SeqNo::MAX));
+            for entry in Tree::create_internal_range(version.clone(), &(from..to), next, on_top) {
+                let entry = entry.map_err(|error| from_lsm(&error))?;
+                if visit(&entry.key.user_key, &entry.value).is_break() {
+                    break;
+                }
+            }
+            Ok(())
+        })
+    }
+
     fn settle(&self, deadline: Instant) -> Result<(), IndexError> {
         self.settle_looking_every(SETTLE_POLL, deadline)
     }
@@ -360,6 +386,33 @@ mod tests {
             assert!(index.get_bulk(b"k").unwrap().as_deref() == object.as_deref());
             assert!(object.is_none() || index.objects.tree.tree_config().cache.size() < 70_000);
         }
+    }
+
+    #[test]
+    fn a_frozen_scan_outlasts_later_writes_and_compactions() {
+        let parent = tempfile::tempdir().unwrap();
+        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+        let put = |keys: &[u8], value: u8| {
+            keys.chunks(1).for_each(|key| index.apply(&[Change { key, object: Some(&[value]) }]).unwrap());
+        };
+        let settle = || index.settle(time::mono() + Duration::from_secs(60)).unwrap();
+        put(b"abcd", b'1');
+        settle();
+        put(b"b", b'2');
+        let frozen = index.freeze(vec![(b"c".into(), Some(b"3".to_vec().into())), (b"d".into(), None)]);
+
+        for _ in 0..10 {
+            put(b"abcde", b'9');
+            settle();
+        }
+
+        let mut found = Vec::new();
+        let scanned = frozen(b"a", b"z", &mut |key, object| {
+            found.extend([key, object].concat());
+            ControlFlow::Continue(())
+        });
+        scanned.unwrap();
+        assert_eq!(found, b"a1b2c3");
     }
 
     #[test]

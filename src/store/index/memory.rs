@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use parking_lot::RwLock;
 
-use crate::index::{Change, Index, IndexError, Visit};
+use crate::index::{Change, FrozenScan, Index, IndexError, Visit};
+use crate::journal::writer::RecordBytes;
 
 #[derive(Debug, Default)]
 pub struct MemoryIndex {
@@ -48,6 +49,19 @@ impl Index for MemoryIndex {
             }
         }
         Ok(())
+    }
+
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
+        let mut map = self.map.read().clone();
+        for (key, object) in pending {
+            match object {
+                Some(object) => map.insert(key, object.to_vec()),
+                None => map.remove(&key),
+            };
+        }
+
+        let copy = Self { map: RwLock::new(map) };
+        Box::new(move |from, to, visit| copy.scan(from, to, visit))
     }
 
     fn settle(&self, _deadline: Instant) -> Result<(), IndexError> {

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{panic, thread};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -18,6 +18,7 @@ use crate::journal::log::{Log, Segment};
 use crate::journal::needed::Needed;
 use crate::journal::{JournalError, Position};
 use ringfort_base::limits::MERGED_BYTES_MAX;
+use ringfort_base::time;
 use ringfort_observe::alarm::judge::SYNC_BUCKETS;
 
 type Ack = oneshot::Sender<Result<(), NotCommitted>>;
@@ -101,6 +102,8 @@ struct Queue<F> {
     prepared: Option<Segment<F>>,
     /// The other thread is creating a segment, so the writer must not create the same one.
     preparing: bool,
+    /// The id and the deadline of each [`Journal::pause`].
+    pauses: Vec<(u64, Instant)>,
     closed: bool,
 }
 
@@ -157,6 +160,7 @@ impl<D: Disk> Journal<D> {
                 room: Vec::new(),
                 prepared: None,
                 preparing: false,
+                pauses: Vec::new(),
                 closed: false,
             }),
             wake: Condvar::new(),
@@ -207,6 +211,19 @@ impl<D: Disk> Journal<D> {
         IS_GATHERING.set(false);
         self.shared.wake_if_enough(self.shared.lock());
         done.unwrap_or_else(|panic| panic::resume_unwind(panic))
+    }
+
+    /// Keeps [`Self::durable`] where it is, and holds back further acks, until [`Self::resume`] or the deadline.
+    pub fn pause(&self, id: u64, deadline: Instant) {
+        self.shared.lock().pauses.push((id, deadline));
+    }
+
+    /// Ends a pause. Returns false if its deadline had already ended it.
+    pub fn resume(&self, id: u64) -> bool {
+        let ended = self.shared.lock().pauses.extract_if(.., |(known, _)| *known == id).last();
+        let was_paused = ended.is_some_and(|(_, deadline)| time::mono() < deadline);
+        self.shared.wake.notify_one();
+        was_paused
     }
 
     /// The sequence of the last durable record.

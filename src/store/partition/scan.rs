@@ -4,7 +4,7 @@
 use std::ops::{Bound, ControlFlow, Range};
 
 use crate::disk::Disk;
-use crate::index::{Index, IndexError, Visit};
+use crate::index::{FrozenScan, Index, IndexError, Visit};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::KEY_BYTES_MAX;
@@ -20,6 +20,33 @@ impl<D: Disk, I: Index> Store<D, I> {
         from: Bound<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
+        self.scan_at(None, partition, bucket, from, visit)
+    }
+
+    /// All durable objects of this moment, for [`Self::scan_at`]. The journal must be paused.
+    pub fn freeze(&self) -> FrozenScan {
+        let durable = self.journal.durable();
+
+        // The overlay comes first, because a version leaves it only after the index has it.
+        let mut pending = Vec::new();
+        for partition in PartitionId::all() {
+            pending.extend(self.shared.lock(partition).overlay.iter().filter_map(|(key, entries)| {
+                let newest = entries.iter().rfind(|entry| entry.sequence <= durable)?;
+                Some((key.as_bytes().to_vec(), newest.object.clone()))
+            }));
+        }
+        self.shared.index.freeze(pending)
+    }
+
+    /// Like [`Self::scan`], but over `frozen` if that is given.
+    pub fn scan_at(
+        &self,
+        frozen: Option<&FrozenScan>,
+        partition: PartitionId,
+        bucket: BucketId,
+        from: Bound<&[u8]>,
+        visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
         let index_key = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
         let from = match from {
             Bound::Unbounded => index_key(&[]),
@@ -28,7 +55,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         };
         let to = end_of_bucket(partition, bucket);
         self.refuse_lost(partition, &from, &to)?;
-        let scanned = whole(visit, |visit| self.shared.index.scan(&from, &to, visit));
+        let scanned = whole(visit, |visit| match frozen {
+            Some(scan) => scan(&from, &to, visit),
+            None => self.shared.index.scan(&from, &to, visit),
+        });
         scanned.inspect_err(|error| self.shared.damage.note(partition, error))
     }
 

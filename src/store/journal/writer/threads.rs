@@ -293,13 +293,23 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         let (records, acks): (Vec<_>, Vec<_>) = group.into_iter().map(|pending| (pending.record, pending.ack)).unzip();
         stats.bytes.fetch_add(records.iter().map(|record| record.len() as u64).sum(), Ordering::Relaxed);
         self.note_group();
-        self.shared.durable.store(self.committed, Ordering::Release);
+        self.publish_durable();
         self.follower.committed(records, self.committed, behind);
         for ack in acks {
             // The write is durable even if its client has gone.
             let _gone = ack.send(Ok(()));
         }
         Ok(())
+    }
+
+    /// Waits for pauses to end. The lock keeps a new one from beginning before the store.
+    fn publish_durable(&self) {
+        let mut queue = self.shared.lock();
+        while let Some(&(_, deadline)) = queue.pauses.first() {
+            self.shared.wake.wait_until(&mut queue, deadline);
+            queue.pauses.retain(|(_, deadline)| time::mono() < *deadline);
+        }
+        self.shared.durable.store(self.committed, Ordering::Release);
     }
 
     /// Estimates the concurrent writers from this group and the queue. The estimate decays slowly, so that a short
