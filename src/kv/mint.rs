@@ -92,7 +92,8 @@ impl Keys {
         let log = view.log_of(key.bucket());
         let room = self.check_room(key, update, rule, log.map(|(log, _)| log));
         let (pending, version) = self.0.store.update(key, |old, next| {
-            let new = self.next_version(key.bucket(), next);
+            let above = next.above.max(view.state.stamp_floor(key.bucket()));
+            let new = self.next_version(key.bucket(), Next { above, ..next });
             let dot = Dot { actor: new.actor, counter: new.counter };
             let outcome = match rule {
                 Rule::Unless(is_there) if old.is_some_and(is_there) => return Decision::Confirm(Ok(None)),
@@ -192,7 +193,8 @@ impl Keys {
         let random = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "restoring a key", source })?;
         let actor = Actor { node: self.me(), incarnation: Incarnation(random) };
         let now_ms = time::wall_ms();
-        let stamp = Stamp::after(now_ms, self.0.store.purged(key.partition()));
+        let floor = self.view().state.stamp_floor(key.bucket());
+        let stamp = Stamp::after(now_ms, self.0.store.purged(key.partition()).max(floor));
         Ok(restored::object(kind, values, actor, stamp, now_ms)?)
     }
 

@@ -49,6 +49,15 @@ pub struct App {
     pub servers: BTreeMap<String, Server>,
 }
 
+/// What format level 3 adds to [`App`], whose stored form has no room for it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppSite {
+    /// A restore holds the app: none of its code runs until an admin starts it.
+    pub is_held: bool,
+    /// Buckets that any version could fill through `me.put` or `me.enqueue`. Its objects may still hold such puts.
+    pub outputs: BTreeSet<String>,
+}
+
 /// Where `ctx.fetch` finds a server at this site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
@@ -129,6 +138,10 @@ pub enum AppCommand {
         name: String,
         server: Option<Server>,
     },
+    /// Sets [`AppSite::is_held`].
+    Hold(bool),
+    /// Adds to [`AppSite::outputs`].
+    AddOutputs(BTreeSet<String>),
 }
 
 /// What nodes ask each other about the app. Variants are appended, never reordered.
@@ -185,6 +198,9 @@ impl AppCommand {
                 let secret = if server.secret.is_some() { ", and its secret" } else { "" };
                 format!("sets the app's server `{name}` to {}{secret}", server.origin())
             }
+            Self::Hold(true) => "holds the app".to_owned(),
+            Self::Hold(false) => "starts the app".to_owned(),
+            Self::AddOutputs(_) => "records the buckets that the app's objects fill".to_owned(),
             Self::SetAlarms(_) => "sets alarms of the app".to_owned(),
         }
     }

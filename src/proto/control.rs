@@ -318,6 +318,11 @@ pub enum Command {
     },
     App(AppCommand),
     Trust(trust::TrustCommand),
+    /// See [`State::stamp_floor`].
+    RaiseStamps {
+        bucket: String,
+        floor_ms: u64,
+    },
 }
 
 /// Sent between nodes: variants are appended, never reordered.
@@ -491,6 +496,7 @@ impl State {
             Command::Set(changes) => self.change_settings(changes),
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
+            Command::RaiseStamps { bucket, floor_ms } => self.raise_stamps(bucket, floor_ms),
             Command::RaiseFloors { at_ms } => Ok(self.raise_floors(at_ms)),
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::StartCacheDrops => Ok(self.start_cache_drops()),

@@ -259,7 +259,7 @@ impl Queue {
             around,
             dot: Dot { actor: store.actor(), counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
             wall_ms: time::wall_ms(),
-            above: store.purged(partition).max(Some(promised.stamp)),
+            above: store.purged(partition).max(Some(promised.stamp)).max(view.state.stamp_floor(self.key.bucket())),
             keeping: Keeping {
                 memory: mint::memory(),
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),

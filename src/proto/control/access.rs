@@ -49,6 +49,7 @@ impl State {
             | Command::RaiseFences { .. }
             | Command::StartPresence { .. }
             | Command::RaiseFloors { .. }
+            | Command::RaiseStamps { .. }
             | Command::StartCacheDrops
             | Command::StopPresence { .. }
             | Command::App(_)

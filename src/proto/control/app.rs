@@ -41,7 +41,19 @@ impl State {
             AppCommand::Remove { revision } => {
                 self.current_app()?;
                 let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
-                self.switch_app(rest, revision, 0).map(|_| Applied::Removed)
+                self.switch_app(rest, revision, 0)?;
+                self.sections.app_site = Default::default();
+                Ok(Applied::Removed)
+            }
+            AppCommand::Hold(is_held) => {
+                let was_held = std::mem::replace(&mut self.sections.app_site.is_held, is_held);
+                Ok(if was_held == is_held { Applied::Unchanged } else { Applied::Changed })
+            }
+            AppCommand::AddOutputs(buckets) => {
+                let outputs = &mut self.sections.app_site.outputs;
+                outputs.retain(|name| self.buckets.contains_key(name));
+                outputs.extend(buckets);
+                Ok(Applied::Changed)
             }
             AppCommand::SetServer { name, server } => self.set_server(name, server),
             AppCommand::SetAlarms(mut alarms) => {
@@ -50,6 +62,12 @@ impl State {
                 Ok(Applied::Changed)
             }
         }
+    }
+
+    /// Whether a restore keeps the app's code from running.
+    #[must_use]
+    pub fn is_app_held(&self) -> bool {
+        self.sections.app_site.is_held || self.is_being_restored()
     }
 
     pub fn current_app(&self) -> Result<&Deployed, Refused> {

@@ -63,6 +63,9 @@ impl Command {
             Self::RaiseFloors { .. } => {
                 "raises new fences and version numbers above those of the lost cluster".to_owned()
             }
+            Self::RaiseStamps { bucket, .. } => {
+                format!("raises the versions of bucket `{bucket}` above the saved ones")
+            }
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
             Self::App(command) => command.in_words(),
@@ -120,6 +123,7 @@ impl Command {
             | Self::RaiseFences { .. }
             | Self::StartPresence { .. }
             | Self::RaiseFloors { .. }
+            | Self::RaiseStamps { .. }
             | Self::StartCacheDrops
             | Self::StopPresence { .. }
             | Self::Document(_)

@@ -154,6 +154,7 @@ impl State {
                 self.buckets.remove(&chunks_bucket(removed.id));
                 self.remove_register(removed.id);
                 self.remove_schema(removed.id);
+                self.sections.stamp_floors.remove(&removed.id);
                 self.advance_without_removed_buckets();
                 Ok(Applied::Removed)
             }

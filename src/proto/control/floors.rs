@@ -5,9 +5,11 @@
 //! advances faster than numbers are used. A recovery raises it by a jump.
 
 use super::format::Level;
-use super::{Applied, State};
+use super::{Applied, Refused, State};
+use crate::kv::object::Stamp;
 use crate::register::floor_after_restore;
 use crate::tasks::state::FENCE_JUMP;
+use ringfort_base::id::BucketId;
 
 /// More than the versions that all documents together can have.
 const VERSION_JUMP: u64 = 1_000_000;
@@ -19,6 +21,19 @@ impl State {
             self.tasks.fence_floor = self.tasks.fence_floor.max(self.fence_floor());
         }
         Applied::Changed
+    }
+
+    pub(super) fn raise_stamps(&mut self, name: String, floor_ms: u64) -> Result<Applied, Refused> {
+        let id = self.buckets.get(&name).ok_or(Refused::NotFound { what: "bucket", name })?.id;
+        let floor = Stamp::after(floor_ms, self.stamp_floor(id));
+        self.sections.stamp_floors.insert(id, floor);
+        Ok(Applied::Changed)
+    }
+
+    /// New versions in this bucket sort after it. A restore sets it if a saved version is ahead of the clock.
+    #[must_use]
+    pub fn stamp_floor(&self, bucket: BucketId) -> Option<Stamp> {
+        self.sections.stamp_floors.get(&bucket).copied()
     }
 
     /// How often the control state was lost. The layout's version jumps once for each loss.

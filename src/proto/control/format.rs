@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Token, User};
+use crate::app::AppCommand;
 use crate::control::members::MemberState;
 use crate::control::schemas::SchemaCommand;
 use crate::control::{Applied, Command, Refused, State};
@@ -79,6 +80,7 @@ impl Command {
             Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,
             Self::Fleet(command) => command.level(),
             Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
+            Self::RaiseStamps { .. } | Self::App(AppCommand::Hold(_) | AppCommand::AddOutputs(_)) => Level::THREE,
             Self::RaiseFloors { .. } | Self::StartCacheDrops | Self::StopPresence { .. } | Self::App(_) => Level::TWO,
             Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
             Self::AddToken(Token { rights, .. }) => rights.level(),

@@ -16,13 +16,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::fleets::Fleets;
 use super::schemas::Schemas;
 use super::settings::Settings;
-use crate::app::App;
+use crate::app::{App, AppSite};
 use crate::control::State;
 use crate::control::format::Format;
 use crate::control::secret::Secret;
 use crate::control::trust::Trust;
 use crate::control::update::Update;
 use crate::documents::Documents;
+use crate::kv::object::Stamp;
 use crate::log::sink::AllSinks;
 use crate::register::Fences;
 use crate::site::Site;
@@ -54,6 +55,8 @@ const FLEET_VOLUMES: u32 = 15;
 const APP: u32 = 16;
 const SINK_AUTHORIZATIONS: u32 = 17;
 const TRUST: u32 = 18;
+const APP_SITE: u32 = 19;
+const STAMP_FLOORS: u32 = 20;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -79,6 +82,9 @@ pub struct Sections {
     /// By the name of the sink, whose stored form has no room for it.
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
     pub trust: Shared<Trust>,
+    pub app_site: Shared<AppSite>,
+    /// See [`State::stamp_floor`].
+    pub stamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
 }
 
 impl Sections {
@@ -101,6 +107,8 @@ impl Sections {
             app,
             sink_authorizations,
             trust,
+            app_site,
+            stamp_floors,
         } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
@@ -121,6 +129,8 @@ impl Sections {
             (app.revision > 0).then(|| (APP, postcard::to_stdvec(app))),
             (!sink_authorizations.is_empty()).then(|| (SINK_AUTHORIZATIONS, postcard::to_stdvec(sink_authorizations))),
             (**trust != Trust::default()).then(|| (TRUST, postcard::to_stdvec(trust))),
+            (**app_site != AppSite::default()).then(|| (APP_SITE, postcard::to_stdvec(app_site))),
+            (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_stdvec(stamp_floors))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -147,6 +157,8 @@ impl Sections {
                 APP => sections.app = whole(bytes)?,
                 SINK_AUTHORIZATIONS => sections.sink_authorizations = whole(bytes)?,
                 TRUST => sections.trust = whole(bytes)?,
+                APP_SITE => sections.app_site = whole(bytes)?,
+                STAMP_FLOORS => sections.stamp_floors = whole(bytes)?,
                 _ => return None,
             }
         }
