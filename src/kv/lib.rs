@@ -38,6 +38,7 @@ mod remove_bucket;
 pub mod replica;
 pub mod requests;
 pub mod row_write;
+pub mod snapshot;
 pub mod strong;
 
 /// Reads, writes and lists keys anywhere in the cluster. Clones share their state.
@@ -58,6 +59,7 @@ struct Inner {
     read_batcher: Batcher<Option<Box<coordinator::read::Run>>>,
     read_sampler: Mutex<Sampler>,
     strong: Arc<Strong>,
+    snapshots: Arc<snapshot::local::LocalSnapshots>,
     /// Places for strong writes that are not in their log yet.
     unlogged: Arc<tokio::sync::Semaphore>,
 }
@@ -78,6 +80,7 @@ impl Keys {
             read_batcher: Batcher::default(),
             read_sampler: Mutex::default(),
             strong: Arc::new(Strong::new(runtime)),
+            snapshots: Arc::new(snapshot::local::LocalSnapshots::new(runtime)),
             unlogged: Arc::new(tokio::sync::Semaphore::new(outbox::PLACES)),
         })))
     }

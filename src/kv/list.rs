@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::Keys;
 use crate::list::joined::Joined;
 use crate::list::walk::{Ready, Walk};
+use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
@@ -112,9 +113,22 @@ impl Keys {
         bucket: BucketId,
         range: Range,
         step: usize,
+        visit: impl FnMut(&[u8], &Object) -> bool,
+    ) -> Result<(), NodeError> {
+        self.visit_objects_at(None, bucket, range, step, visit).await
+    }
+
+    /// Like [`Self::visit_objects`], in this snapshot if one is given.
+    pub async fn visit_objects_at(
+        &self,
+        snapshot: Option<&Arc<Snapshot>>,
+        bucket: BucketId,
+        range: Range,
+        step: usize,
         mut visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        let mut walk = Walk::new(self, bucket, range, Depth::Whole, step, Arc::new(self.0.permits.list_turn().await?));
+        let turn = Arc::new(self.0.permits.list_turn().await?);
+        let mut walk = Walk::new(self, bucket, range, Depth::Whole, step, turn).at(snapshot);
         loop {
             match walk.ready() {
                 Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}

@@ -24,6 +24,7 @@ fn spans_partitions(request: &Request) -> bool {
             | Request::Contexts(_)
             | Request::Call(..)
             | Request::Queue(..)
+            | Request::Snapshot(..)
     )
 }
 
@@ -145,6 +146,7 @@ impl Node {
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
             Request::Call(revision, call) => Box::pin(self.objects.answer(revision, *call)).await,
             Request::Queue(id, asked) => Response::Queue(Box::new(Box::pin(self.queues.answer(id, asked)).await)),
+            Request::Snapshot(id, request) => Box::pin(self.keys.handle_snapshot_request(id, request)).await,
             Request::Votes(asked) => Box::pin(self.keys.strong().answer(asked, question.steady_ms)).await,
             Request::HandOver { key, request } => Box::pin(self.keys.strong().take_over(&key, *request)).await,
             Request::Remember

@@ -275,6 +275,20 @@ pub enum Request {
     Call(u64, Box<ObjectCall>),
     /// Needs format level 2.
     Queue(BucketId, QueueRequest),
+    /// With the snapshot's id. The receiver must understand format level 3.
+    Snapshot(u64, SnapshotRequest),
+}
+
+/// The steps of a snapshot, in their order. Variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotRequest {
+    /// Stop acknowledging writes, and keep the data of this moment.
+    Freeze,
+    /// Acknowledge writes again. Refused if the pause has timed out.
+    Resume,
+    Rows(Box<rows::RowsRequest>),
+    KeepAlive,
+    Release,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -543,6 +557,7 @@ impl RequestFrame {
             | Request::Contexts(_)
             | Request::Call(..)
             | Request::Queue(..)
+            | Request::Snapshot(..)
             | Request::Merges(_) => None,
         }
     }

@@ -4,9 +4,11 @@
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 
 use crate::Keys;
 use crate::list::Range;
+use crate::snapshot::local::LocalSnapshot;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
 use ringfort_proto::kv::bucket::Kind;
@@ -33,6 +35,8 @@ pub struct Part {
     pub partitions: Partitions,
     pub range: Range,
     pub depth: Depth,
+    /// The id of a snapshot to scan in place of the present data. Only forwards.
+    pub snapshot: Option<u64>,
 }
 
 pub struct Gathered {
@@ -44,6 +48,8 @@ pub struct Gathered {
 pub struct Here {
     kv: Keys,
     part: Part,
+    /// Held only during [`Self::gather`], so that a stalled reader cannot keep a released snapshot on disk.
+    frozen: Option<Arc<LocalSnapshot>>,
     /// Keys fetched from a partition at a time.
     chunk: usize,
     sources: Vec<Source>,
@@ -97,6 +103,7 @@ impl Here {
             sources: part.partitions.iter().map(source).collect(),
             heap: BinaryHeap::with_capacity(part.partitions.len()),
             part,
+            frozen: None,
             opened: false,
             held: None,
             lost: Partitions::default(),
@@ -109,7 +116,13 @@ impl Here {
     pub fn gather(&mut self, limit: usize) -> Gathered {
         // Twice the even share, so that few partitions need a second fetch.
         self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
-        self.open();
+        self.frozen = self.part.snapshot.and_then(|id| self.kv.0.snapshots.get(id));
+        if self.part.snapshot.is_some() && self.frozen.is_none() {
+            (self.lost, self.why) = (self.part.partitions, self.kv.0.disk.check_space().err());
+        } else {
+            self.open();
+        }
+
         let mut entries = Vec::new();
         let mut weight = 0;
         while self.lost.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
@@ -121,6 +134,7 @@ impl Here {
             }
             entries.push(entry);
         }
+        self.frozen = None;
         Gathered { entries, more: self.held.is_some() || !self.heap.is_empty() }
     }
 
@@ -133,7 +147,9 @@ impl Here {
             return;
         }
         self.opened = true;
-        if let Err(why) = self.kv.wait_for_whole_index() {
+        if self.frozen.is_none()
+            && let Err(why) = self.kv.wait_for_whole_index()
+        {
             (self.lost, self.why) = (self.part.partitions, Some(why));
             return;
         }
@@ -151,8 +167,8 @@ impl Here {
             if is_complete {
                 return Some(brief);
             }
-            match self.kv.0.store.read(&brief.key) {
-                Ok(Some(object)) => return Some(Entry::whole(brief.key, object.as_ref().clone())),
+            match self.read(&brief.key) {
+                Ok(Some(object)) => return Some(Entry::whole(brief.key, object)),
                 // The key is gone because the partition has moved. The caller detects that afterwards.
                 Ok(None) => {}
                 Err(why) => {
@@ -163,12 +179,25 @@ impl Here {
         }
     }
 
+    fn read(&self, key: &IndexKey) -> Result<Option<Object>, StoreError> {
+        let store = &self.kv.0.store;
+        let Some(frozen) = &self.frozen else { return Ok(store.read(key)?.map(Arc::unwrap_or_clone)) };
+
+        let mut found = None;
+        let from = Bound::Included(key.user_key());
+        store.scan_at(Some(&frozen.scan), key.partition(), key.bucket(), from, &mut |first, object| {
+            found = (first == key).then_some(object);
+            ControlFlow::Break(())
+        })?;
+        Ok(found)
+    }
+
     /// Puts the partition's next key into the heap, fetching more where needed.
     fn advance(&mut self, at: usize) {
         let Some(source) = self.sources.get_mut(at) else { return };
         if source.ready.is_empty()
             && source.more
-            && let Err(why) = source.fetch(&self.kv, &self.part, self.chunk)
+            && let Err(why) = source.fetch(&self.kv, &self.part, self.frozen.as_deref(), self.chunk)
         {
             return self.lose(at, why);
         }
@@ -187,7 +216,13 @@ impl Here {
 }
 
 impl Source {
-    fn fetch(&mut self, kv: &Keys, part: &Part, chunk: usize) -> Result<(), StoreError> {
+    fn fetch(
+        &mut self,
+        kv: &Keys,
+        part: &Part,
+        frozen: Option<&LocalSnapshot>,
+        chunk: usize,
+    ) -> Result<(), StoreError> {
         let Self { partition, ready, after, more } = self;
         *more = false;
         let last = after.clone();
@@ -216,10 +251,10 @@ impl Source {
                 let end = end_of(prefix).filter(|end| *end < last).unwrap_or(last);
                 store.scan_back(*partition, part.bucket, prefix..&end, &mut visit)
             }
-            Way::Forward if last.as_slice() < prefix => {
-                store.scan(*partition, part.bucket, Bound::Included(prefix), &mut visit)
+            Way::Forward => {
+                let from = if last.as_slice() < prefix { Bound::Included(prefix) } else { Bound::Excluded(&*last) };
+                store.scan_at(frozen.map(|frozen| &frozen.scan), *partition, part.bucket, from, &mut visit)
             }
-            Way::Forward => store.scan(*partition, part.bucket, Bound::Excluded(&last), &mut visit),
         }
     }
 }
@@ -232,13 +267,25 @@ pub fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
 impl Keys {
     /// Answers another node's request for rows.
     pub async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
+        let RowsRequest { partitions, bucket, .. } = request;
+        if has_moved(view, version, partitions) {
+            return Response::Refused(Why::Stale);
+        }
+        let response = self.scan_rows(view, request, None).await;
+
+        // A partition that has moved, or a bucket that was removed, may have been deleted during the scan.
+        let view = self.view();
+        if has_moved(&view, version, partitions) {
+            return Response::Refused(Why::Stale);
+        }
+        if view.bucket(bucket).is_some() { response } else { Response::Refused(Why::NotYet) }
+    }
+
+    pub(crate) async fn scan_rows(&self, view: &View, request: RowsRequest, snapshot: Option<u64>) -> Response {
         let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
         // The requester truncates longer ones. The limit matters because every partition gets a copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return Response::Refused(Why::NotYet);
-        }
-        if has_moved(view, version, partitions) {
-            return Response::Refused(Why::Stale);
         }
         let Some(known) = view.bucket(bucket) else { return Response::Refused(Why::NotYet) };
         let me = self.me();
@@ -249,7 +296,7 @@ impl Keys {
         }
         let Ok(turn) = self.0.permits.rows_turn().await else { return Response::Refused(Why::NotYet) };
         let range = Range { prefix: prefix.0.into(), after: after.0.into(), way };
-        let part = Part { bucket, kind: known.kind, partitions, range, depth };
+        let part = Part { bucket, kind: known.kind, partitions, range, depth, snapshot };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ROWS_MAX);
         let mut here = Here::new(self, part);
         let told = worker::block("telling rows", move || {
@@ -262,13 +309,7 @@ impl Keys {
             }
             Ok(Response::Rows { rows: Vec::new(), more: false, without: here.lost })
         });
-        let told = told.await.unwrap_or(Response::Refused(Why::NotYet));
-        // A partition that has moved, or a bucket that was removed, may have been deleted during the scan.
-        let view = self.view();
-        if has_moved(&view, version, partitions) {
-            return Response::Refused(Why::Stale);
-        }
-        if view.bucket(bucket).is_some() { told } else { Response::Refused(Why::NotYet) }
+        told.await.unwrap_or(Response::Refused(Why::NotYet))
     }
 }
 

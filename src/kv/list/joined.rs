@@ -12,6 +12,7 @@ use ringfort_proto::kv::rows::{Depth, Entry, Way};
 use super::Range;
 use super::walk::{Ready, Walk};
 use crate::Keys;
+use crate::snapshot::Snapshot;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::error::NodeError;
 
@@ -59,11 +60,24 @@ impl Side {
 
 impl Joined {
     pub fn new(kv: &Keys, bucket: BucketId, range: Range, depth: Depth, limit: usize, turn: Arc<Permit>) -> Self {
+        Self::at(kv, None, bucket, range, depth, limit, turn)
+    }
+
+    /// Reads this snapshot, if one is given, in place of the present data.
+    pub fn at(
+        kv: &Keys,
+        snapshot: Option<&Arc<Snapshot>>,
+        bucket: BucketId,
+        range: Range,
+        depth: Depth,
+        limit: usize,
+        turn: Arc<Permit>,
+    ) -> Self {
         let side = |bucket, depth| Side {
-            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&turn)),
+            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&turn)).at(snapshot),
             next: Ready::Wanting,
         };
-        let view = kv.view();
+        let view = snapshot.map_or_else(|| kv.view(), |snapshot| Arc::clone(&snapshot.view));
         let strong = view.state.strong_fields(bucket);
         let strong = strong.map(|(names, strong)| Box::new((side(strong.id, Depth::Whole), names.clone())));
         Self { main: side(bucket, depth), strong, way: range.way, order: Order::Keys }

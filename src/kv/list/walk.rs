@@ -12,6 +12,7 @@ use futures_util::future::{join, join_all, try_join_all};
 use crate::Keys;
 use crate::list::Range;
 use crate::list::here::{Gathered, Here, Part, has_moved};
+use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_MAX};
@@ -20,7 +21,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
-use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why};
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms, rule};
 use ringfort_runtime::error::NodeError;
@@ -51,6 +52,7 @@ pub struct Walk {
     why: Option<NodeError>,
     /// Shared with the scans, which keep it even after the client has disconnected.
     turn: Arc<Permit>,
+    snapshot: Option<Arc<Snapshot>>,
 }
 
 /// A walk under one view, over a fixed set of owners.
@@ -96,7 +98,18 @@ impl Walk {
             without,
             why: None,
             turn,
+            snapshot: None,
         }
+    }
+
+    /// Reads this snapshot, if one is given, in place of the present data.
+    #[must_use]
+    pub fn at(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
+        Self { snapshot: snapshot.cloned(), ..self }
+    }
+
+    fn view(&self) -> Arc<View> {
+        self.snapshot.as_ref().map_or_else(|| self.kv.view(), |snapshot| Arc::clone(&snapshot.view))
     }
 
     /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
@@ -155,12 +168,13 @@ impl Walk {
                 is_whole &= self.took(&mut run, from, heard, &mut ahead);
             }
             if is_whole {
-                if run.kind.is_strong() {
+                // In a snapshot the highest accepted ballot wins, as it would in the first proposal after a power cut.
+                if run.kind.is_strong() && self.snapshot.is_none() {
                     self.settled = Box::pin(self.settle(&mut run)).await?.into();
                 }
                 self.run = Some(run);
                 // If the bucket was removed, the rows may be only its remains.
-                return self.kv.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
+                return self.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
             }
             if let Some(ahead) = ahead {
                 stale += 1;
@@ -195,13 +209,19 @@ impl Walk {
 
     /// Plans a run under the current view, without the owners that are known to have failed.
     fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
-        let view = self.kv.view();
+        let view = self.view();
         let me = self.kv.me();
         let known = view.bucket(self.bucket).ok_or_else(|| self.bucket_gone())?;
         let partitions = view.state.layout.assignments().filter(|(partition, _)| self.partitions.contains(*partition));
         let rules: Vec<(PartitionId, Quorum)> =
             partitions.map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers)))).collect();
-        let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &self.without) {
+
+        let mut without = self.without.clone();
+        if let Some(snapshot) = &self.snapshot {
+            let absent = view.state.members.keys().filter(|node| !snapshot.nodes.contains(node));
+            without.extend(absent.map(|node| (*node, Partitions::ALL)));
+        }
+        let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &without) {
             Ok(plan) => plan,
             Err(too_few) => return Ok(Err(too_few)),
         };
@@ -211,6 +231,7 @@ impl Walk {
             partitions: *partitions,
             range: self.range.clone(),
             depth: self.depth,
+            snapshot: self.snapshot.as_ref().map(|snapshot| snapshot.id),
         };
         let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.kv, part(mine))));
         let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
@@ -258,7 +279,7 @@ impl Walk {
             Ok(looked) => looked,
             Err(why) => return (None, OwnerRows::Without(Partitions::ALL, Some(why))),
         };
-        if has_moved(&self.kv.view(), view.state.layout.version, partitions) {
+        if has_moved(&self.view(), view.state.layout.version, partitions) {
             return (None, OwnerRows::Stale(0));
         }
         if !here.lost.is_empty() {
@@ -288,7 +309,10 @@ impl Walk {
         };
         let left_ms = until_ms.saturating_sub(now_ms()).min(time::millis(ROWS_BUDGET));
         let epoch = view.state.layout.version;
-        let request = Request::Rows(Box::new(request));
+        let request = match &self.snapshot {
+            Some(snapshot) => Request::Snapshot(snapshot.id, SnapshotRequest::Rows(Box::new(request))),
+            None => Request::Rows(Box::new(request)),
+        };
         let steady_ms = time::steady_ms().0;
         let stamp = self.kv.0.cluster.stamp();
         let question = RequestFrame { epoch, view: view.needed, steady_ms, left_ms, floor: 0, stamp, request };
