@@ -167,6 +167,9 @@ fn print_site(site: SiteView) {
         ]);
     }
     lines.extend(site.invite.map(|it| ("invite", format!("for {}, open until {}", it.buckets.join(" "), it.expires))));
+    if let Some(warning) = site.warning {
+        output::note(format_args!("warning: {warning}"));
+    }
     lines.retain(|(_, value)| !value.is_empty());
     if lines.is_empty() {
         output::note("this cluster has no second site; `ringfort site invite` begins a link");

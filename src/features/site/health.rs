@@ -13,6 +13,7 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::shared;
+use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::log::sink::SITE;
 use ringfort_proto::message::Notice;
@@ -26,6 +27,9 @@ use ringfort_runtime::telemetry::Gauge;
 const SILENT_MS: u64 = 8_000;
 /// How long a comparison request is remembered. A waiting caller renews it sooner.
 const WISH_MS: u64 = 3_000;
+
+const OBJECTS_WARNING: &str = "each site has its own objects, so an id that is called at both can put the same key \
+    into a linked bucket twice, and one value is lost; call each id at one site only, or put the site's name into its keys";
 
 /// What this node knows of the link. Times are by the steady clock.
 #[derive(Default)]
@@ -149,9 +153,13 @@ impl SiteService {
             direction: invite.terms.direction,
             expires: time::rfc3339(invite.expires_ms),
         });
+
+        let has_objects = state.sections.app.current().is_some()
+            && state.visible_buckets().any(|(_, bucket)| state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX));
+        let warning = has_objects.then(|| OBJECTS_WARNING.to_owned());
         match state.site_link() {
-            Some(link) => SiteView { link: Some(self.link_view(link).await), invite },
-            None => SiteView { link: None, invite },
+            Some(link) => SiteView { link: Some(self.link_view(link).await), invite, warning },
+            None => SiteView { link: None, invite, warning },
         }
     }
 

@@ -61,6 +61,9 @@ pub struct LinkRequest {
 pub struct SiteView {
     pub link: Option<LinkView>,
     pub invite: Option<OpenInvite>,
+    /// A risk of linking this cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
