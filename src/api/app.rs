@@ -54,6 +54,18 @@ pub(crate) const ROUTES: Routes = Routes {
         )
         .without_body(),
         Endpoint::new(
+            Route::new("POST", "/v1/app/start", Need::Admin, "Start the app that a restore holds", || {
+                routing::post(start)
+            }),
+            || {
+                describe::change().with(&[
+                    (200, "The app afterwards", Content::json::<AppStatus>()),
+                    (404, "There is no app", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+        Endpoint::new(
             Route::new("GET", "/v1/app/logs", Need::Data, "The app's log, which may quote devices", || {
                 routing::get(logs)
             }),
@@ -122,6 +134,10 @@ async fn roll_back(
 ) -> Result<Json<AppStatus>, Problem> {
     let revision = parameter::parse(&uri, &[REVISION])?.number("revision")?;
     Ok(Json(node.deployments.roll_back(&caller, revision).await?))
+}
+
+async fn start(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<AppStatus>, Problem> {
+    Ok(Json(node.deployments.start(&caller).await?))
 }
 
 async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {

@@ -118,6 +118,7 @@ impl Deployments {
                 .into());
         }
         Box::pin(self.stage(caller, &package)).await?;
+        Box::pin(self.record_outputs(caller, &package)).await?;
         let version = package.deployed(self.cluster.time_ms());
         let activate = Command::App(AppCommand::Activate {
             revision: plan.revision,
@@ -156,11 +157,40 @@ impl Deployments {
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));
         }
+        Box::pin(self.record_outputs(caller, &earlier)).await?;
         let why = format!("from {} to {} by hand", state.current_app()?.version, previous.version);
         let revision = revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
         self.control.order(caller, Command::App(AppCommand::RollBack { revision, rollback })).await?;
         Ok(self.host.status().await)
+    }
+
+    /// Ends the hold of a restore.
+    pub async fn start(&self, caller: &Caller) -> Result<AppStatus, NodeError> {
+        self.control.group.catch_up().await?;
+        self.control.state().current_app()?;
+        if self.host.is_held() {
+            self.control.order(caller, Command::App(AppCommand::Hold(false))).await?;
+        }
+        Ok(self.host.status().await)
+    }
+
+    /// Lets either version deliver the puts that the other has committed, before the cluster switches between them.
+    async fn record_outputs(&self, caller: &Caller, next: &Package) -> Result<(), NodeError> {
+        let state = self.control.state();
+        let before = match self.package_in_force(&state).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(current)) => current.manifest.outputs(),
+            // A deployment must be able to replace a lost package.
+            Err(_unreadable) => BTreeSet::new(),
+        };
+
+        let differing = &before ^ &next.manifest.outputs();
+        if !differing.is_subset(&state.sections.app_site.outputs) && self.control.try_level(caller, Level::THREE).await
+        {
+            self.control.order(caller, Command::App(AppCommand::AddOutputs(differing))).await?;
+        }
+        Ok(())
     }
 
     pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {

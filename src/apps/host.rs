@@ -202,7 +202,15 @@ impl Host {
 
     /// Checks a caller before its body is read, and returns the largest body.
     pub fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
+        if self.is_held() {
+            return Err(CallError::NotRunning);
+        }
         self.current.borrow().admit(caller)
+    }
+
+    /// Whether the app waits for an admin to start it. It is loaded meanwhile, so that its status shows what it needs.
+    pub fn is_held(&self) -> bool {
+        self.control.state().sections.app_site.is_held
     }
 
     /// Waits a moment for an app that is still loading, as after a start of the node.
@@ -211,7 +219,7 @@ impl Host {
             self.control.catch_up_if_possible().await;
         }
         let state = self.control.state();
-        if state.is_being_restored() {
+        if state.is_app_held() {
             return Err(CallError::NotRunning);
         }
         state.sections.app.current().ok_or(CallError::NoApp)?;

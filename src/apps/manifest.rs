@@ -238,6 +238,11 @@ impl Manifest {
             && self.sources.values().all(|source| source.bucket != bucket || source.mode != Some(Mode::Mirror))
     }
 
+    /// The buckets that `me.put` or `me.enqueue` may name.
+    pub(crate) fn outputs(&self) -> BTreeSet<String> {
+        self.buckets.keys().filter(|name| self.takes_puts(name) || self.takes_jobs(name)).cloned().collect()
+    }
+
     fn check_classes(&self) -> Result<(), String> {
         for (number, (name, ObjectClass { bucket, format })) in self.objects.iter().enumerate() {
             let is_shared = self.objects.values().take(number).any(|other| other.bucket == *bucket)

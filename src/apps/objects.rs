@@ -122,6 +122,10 @@ impl Objects {
         id: String,
         trigger: Trigger,
     ) -> Result<String, NodeError> {
+        if self.host.is_held() {
+            return Err(unavailable("the app is held until an admin runs `ringfort app start`").into());
+        }
+
         let mut places = 1;
         if let Trigger::Call { argument, once, .. } = &trigger {
             if once.as_ref().is_some_and(|once| !(1..=ONCE_BYTES_MAX).contains(&once.len())) {

@@ -47,6 +47,12 @@ pub struct AppStatus {
     pub on_trial_until: Option<String>,
     /// The last rollback since the last deployment.
     pub rolled_back: Option<String>,
+    /// A restore holds the app until `POST /v1/app/start`.
+    #[serde(default)]
+    pub held: bool,
+    /// What an admin must do before all work of the app can run.
+    #[serde(default)]
+    pub to_do: Vec<String>,
     /// Where the cluster differs from the manifest.
     pub differences: Vec<String>,
     /// The names of the app's alarms that are on.
@@ -158,6 +164,24 @@ pub(crate) fn subject_of(alarm: &str) -> Subject {
     Subject::App(u32::from_be_bytes([a, b, c, d]))
 }
 
+/// In the order in which to take them.
+fn steps_left(state: &State, Package { manifest, .. }: &Package) -> Vec<String> {
+    let mut steps = Vec::new();
+    for name in manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name)) {
+        steps.push(format!("give server `{name}` its address: `ringfort app server {name} URL`"));
+    }
+    for name in manifest.sources.keys().filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused)) {
+        steps.push(format!("resume source `{name}`: `ringfort source resume {name}`"));
+    }
+    for name in manifest.sinks.keys().filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)) {
+        steps.push(format!("resume sink `{name}`: `ringfort sink resume {name}`"));
+    }
+    if state.sections.app_site.is_held {
+        steps.push("start the app, which a restore holds: `ringfort app start`".to_owned());
+    }
+    steps
+}
+
 fn servers_of(app: &App, package: Option<&Package>) -> Vec<AppServer> {
     let declared = package.map(|package| &package.manifest.servers);
     let names: BTreeSet<_> = declared.into_iter().flat_map(BTreeMap::keys).chain(app.servers.keys()).collect();
@@ -208,6 +232,8 @@ impl Host {
             versions: app.versions.iter().rev().map(view).collect(),
             on_trial_until: app.is_on_trial_at(self.cluster.time_ms()).then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
             rolled_back: app.rolled_back.as_ref().map(|it| it.why.clone()),
+            held: self.is_held(),
+            to_do: package.as_ref().map(|package| steps_left(&state, package)).unwrap_or_default(),
             differences: self.differences(&state, current),
             alarms: self.raised_alarms(app),
             machines,
@@ -378,7 +404,12 @@ impl Subsystem for Host {
             let to_do = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
             Finding::new(Code::AppFailing, Subject::App(0), format!("The app was rolled back {}.", it.why), to_do)
         });
-        self.raised_alarms(app).iter().filter_map(finding).chain(rolled_back).collect()
+        let held = self.is_held().then(|| {
+            let cause = "A restore holds the app: it answers no device, and runs no timer or job.".to_owned();
+            let to_do = "Take the steps that its page or `ringfort app status` lists, then start it.";
+            Finding::new(Code::AppBehind, Subject::App(0), cause, to_do)
+        });
+        self.raised_alarms(app).iter().filter_map(finding).chain(rolled_back).chain(held).collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

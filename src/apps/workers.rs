@@ -133,7 +133,7 @@ impl Workers {
 
     async fn work_once(&self, name: &str, end: impl Future<Output = ()>) -> Result<(), NodeError> {
         // A take uses a try, so a node that could not run the job leaves it to others.
-        if self.control.state().is_being_restored()
+        if self.control.state().is_app_held()
             || self.cluster.sends_away()
             || self.host.current.borrow().problem.is_some()
         {

@@ -77,6 +77,8 @@ pub enum AppCommand {
     Status,
     /// Go back one version; restores the code, never data
     Rollback,
+    /// Start the app after `ringfort restore --hold-app`
+    Start,
     /// What the app has logged on all machines
     Logs {
         /// Keep printing new lines
@@ -138,6 +140,9 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
             })
         }
         AppCommand::Status => output::answer(&client()?.ask(Method::GET, "/v1/app").await?, as_json, print_status),
+        AppCommand::Start => {
+            output::answer(&client()?.ask(Method::POST, "/v1/app/start").await?, as_json, print_status)
+        }
         AppCommand::Rollback => {
             output::answer(&client()?.ask(Method::POST, "/v1/app/rollback").await?, as_json, print_status)
         }
@@ -222,6 +227,7 @@ fn print_status(status: AppStatus) {
         problems.extend(causes.iter().map(|cause| format!("{machine}, {} ×: {}", cause.count, cause.reason)));
     }
     print_list("Problems", &problems);
+    print_list("Still to do", &status.to_do);
     print_list("Its alarms", &status.alarms);
     print_list("Differences from its manifest", &status.differences);
     print_list(

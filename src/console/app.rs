@@ -35,6 +35,7 @@ const LINES_SHOWN: usize = 300;
 
 const DONE: &[(&str, &str)] = &[
     ("server", "The server is saved."),
+    ("start", "The app is started."),
     ("rollback", "The app is rolled back."),
     ("remove", "The app is removed. Its data and set-up stay."),
 ];
@@ -134,6 +135,7 @@ async fn carry_out(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Pla
             let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };
             deployments.apply(&visit.caller, deployments.planned(form.text("sha256"))?, options).await.map(Some)
         }
+        "start" => deployments.start(&visit.caller).await.map(|_| None),
         "rollback" => deployments.roll_back(&visit.caller, revision?).await.map(|_| None),
         "remove" if is_confirmed => deployments.remove(&visit.caller).await.map(|()| None),
         _ => Err(NodeError::Unsuitable("type the app's name to remove it; nothing was changed".to_owned())),

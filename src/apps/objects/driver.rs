@@ -249,8 +249,14 @@ impl Objects {
 
     async fn deliver(&self, object: &Located, Put { bucket, key, value, job }: &Put) -> Result<(), String> {
         let manifest = &object.package.manifest;
-        // Whoever can write a row must not reach further than the app.
-        let is_allowed = if job.is_some() { manifest.takes_jobs(bucket) } else { manifest.takes_puts(bucket) };
+        // Whoever can write a row must not reach further than a version of the app did.
+        let is_allowed = if !manifest.buckets.contains_key(bucket) {
+            self.control.state().sections.app_site.outputs.contains(bucket)
+        } else if job.is_some() {
+            manifest.takes_jobs(bucket)
+        } else {
+            manifest.takes_puts(bucket)
+        };
         if !is_allowed {
             return Err(format!("app.toml allows no puts into bucket `{}`", cut(bucket, 64).escape_debug()));
         }

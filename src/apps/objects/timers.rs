@@ -41,7 +41,7 @@ impl Objects {
     /// Without those whose bucket is gone or being restored.
     fn open_classes(&self) -> BTreeMap<String, BucketId> {
         let view = self.control.view();
-        let package = self.host.package();
+        let package = self.host.package().filter(|_| !view.state.is_app_held());
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
         classes.filter_map(|(name, class)| Some((name.clone(), view.named(&class.bucket).ok()?.id))).collect()
     }

@@ -96,7 +96,7 @@ impl Workers {
         name: &str,
         mut handling: Option<&mut Handling>,
     ) -> Result<Option<u64>, NodeError> {
-        if self.control.state().is_being_restored() {
+        if self.control.state().is_app_held() {
             return Err(NodeError::Busy);
         }
         let queue = self.queues.named(name).await?;
