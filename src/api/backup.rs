@@ -128,6 +128,8 @@ pub async fn restore(
         bucket: text("bucket")?,
         called: text("as")?,
         without_app: query.flag("without_app")?,
+        without: RestoreOptions::names_in(query.text("without")?.unwrap_or_default()),
+        hold_app: query.flag("hold_app")?,
         key: None,
     };
     let restore = node.backups.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
@@ -145,6 +147,8 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
         Form::TextUpTo(BUCKET_NAME_BYTES_MAX),
         "airports-of-monday",
     ),
+    parameter::query("without", "These buckets come back empty; names with commas", Form::Text, "readings,bills"),
+    parameter::query("hold_app", "The app waits for `POST /v1/app/start`", Form::Flag, "false"),
     parameter::query("without_app", "Leave the app out, as when its signature is refused", Form::Flag, "false"),
 ];
 

@@ -40,6 +40,12 @@ pub struct RestoreArguments {
     /// What the bucket is called here
     #[arg(long = "as", value_name = "NAME", requires = "bucket")]
     pub called: Option<String>,
+    /// Leave out the values of this bucket, which comes back empty; may be repeated
+    #[arg(long, value_name = "BUCKET", conflicts_with = "bucket")]
+    pub without: Vec<String>,
+    /// Run none of the app's code until `ringfort app start`
+    #[arg(long, conflicts_with_all = ["bucket", "without_app"])]
+    pub hold_app: bool,
     /// Leave the app out, as when its signature is refused
     #[arg(long)]
     pub without_app: bool,
@@ -81,7 +87,10 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source,
 }
 
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
+    let without = arguments.without.join(",");
     let query = [
+        ("without", (!without.is_empty()).then_some(without.as_str())),
+        ("hold_app", arguments.hold_app.then_some("true")),
         ("bucket", arguments.bucket.as_deref()),
         ("as", arguments.called.as_deref()),
         ("without_app", arguments.without_app.then_some("true")),

@@ -1,5 +1,6 @@
 //! Streams a backup of everything that users and devices have stored, from any node and while it serves. It asks as
-//! many owners of each key as a read does, so it contains every write that was acknowledged before it began.
+//! many owners of each key as a read does, so it contains every write that was acknowledged before it began. With an
+//! app or a queue it reads a snapshot, because work then moves between keys.
 
 use std::io;
 use std::sync::Arc;
@@ -8,9 +9,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::schemas::Schema;
-use ringfort_proto::control::{Bucket, Command, State};
+use ringfort_proto::control::{Bucket, Command, Refused, State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -26,8 +26,11 @@ use crate::sinks::{SinkService, saved};
 use crate::tasks::TaskService;
 use ringfort_base::{release, sort, time};
 use ringfort_kv::Keys;
+use ringfort_kv::snapshot::Snapshot;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::register::refused_bucket;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
@@ -133,13 +136,13 @@ impl Backups {
     }
 
     /// Writes what comes before the documents.
-    async fn begin_file(&self, state: &State) -> Result<Writer, NodeError> {
+    async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
         let head = Head {
             format: format::of_level(state.level()),
             release: release::own().to_owned(),
             cluster: self.cluster.who.cluster.to_string(),
             node: self.cluster.who.name.clone(),
-            at: time::rfc3339(time::wall_ms()),
+            at: time::rfc3339(at_ms),
         };
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access_of(state)))).map_err(failed)?;
@@ -164,6 +167,18 @@ impl Backups {
         Ok(NewBackup { name, pieces, has_values })
     }
 
+    /// `None` if the cluster has no work that moves between keys.
+    async fn snapshot(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
+        let state = self.control.state();
+        let has_queue = state.visible_buckets().any(|(_, bucket)| bucket.definition.kind == Kind::Queue);
+        if !has_queue && state.sections.app.current().is_none() {
+            return Ok(None);
+        }
+
+        let why = "a backup of an app or a queue needs release 0.5.0 on most machines; let the update reach them";
+        self.keys.snapshot().await?.ok_or_else(|| Refused::Level(why.to_owned()).into()).map(Some)
+    }
+
     async fn stream(&self, caller: &Caller, has_values: Arc<OnceLock<()>>) -> Result<Pieces, NodeError> {
         let place = Arc::new(self.permits.long_job()?);
         // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
@@ -171,7 +186,10 @@ impl Backups {
         if self.control.group.catch_up().await.is_ok() {
             self.control.order_in_words(caller, "makes a backup".to_owned(), Command::Note).await?;
         }
-        let view = self.control.view();
+
+        let at_ms = self.cluster.time_ms();
+        let snapshot = Box::pin(self.snapshot()).await?;
+        let view = snapshot.as_ref().map_or_else(|| self.control.view(), |snapshot| Arc::clone(&snapshot.view));
         let state = Arc::clone(&view.state);
         if state.is_being_restored() {
             state
@@ -179,7 +197,7 @@ impl Backups {
                 .flat_map(|restore| restore.closed)
                 .try_for_each(|name| view.check_open(&name))?;
         }
-        let writer = self.begin_file(&state).await?;
+        let writer = self.begin_file(&state, at_ms).await?;
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
         let keys = self.keys.clone();
         let documents = Arc::clone(&self.documents);
@@ -188,6 +206,7 @@ impl Backups {
         let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
             let output = Output { to: &to, permits: &permits, has_values: &has_values };
+            let rows_of = |bucket| export::rows_of(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&place));
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for (name, bucket) in in_order_of_saving(&state) {
                 // Skip a bucket that is being restored, because a partial one would later look complete.
@@ -196,18 +215,21 @@ impl Backups {
                 }
                 let Ok(writer) = saved else { break };
                 let head = Part::Bucket(head_of(&state, name, bucket));
+                let versions_from =
+                    (state.level() >= Level::THREE).then(|| state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
                 saved = if bucket.definition.kind == Kind::File {
                     Box::pin(file_buckets::save(writer, head, &files, (name, bucket.id), &output)).await
                 } else {
-                    save(writer, head, export::rows_of(&keys, bucket, Arc::clone(&place)), &output).await
+                    save(writer, head, rows_of(bucket), versions_from, &output).await
                 };
                 if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
                     let Ok(writer) = saved else { break };
                     let head = Part::Refused { register: name.clone() };
-                    saved = save(writer, head, export::rows_of(&keys, refused, Arc::clone(&place)), &output).await;
+                    saved = save(writer, head, rows_of(refused), None, &output).await;
                 }
             }
-            let last = match async { save_undelivered(saved?, &sinks, &state, &to).await }.await {
+            let walks = saved::walks(&state, snapshot.as_ref());
+            let last = match async { save_undelivered(saved?, &sinks, walks, &to).await }.await {
                 Ok(writer) => writer.end().map(Into::into),
                 // The client has gone.
                 Err(_) if to.is_closed() => return,
@@ -222,14 +244,10 @@ impl Backups {
     }
 }
 
-/// Objects come first. Otherwise a put could be delivered after its bucket was saved, and cleared before its object is.
-/// Queues come next, so that a job which is done meanwhile has its puts in the backup. No order covers its calls of objects too.
+/// Files come first: they are not in the snapshot, so they should be as close to it as possible.
 fn in_order_of_saving(state: &State) -> Vec<(&String, &Bucket)> {
     let mut buckets: Vec<_> = state.visible_buckets().collect();
-    sort::by_key(&mut buckets, |(_, bucket)| {
-        let kind = bucket.definition.kind;
-        (!state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || kind != Kind::Strong, kind != Kind::Queue)
-    });
+    sort::by_key(&mut buckets, |(_, bucket)| bucket.definition.kind != Kind::File);
     buckets
 }
 
@@ -274,13 +292,24 @@ impl Output<'_> {
     }
 }
 
-/// Writes a bucket of values.
-async fn save(mut writer: Writer, head: Part, mut lines: Lines, output: &Output<'_>) -> Result<Writer, NodeError> {
+/// Writes a bucket of values. With `versions_from` it also records the highest stamp, which is at least that one.
+async fn save(
+    mut writer: Writer,
+    head: Part,
+    mut lines: Lines,
+    versions_from: Option<Stamp>,
+    output: &Output<'_>,
+) -> Result<Writer, NodeError> {
     writer.part(&head).map_err(failed)?;
     loop {
         let began = time::mono();
         let (piece, rest) = lines.next().await?;
-        let Some(piece) = piece else { return Ok(writer) };
+        let Some(piece) = piece else {
+            if let Some(Stamp(highest)) = versions_from.and(versions_from.max(rest.highest_stamp())) {
+                writer.part(&Part::Versions { highest_ms: highest >> 16 }).map_err(failed)?;
+            }
+            return Ok(writer);
+        };
         lines = rest;
         if !piece.is_empty() {
             output.has_values.get_or_init(|| ());
@@ -292,10 +321,10 @@ async fn save(mut writer: Writer, head: Part, mut lines: Lines, output: &Output<
 async fn save_undelivered(
     mut writer: Writer,
     sinks: &SinkService,
-    state: &State,
+    walks: Vec<saved::Undelivered>,
     to: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<Writer, NodeError> {
-    for mut walk in saved::walks(state) {
+    for mut walk in walks {
         while let Some(changes) = sinks.undelivered(&mut walk).await? {
             let write = move || {
                 changes
@@ -339,6 +368,7 @@ fn access_of(state: &State) -> Access {
         users: (*state.users).clone(),
         tokens: state.tokens.values().cloned().collect(),
         layout_commit: state.layout_commit,
+        app_outputs: state.sections.app_site.outputs.clone(),
         sinks: saved::documents(state),
         settings: shared::for_backup(state),
         tasks: tasks

@@ -18,9 +18,10 @@ use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
 use ringfort_kv::list::joined::Joined;
 use ringfort_kv::list::walk::Ready;
+use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::{Object, Sibling};
+use ringfort_proto::kv::object::{Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::{Depth, Way};
 use ringfort_runtime::admission::{Permit, Permits};
 use ringfort_runtime::cluster::view::now_ms;
@@ -81,7 +82,7 @@ impl Exports {
                 Text::Table { columns: found, style }
             }
         };
-        let job = Job { text, walk: walk_all(&self.keys, &bucket, prefix, place), has_begun: false };
+        let job = Job::new(text, walk_all(&self.keys, &bucket, prefix, place));
         let (mut piece, mut job) = gather(job).await?;
         let name = name.to_owned();
         worker::feed("export", to.clone(), async move {
@@ -136,10 +137,17 @@ impl Exports {
     }
 }
 
-/// All values of a bucket in any order, without its definition.
-pub(crate) fn rows_of(keys: &Keys, bucket: &Bucket, place: Arc<Permit>) -> Lines {
-    let walk = walk_all(keys, bucket, Vec::new(), place).in_any_order();
-    Lines(Job { text: Text::Lines { definition: None, spacing: Spacing::Exact }, walk, has_begun: false })
+/// All values of a bucket that are live at `at_ms`, in any order and without its definition.
+pub(crate) fn rows_of(
+    keys: &Keys,
+    snapshot: Option<&Arc<Snapshot>>,
+    bucket: &Bucket,
+    at_ms: u64,
+    place: Arc<Permit>,
+) -> Lines {
+    let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+    let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place).in_any_order();
+    Lines(Job { at_ms: Some(at_ms), ..Job::new(Text::Lines { definition: None, spacing: Spacing::Exact }, walk) })
 }
 
 fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Joined {
@@ -151,6 +159,11 @@ fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -
 pub struct Lines(Job);
 
 impl Lines {
+    /// Of the keys so far, including deleted ones.
+    pub(crate) fn highest_stamp(&self) -> Option<Stamp> {
+        self.0.highest_stamp
+    }
+
     /// The next piece, or `None` at the end, and the remaining lines.
     pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
         gather(self.0).await.map(|(piece, job)| (piece, Self(job)))
@@ -177,6 +190,9 @@ struct Job {
     text: Text,
     walk: Joined,
     has_begun: bool,
+    /// Decides which values have expired, in place of this node's clock.
+    at_ms: Option<u64>,
+    highest_stamp: Option<Stamp>,
 }
 
 enum Text {
@@ -200,6 +216,10 @@ enum Wants {
 }
 
 impl Job {
+    fn new(text: Text, walk: Joined) -> Self {
+        Self { text, walk, has_begun: false, at_ms: None, highest_stamp: None }
+    }
+
     /// Appends the entries that are already fetched to a piece.
     fn write(&mut self, piece: &mut Vec<u8>) -> Result<Wants, NodeError> {
         if let Text::Table { columns, style } = &self.text
@@ -211,7 +231,8 @@ impl Job {
             match self.walk.ready() {
                 Ready::Entry(entry) => {
                     let key = Key::new(entry.key().to_vec())?;
-                    let now_ms = time::wall_ms();
+                    let now_ms = self.at_ms.unwrap_or_else(time::wall_ms);
+                    self.highest_stamp = self.highest_stamp.max(entry.object.top().map(|(stamp, _)| stamp));
                     self.line(&key, &entry.object, now_ms, piece)?;
                 }
                 Ready::Wanting => return Ok(Wants::More),

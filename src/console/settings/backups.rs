@@ -62,6 +62,8 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
         bucket: text("bucket"),
         called: text("as"),
         without_app: text("without_app").is_some(),
+        without: RestoreOptions::names_in(fields.text("without")),
+        hold_app: text("hold_app").is_some(),
         key: text("key").map(Redacted::new),
     };
     let restored = match node.backups.begin_restore(&visit.caller, options, upload.file()).await {

@@ -9,6 +9,7 @@
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as an export has them, in any
 //! order
 //! {"key":"a","value":1}
+//! {"versions":{"highest_ms":1797768000000}}                         format 4; the time in that bucket's highest version
 //! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
 //! {"file":{"key":"a.img","size":70000,"sha256":"…",…}}              format 3; in place of a value
 //! {"bytes":"…"}                                                     the next 64 KiB of that file, in base64
@@ -44,7 +45,7 @@ use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
 /// The newest format. Format 2 adds what needs format level 1, and format 3 adds files and the app,
-/// and allows gaps in the numbers of a document's versions.
+/// and allows gaps in the numbers of a document's versions. Format 4 adds `versions` and `app_outputs`.
 pub const FORMAT: u32 = of_level(Level::NEWEST);
 
 /// The format that a cluster writes. The oldest release that runs at its level can restore it, as after a rollback.
@@ -89,6 +90,9 @@ pub struct Access {
     /// Without passwords, and without addresses that have a secret in them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
+    /// The buckets for which objects may hold puts of an earlier version of the app.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub app_outputs: BTreeSet<String>,
 }
 
 /// A task without its ledger.
@@ -149,6 +153,10 @@ pub enum Part {
     App(String),
     /// Before the values of a bucket.
     Bucket(BucketHead),
+    /// After the values of a bucket.
+    Versions {
+        highest_ms: u64,
+    },
     /// After the rows of a register, before its refused states.
     Refused {
         register: String,

@@ -1,44 +1,42 @@
 //! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
 //! anything changes, and existing data is never replaced. Clients get 503 until all values are back.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Seek;
+mod contents;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::encryption;
-use super::file_buckets::{Uploader, Verifier};
+use super::file_buckets::Uploader;
 use crate::backup::claim::Claim;
-use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
+use crate::backup::format::{Access, Line, Part};
 use crate::backup::{Backups, refused};
 use crate::fleets::manage::{self, SavedFleet};
 use crate::import::storing::{Progress, Storing};
 use crate::import::{ImportProgress, ImportReport, RowError, exported};
+use contents::{Contents, Upload};
+use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
 use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::app::AppCommand;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
-use ringfort_proto::register::{floor_after_restore, refused_bucket};
+use ringfort_proto::register::refused_bucket;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
-use ringfort_proto::tasks::state::FENCE_JUMP;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-
-/// How often the lost cluster may have removed or restored a register after its backup. Each time its fences jump.
-const LOST_JUMPS_MAX: u64 = 256;
 
 const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
 
@@ -49,6 +47,10 @@ pub struct RestoreOptions {
     /// The bucket's new name. `None` keeps the saved one.
     pub called: Option<String>,
     pub without_app: bool,
+    /// These buckets come back empty.
+    pub without: BTreeSet<String>,
+    /// The app waits until an admin starts it.
+    pub hold_app: bool,
     /// The text of a key file, for an encrypted backup.
     pub key: Option<Redacted<String>>,
 }
@@ -92,6 +94,13 @@ pub struct Restore {
     claim: Claim,
 }
 
+struct SavedApp {
+    package: Vec<u8>,
+    /// Its jobs that the version in force lacked.
+    paused: BTreeSet<String>,
+    outputs: BTreeSet<String>,
+}
+
 /// A backup does not say which secrets it has left out, but its settings tell which there may have been.
 fn missing_secrets(settings: &BTreeMap<String, String>) -> Option<String> {
     let signs = [
@@ -105,36 +114,17 @@ fn missing_secrets(settings: &BTreeMap<String, String>) -> Option<String> {
     })
 }
 
-/// A backup as it was uploaded. An encrypted one stays so on the disk.
-struct Upload {
-    file: File,
-    key: Option<Redacted<String>>,
-}
-
-impl Upload {
-    /// Starts a pass over the file. Blocks.
-    fn read(&self) -> Result<Reader<'_>, NodeError> {
-        (&self.file).rewind().map_err(refused)?;
-        let key_file = self.key.as_ref().map(|key| key.reveal().as_bytes());
-        encryption::opened(&self.file, key_file).and_then(Reader::open).map_err(refused)
-    }
-}
-
-#[derive(Debug, Default)]
-struct Contents {
-    head: Option<Head>,
-    access: Access,
-    buckets: Vec<BucketHead>,
-    /// The number of lines with values or files in the selected buckets.
-    rows: u64,
-    has_undelivered: bool,
-    fleets: Vec<SavedFleet>,
-    /// The app's package; empty if none is to be restored.
-    app: Vec<u8>,
-}
-
 impl RestoreOptions {
+    /// Reads `without` from names that are separated by commas or spaces.
+    #[must_use]
+    pub fn names_in(list: &str) -> BTreeSet<String> {
+        list.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    }
+
     fn check(&self) -> Result<(), NodeError> {
+        if self.bucket.is_some() && (self.hold_app || !self.without.is_empty()) {
+            return Err(refused("only the restore of a whole backup can leave buckets out or hold the app"));
+        }
         let Some(called) = &self.called else { return Ok(()) };
         if self.bucket.is_none() {
             return Err(refused("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
@@ -156,77 +146,6 @@ impl RestoreOptions {
     }
 }
 
-impl Contents {
-    fn made(&self) -> String {
-        self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
-    }
-
-    /// A jump puts fences ahead of the clock, so the clock alone cannot lift a restore above earlier ones. The saved
-    /// fences therefore advance by the time since the backup. A full restore also passes what the lost cluster may have
-    /// added since.
-    fn advance_fences(&mut self, now_ms: u64, is_whole: bool) {
-        let made_ms = time::parse_rfc3339(&self.made()).unwrap_or(now_ms);
-        let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
-        self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
-        // A register that is created again begins above the highest removed one.
-        let highest = self.buckets.iter().filter_map(|head| head.fence_floor).max().unwrap_or(0);
-        let above_all = floor_after_restore(advance(highest), now_ms).saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
-        for floor in self.buckets.iter_mut().filter_map(|head| head.fence_floor.as_mut()) {
-            *floor = if is_whole { above_all } else { advance(*floor) };
-        }
-    }
-
-    /// The selected buckets, under their new names.
-    fn wanted(&self, options: &RestoreOptions) -> Vec<BucketHead> {
-        let wanted = self.buckets.iter().filter(|head| options.wants(&head.name));
-        wanted.map(|head| BucketHead { name: options.name_of(&head.name), ..head.clone() }).collect()
-    }
-
-    /// The first pass: reads and verifies the whole file.
-    fn of(file: &Upload, options: &RestoreOptions) -> Result<Self, NodeError> {
-        let mut reader = file.read()?;
-        let mut contents = Self::default();
-        let mut is_wanted = false;
-        let mut verifier = Verifier::default();
-        let now_ms = time::wall_ms();
-        loop {
-            let number = reader.number() + 1;
-            let line = reader.next_line().map_err(|wrong| match number {
-                1 => refused(format!("this is no backup of ringfort ({wrong})")),
-                _ => refused(wrong),
-            })?;
-            if let Some(Line::Part(part)) = &line {
-                verifier.take(part)?;
-            }
-            match line {
-                None => return verifier.end_file().map(|()| contents),
-                Some(Line::Value(text)) => {
-                    exported::read(text, now_ms).map_err(|(_, wrong)| refused(format!("line {number}: {wrong}")))?;
-                    contents.rows += u64::from(is_wanted);
-                }
-                Some(Line::Part(part)) => match *part {
-                    Part::Backup(head) if head.format > FORMAT => {
-                        let what = format!("release {} made this backup, and this one cannot read it", head.release);
-                        return Err(refused(format!("{what}; update this cluster first")));
-                    }
-                    Part::Backup(head) => contents.head = Some(head),
-                    Part::Access(access) => contents.access = access,
-                    Part::Bucket(bucket) => {
-                        is_wanted = options.wants(&bucket.name);
-                        contents.buckets.push(bucket);
-                    }
-                    Part::Fleet(fleet) => contents.fleets.push(fleet),
-                    Part::App(_) if options.without_app || options.bucket.is_some() => {}
-                    Part::App(line) => super::app::append(&mut contents.app, &line)?,
-                    Part::Undelivered(_) => contents.has_undelivered = true,
-                    Part::File(_) | Part::Bytes(_) => contents.rows += u64::from(is_wanted),
-                    Part::Version(_) | Part::Refused { .. } | Part::Abandoned {} | Part::End(_) => {}
-                },
-            }
-        }
-    }
-}
-
 impl Backups {
     /// Receives a backup, checks it and closes its buckets. Stores no values.
     pub async fn begin_restore(
@@ -236,6 +155,7 @@ impl Backups {
         body: Pieces,
     ) -> Result<Restore, NodeError> {
         options.check()?;
+        self.check_clock().await?;
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
         self.control.recheck(caller)?;
@@ -245,7 +165,8 @@ impl Backups {
         let read = worker::block("reading a backup", move || Contents::of(&file, &wanted).map(|read| (file, read)));
         let (file, contents) = read.await?;
         let wanted = contents.wanted(&options);
-        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()) {
+        let unknown = options.without.iter().find(|name| wanted.iter().all(|head| head.name != **name));
+        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()).or(unknown) {
             let saved = restore::quoted(contents.buckets.iter().map(|head| &head.name));
             return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
         }
@@ -258,10 +179,24 @@ impl Backups {
             fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
             self.control.require_level(caller, Level::TWO).await?;
         }
+        let has_outputs = !contents.app.is_empty() && !contents.access.app_outputs.is_empty();
+        if options.hold_app || has_outputs || !contents.stamp_floors(&options, self.cluster.time_ms()).is_empty() {
+            self.control.require_level(caller, Level::THREE).await?;
+        }
+
         let marker = restore::marker_of(options.called.as_deref().or(options.bucket.as_deref()));
         let what = format!("restores a backup of {}", contents.made());
         let claim = Claim::take(self, caller, what, marker, wanted.into_iter().map(|head| head.name).collect()).await?;
         Ok(Restore { backups: Arc::clone(self), caller: caller.clone(), file, options, contents, place, claim })
+    }
+
+    /// A restore drops the values that have expired by this node's clock, and takes fences and versions from it.
+    async fn check_clock(&self) -> Result<(), NodeError> {
+        let agreed = self.cluster.wait_for_time().await?;
+        if agreed.doubt_ms + agreed.now_ms.abs_diff(time::wall_ms()) > time::millis(CLOCK_SKEW_MAX) {
+            return Err(NodeError::ClockDisputed);
+        }
+        Ok(())
     }
 }
 
@@ -286,8 +221,10 @@ impl Restore {
         let is_whole = options.bucket.is_none();
         contents.advance_fences(backups.cluster.time_ms(), is_whole);
         let heads = contents.wanted(&options);
-        let names = heads.iter().map(|head| head.name.clone()).collect();
+        let names = heads.iter().map(|head| head.name.clone()).filter(|name| !options.without.contains(name)).collect();
         let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
+        let floors = contents.stamp_floors(&options, backups.cluster.time_ms());
+        let outputs = std::mem::take(&mut contents.access.app_outputs);
         let tasks = std::mem::take(&mut contents.access.tasks);
         let sources = std::mem::take(&mut contents.access.sources);
         let sinks = std::mem::take(&mut contents.access.sinks);
@@ -303,6 +240,9 @@ impl Restore {
         }
         let file = if is_whole { backups.restore_documents(&caller, file, &mut report).await? } else { file };
         let buckets = claim.create(heads).await?;
+        for raise in floors {
+            backups.control.order(&caller, raise).await?;
+        }
         let claim = Arc::new(claim);
         let progress = Progress::new(to, contents.rows);
         let stored = worker::block("restoring a backup", {
@@ -310,6 +250,7 @@ impl Restore {
             let backups = Arc::clone(&backups);
             let claim = Arc::clone(&claim);
             let buckets = buckets.clone();
+            let options = options.clone();
             move || {
                 let _place = place;
                 Ok((store(&backups, &claim, &file, &options, buckets, progress)?, file))
@@ -339,11 +280,11 @@ impl Restore {
             report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
             report.notes.extend(missing_secrets(&settings));
         }
-        let of_app = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
-        report.notes.extend((!contents.app.is_empty()).then(|| of_app.to_owned()));
-        if !contents.app.is_empty() && !backups.packages.restore(&caller, contents.app.into(), paused).await? {
-            report.kept.push("the app".to_owned());
+        if !contents.app.is_empty() {
+            let app = SavedApp { package: contents.app, paused, outputs };
+            backups.restore_app(&caller, app, &options, &mut report).await?;
         }
+        report.notes.extend(options.without.iter().map(|name| format!("bucket `{name}` was left out, and is empty")));
         claim.open(&buckets).await?;
         Ok((report, stored))
     }
@@ -357,6 +298,28 @@ impl Restore {
 }
 
 impl Backups {
+    async fn restore_app(
+        &self,
+        caller: &Caller,
+        app: SavedApp,
+        options: &RestoreOptions,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        if options.hold_app {
+            self.control.order(caller, Command::App(AppCommand::Hold(true))).await?;
+            report.notes.push("the app is held until you run `ringfort app start`".to_owned());
+        }
+        if !self.packages.restore(caller, app.package.into(), app.paused).await? {
+            report.kept.push("the app".to_owned());
+        } else if !app.outputs.is_empty() {
+            self.control.order(caller, Command::App(AppCommand::AddOutputs(app.outputs))).await?;
+        }
+
+        let note = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
+        report.notes.push(note.to_owned());
+        Ok(())
+    }
+
     /// Reads the versions one by one, because all bodies together may be large.
     async fn restore_documents(
         self: &Arc<Self>,
@@ -406,6 +369,7 @@ impl Backups {
             return Ok(());
         }
         report.note_removed(&format!("source {name}"), &saved.from);
+        report.notes.push(format!("source `{name}` is paused until you run `ringfort source resume {name}`"));
         let definition = saved.parse()?;
         let task = saved.task(&name)?;
         let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
@@ -427,6 +391,7 @@ impl Backups {
             } else {
                 report.note_removed(&format!("sink {name}"), &saved.to);
                 self.sinks.restore(caller, name.clone(), saved).await?;
+                report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`"));
                 restored.push(name);
             }
         }
@@ -540,6 +505,7 @@ fn store(
                 }
                 let Part::Bucket(head) = *part else { continue };
                 current = if options.wants(&head.name) { buckets.next() } else { None };
+                current.take_if(|_| options.without.contains(&head.name));
                 if let Some(bucket) = current {
                     storing.turn_to(bucket.clone())?;
                     name = head.name;

@@ -3,12 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use super::view::{HourView, IdsView};
 use super::{Fed, SinkService, invalid};
 use ringfort_base::id::BucketId;
 use ringfort_base::sort;
 use ringfort_kv::list::Range;
+use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::log::entry::{self, EntryId, HOUR_MS, PROGRESS, Segment, Slot};
@@ -43,6 +45,7 @@ impl SinkService {
 
     pub(super) async fn progress_of(
         &self,
+        snapshot: Option<&Arc<Snapshot>>,
         log: BucketId,
         hours: &RangeInclusive<u64>,
     ) -> Result<BTreeMap<Segment, Progress>, NodeError> {
@@ -55,7 +58,9 @@ impl SinkService {
             }
             _ => false,
         };
-        self.keys.visit_objects(log, Range { prefix: vec![PROGRESS], after, way: Way::Forward }, 512, collect).await?;
+        self.keys
+            .visit_objects_at(snapshot, log, Range { prefix: vec![PROGRESS], after, way: Way::Forward }, 512, collect)
+            .await?;
         Ok(all)
     }
 
@@ -96,7 +101,7 @@ impl SinkService {
             for Fed { id: feed, log, .. } in feeds.iter().cloned() {
                 // Read the entries first, because an entry is removed only after its progress is saved.
                 let held = self.held_by_quorum(log, &day).await?;
-                let mut progress = self.progress_of(log, &day).await?;
+                let mut progress = self.progress_of(None, log, &day).await?;
                 for segment in held.keys() {
                     progress.entry(*segment).or_default();
                 }
@@ -146,7 +151,7 @@ impl SinkService {
         sort::by_key(&mut feeds, |fed| fed.log);
         let mut ids = Vec::new();
         for fed in feeds {
-            for (segment, progress) in self.progress_of(fed.log, &(hour..=hour)).await? {
+            for (segment, progress) in self.progress_of(None, fed.log, &(hour..=hour)).await? {
                 if after.is_none_or(|after| segment >= after.segment) {
                     let delivered = progress.with(fed.id, Outcome::Delivered);
                     let later =

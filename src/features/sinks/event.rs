@@ -94,6 +94,13 @@ impl<'e> Event<'e> {
     }
 }
 
+/// The versions of a key stay ahead after one write under a clock that was ahead. Its events must not be dated by them.
+fn written_ms(change: &Change) -> u64 {
+    let stamp_ms = change.version.at_ms();
+    let is_ahead = stamp_ms > change.logged_ms + time::millis(ringfort_base::limits::CLOCK_SKEW_MAX);
+    if is_ahead { change.logged_ms } else { stamp_ms }
+}
+
 pub(super) fn render(cluster: ClusterId, id: EntryId, bucket: &str, change: &Change) -> Box<RawValue> {
     let sibling = &change.version;
     let key = &change.key.0;
@@ -103,7 +110,7 @@ pub(super) fn render(cluster: ClusterId, id: EntryId, bucket: &str, change: &Cha
         source: format!("/ringfort/{cluster}/{bucket}"),
         r#type: "ringfort.delete",
         subject: subject(key),
-        time: time::rfc3339(sibling.at_ms()),
+        time: time::rfc3339(written_ms(change)),
         bucket,
         version: version(sibling.stamp, sibling.dot),
         keybase64: as_text(key).is_none().then(|| codec::base64(key)),

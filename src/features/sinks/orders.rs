@@ -243,7 +243,7 @@ impl SinkService {
             Selection::Between { from_ms, to_ms } => {
                 for day in self.days(from_ms, to_ms)? {
                     for fed in feeds {
-                        let found = self.progress_of(fed.log, &day).await?.into_iter();
+                        let found = self.progress_of(None, fed.log, &day).await?.into_iter();
                         chosen.extend(found.map(|(segment, it)| (segment, order.candidates(&it, fed.id))));
                     }
                 }

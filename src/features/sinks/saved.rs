@@ -1,6 +1,7 @@
 //! Sinks and their undelivered changes in a backup.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ringfort_proto::kv::key::IndexKey;
@@ -9,9 +10,11 @@ use serde::{Deserialize, Serialize};
 use super::{AT_ONCE, Fed, SinkService, feeds_of};
 use ringfort_base::{codec, redact, time};
 use ringfort_kv::list::Range;
+use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_proto::log::change::{Cause, Change};
 use ringfort_proto::log::entry::{Addressees, ENTRY, Segment, Slot};
 use ringfort_proto::log::pace;
@@ -36,6 +39,9 @@ pub struct SavedChange {
 pub struct Undelivered {
     sink: String,
     fed: Fed,
+    snapshot: Option<Arc<Snapshot>>,
+    /// In a snapshot, the last key whose outbox is saved.
+    outboxes_after: Vec<u8>,
     /// The strong keys whose outboxes are still to be saved. None at the start.
     outboxes: Option<Vec<IndexKey>>,
     /// None at the end.
@@ -51,11 +57,13 @@ pub fn documents(state: &State) -> BTreeMap<String, Document> {
     sinks.map(|(name, sink)| (name.clone(), public(sink.document()))).collect()
 }
 
-pub fn walks(state: &State) -> Vec<Undelivered> {
+pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered> {
     let sinks = state.sections.sinks.by_name.iter().filter(|(name, _)| *name != SITE);
     let walk = |sink: &String, fed| Undelivered {
         sink: sink.clone(),
         fed,
+        snapshot: snapshot.cloned(),
+        outboxes_after: Vec::new(),
         outboxes: None,
         after: Some(Vec::new()),
         progress: Default::default(),
@@ -78,6 +86,9 @@ impl SinkService {
     pub async fn undelivered(&self, walk: &mut Undelivered) -> Result<Option<Vec<SavedChange>>, NodeError> {
         // Before the log, so that a version which moves there meanwhile is not missed.
         if walk.outboxes.is_none() {
+            if let Some(snapshot) = walk.snapshot.clone() {
+                return self.frozen_outboxes(walk, &snapshot).await.map(Some);
+            }
             walk.outboxes = Some(self.keys_with_outboxes(&walk.fed.bucket).await?);
         }
         if let Some(key) = walk.outboxes.as_mut().and_then(Vec::pop) {
@@ -99,14 +110,20 @@ impl SinkService {
             walk.after.is_none()
         };
         self.keys
-            .visit_objects(*log, Range { prefix: vec![ENTRY], after, way: Way::Forward }, PAGE_ENTRIES, collect)
+            .visit_objects_at(
+                walk.snapshot.as_ref(),
+                *log,
+                Range { prefix: vec![ENTRY], after, way: Way::Forward },
+                PAGE_ENTRIES,
+                collect,
+            )
             .await?;
         let mut saved = Vec::new();
         let nothing = Progress::default();
         for (id, change) in page.into_iter().filter(|(_, change)| change.cause != Cause::Copy) {
             let hour = id.segment.hour;
             if walk.progress.0 != Some(hour) {
-                walk.progress = (Some(hour), self.progress_of(*log, &(hour..=hour)).await?);
+                walk.progress = (Some(hour), self.progress_of(walk.snapshot.as_ref(), *log, &(hour..=hour)).await?);
             }
             let progress = walk.progress.1.get(&id.segment).unwrap_or(&nothing);
             if !progress.lacking(*feed, Outcome::Dropped, &Tally::from_iter([id.number])).is_empty() {
@@ -114,6 +131,36 @@ impl SinkService {
             }
         }
         Ok(Some(saved))
+    }
+
+    /// The next page of versions in outboxes. A snapshot has no list of those keys, so this scans the bucket.
+    async fn frozen_outboxes(
+        &self,
+        walk: &mut Undelivered,
+        snapshot: &Arc<Snapshot>,
+    ) -> Result<Vec<SavedChange>, NodeError> {
+        let bucket = snapshot.view.defined(&walk.fed.bucket)?;
+        let range = Range { prefix: Vec::new(), after: walk.outboxes_after.clone(), way: Way::Forward };
+        let mut saved = Vec::new();
+        let mut bytes = 0;
+
+        let collect = |key: &[u8], object: &Object| {
+            for version in Cell::of(Some(object)).state.outbox.0 {
+                let change = Change::of_strong(key, version, time::wall_ms());
+                bytes += change.bytes();
+                saved.push(walk.saved(&change));
+            }
+            key.clone_into(&mut walk.outboxes_after);
+            bytes < pace::BYTES_MAX
+        };
+        if bucket.definition.kind.is_strong() {
+            self.keys.visit_objects_at(Some(snapshot), bucket.id, range, PAGE_ENTRIES, collect).await?;
+        }
+
+        if bytes < pace::BYTES_MAX {
+            walk.outboxes = Some(Vec::new());
+        }
+        Ok(saved)
     }
 
     /// A sink comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.

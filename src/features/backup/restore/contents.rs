@@ -1,0 +1,144 @@
+//! The first pass of a restore verifies the whole file, and collects all but its values.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Seek;
+
+use super::RestoreOptions;
+use crate::backup::file_buckets::Verifier;
+use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
+use crate::backup::{app, encryption, refused};
+use crate::fleets::manage::SavedFleet;
+use crate::import::exported;
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_proto::control::Command;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::register::floor_after_restore;
+use ringfort_proto::tasks::state::FENCE_JUMP;
+use ringfort_runtime::error::NodeError;
+
+/// How often the lost cluster may have removed or restored a register after its backup. Each time its fences jump.
+const LOST_JUMPS_MAX: u64 = 256;
+
+/// A backup as it was uploaded. An encrypted one stays so on the disk.
+pub(super) struct Upload {
+    pub(super) file: File,
+    pub(super) key: Option<Redacted<String>>,
+}
+
+impl Upload {
+    /// Starts a pass over the file. Blocks.
+    pub(super) fn read(&self) -> Result<Reader<'_>, NodeError> {
+        (&self.file).rewind().map_err(refused)?;
+        let key_file = self.key.as_ref().map(|key| key.reveal().as_bytes());
+        encryption::opened(&self.file, key_file).and_then(Reader::open).map_err(refused)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    pub(super) head: Option<Head>,
+    pub(super) access: Access,
+    pub(super) buckets: Vec<BucketHead>,
+    /// The number of lines with values or files in the selected buckets.
+    pub(super) rows: u64,
+    pub(super) has_undelivered: bool,
+    /// The time in the highest version of each bucket.
+    pub(super) highest_ms: BTreeMap<String, u64>,
+    pub(super) fleets: Vec<SavedFleet>,
+    /// The app's package; empty if none is to be restored.
+    pub(super) app: Vec<u8>,
+}
+
+impl Contents {
+    pub(super) fn made(&self) -> String {
+        self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
+    }
+
+    /// A jump puts fences ahead of the clock, so the clock alone cannot lift a restore above earlier ones. The saved
+    /// fences therefore advance by the time since the backup. A full restore also passes what the lost cluster may have
+    /// added since.
+    pub(super) fn advance_fences(&mut self, now_ms: u64, is_whole: bool) {
+        let made_ms = time::parse_rfc3339(&self.made()).unwrap_or(now_ms);
+        let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
+        self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
+        // A register that is created again begins above the highest removed one.
+        let highest = self.buckets.iter().filter_map(|head| head.fence_floor).max().unwrap_or(0);
+        let above_all = floor_after_restore(advance(highest), now_ms).saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
+        for floor in self.buckets.iter_mut().filter_map(|head| head.fence_floor.as_mut()) {
+            *floor = if is_whole { above_all } else { advance(*floor) };
+        }
+    }
+
+    /// Raises the buckets whose saved versions are ahead of the clock, so that a sink's receiver accepts their next events.
+    pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<Command> {
+        // The lost cluster went on counting after its backup, and so did each earlier restore.
+        let margin_ms = 1 + now_ms.abs_diff(time::parse_rfc3339(&self.made()).unwrap_or(now_ms));
+
+        let raise = |head: &BucketHead| {
+            // In other buckets a floor would only keep the clock from ordering concurrent writes.
+            let has_sink = self.access.sinks.values().any(|sink| sink.buckets.contains(&head.name));
+            let is_needed = options.wants(&head.name) && (has_sink || head.definition.kind == Kind::Strong);
+            let highest_ms = self.highest_ms.get(&head.name).filter(|ms| is_needed && **ms >= now_ms)?;
+            Some(Command::RaiseStamps {
+                bucket: options.name_of(&head.name),
+                floor_ms: highest_ms.saturating_add(margin_ms),
+            })
+        };
+        self.buckets.iter().filter_map(raise).collect()
+    }
+
+    /// The selected buckets, under their new names.
+    pub(super) fn wanted(&self, options: &RestoreOptions) -> Vec<BucketHead> {
+        let wanted = self.buckets.iter().filter(|head| options.wants(&head.name));
+        wanted.map(|head| BucketHead { name: options.name_of(&head.name), ..head.clone() }).collect()
+    }
+
+    /// The first pass: reads and verifies the whole file.
+    pub(super) fn of(file: &Upload, options: &RestoreOptions) -> Result<Self, NodeError> {
+        let mut reader = file.read()?;
+        let mut contents = Self::default();
+        let mut is_wanted = false;
+        let mut verifier = Verifier::default();
+        let now_ms = time::wall_ms();
+        loop {
+            let number = reader.number() + 1;
+            let line = reader.next_line().map_err(|wrong| match number {
+                1 => refused(format!("this is no backup of ringfort ({wrong})")),
+                _ => refused(wrong),
+            })?;
+            if let Some(Line::Part(part)) = &line {
+                verifier.take(part)?;
+            }
+            match line {
+                None => return verifier.end_file().map(|()| contents),
+                Some(Line::Value(text)) => {
+                    exported::read(text, now_ms).map_err(|(_, wrong)| refused(format!("line {number}: {wrong}")))?;
+                    contents.rows += u64::from(is_wanted);
+                }
+                Some(Line::Part(part)) => match *part {
+                    Part::Backup(head) if head.format > FORMAT => {
+                        let what = format!("release {} made this backup, and this one cannot read it", head.release);
+                        return Err(refused(format!("{what}; update this cluster first")));
+                    }
+                    Part::Backup(head) => contents.head = Some(head),
+                    Part::Access(access) => contents.access = access,
+                    Part::Bucket(bucket) => {
+                        is_wanted = options.wants(&bucket.name) && !options.without.contains(&bucket.name);
+                        contents.buckets.push(bucket);
+                    }
+                    Part::Versions { highest_ms } => {
+                        contents.highest_ms.extend(contents.buckets.last().map(|head| (head.name.clone(), highest_ms)));
+                    }
+                    Part::Fleet(fleet) => contents.fleets.push(fleet),
+                    Part::App(_) if options.without_app || options.bucket.is_some() => {}
+                    Part::App(line) => app::append(&mut contents.app, &line)?,
+                    Part::Undelivered(_) => contents.has_undelivered = true,
+                    Part::File(_) | Part::Bytes(_) => contents.rows += u64::from(is_wanted),
+                    Part::Version(_) | Part::Refused { .. } | Part::Abandoned {} | Part::End(_) => {}
+                },
+            }
+        }
+    }
+}
