@@ -98,6 +98,10 @@ def join_wrong_clock(run, rng):
 def leave(run, guest):
     cluster = run.cluster
 
+    def has_share():
+        shares = cluster.any_node().try_get("/v1/ring")["nodes"]
+        require(any(share["name"] == guest.name and share["owns"] for share in shares), f"{guest.name} gets no data")
+
     def is_listed():
         return any(guest.name in node.members() for node in cluster.nodes)
 
@@ -105,6 +109,9 @@ def leave(run, guest):
         # An earlier request may have taken effect although it failed.
         done = cluster.any_node().run("leave", guest.name)
         require(done.returncode == 0 or not is_listed(), f"{guest.name} may not leave: {done.stderr[-600:]}")
+
+    # A node that owns nothing would leave without a handoff.
+    cluster.persist(has_share)
 
     run.say(f"  {guest.name} leaves")
     guest.is_leaving = True

@@ -23,6 +23,7 @@ import shlex
 import shutil
 import sys
 import tempfile
+import threading
 import time
 import traceback
 
@@ -65,6 +66,7 @@ class Run:
         self.counts = collections.Counter()
         self.decks = collections.defaultdict(list)
         self.backup = None
+        self.step_began = threading.Event()
 
         self.threads = Threads()
         self.cluster = Cluster(os.path.abspath(options.binary), directory, self.threads)
@@ -155,6 +157,12 @@ class Run:
                 rng = self.generator(track, position)
                 self.threads.sleep(0 if name in RESTORES else rng.uniform(0, pauses_max / len(names)))
 
+                # A backup is so brief that it would seldom meet a kill or a migration by chance.
+                if name == "backup" and not self.options.backups:
+                    self.step_began.clear()
+                    self.step_began.wait(pauses_max / 2)
+
+                self.step_began.set()
                 self.say(f"begin {name}")
                 self.counts[name] += 1
                 STEPS[name](self, rng)
