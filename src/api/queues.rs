@@ -66,7 +66,7 @@ pub(crate) const ROUTES: Routes = Routes {
                         (408, "The body came too slowly", Content::Problem),
                         (
                             409,
-                            "The bucket is no queue, or the Idempotency-Key belongs to another job",
+                            "The bucket is no queue, the Idempotency-Key belongs to another job, or a job has filled its own group",
                             Content::Problem,
                         ),
                         (413, "The job is larger than 64 KiB", Content::Problem),
@@ -88,6 +88,12 @@ pub(crate) const ROUTES: Routes = Routes {
         Endpoint::new(
             of_workers("/v1/queue/{queue}/fail", "Report a try as failed", || routing::post(report::<JobFailure>)),
             describe_report::<JobFailure>,
+        ),
+        Endpoint::new(
+            of_workers("/v1/queue/{queue}/release", "Give a job back, with its try", || {
+                routing::post(report::<JobRelease>)
+            }),
+            describe_report::<JobRelease>,
         ),
         Endpoint::new(
             of_workers("/v1/queue/{queue}/extend", "Begin a lease anew", || routing::post(report::<JobExtension>)),
@@ -123,6 +129,12 @@ pub struct JobDone {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+pub struct JobRelease {
+    pub receipt: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct JobFailure {
     pub receipt: String,
     /// The job keeps its first KiB.
@@ -151,6 +163,12 @@ trait JobReport: DeserializeOwned + JsonSchema {
 impl JobReport for JobDone {
     fn read(self) -> Result<(String, Report), Problem> {
         Ok((self.receipt, Report::Done))
+    }
+}
+
+impl JobReport for JobRelease {
+    fn read(self) -> Result<(String, Report), Problem> {
+        Ok((self.receipt, Report::Release))
     }
 }
 
@@ -234,7 +252,9 @@ async fn put(
         options::check_group(group).map_err(NodeError::from)?;
         node.queues.charge(&caller, &name, group, None).await?;
     }
-    Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref()).await?))
+    Ok(Json(
+        node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref(), parts.extensions.get()).await?,
+    ))
 }
 
 async fn for_a_worker(node: &Node, caller: &Caller, name: &str, group: Option<&str>) -> Result<Arc<Queue>, Problem> {
@@ -259,6 +279,7 @@ async fn take(
         limit: query.bytes("limit").map_or(Ok(1), |_| kv::limit(&query, LIMIT_MAX))?,
         wait: wait.unwrap_or_default(),
         began: time::mono(),
+        is_for_app: false,
     };
     let queue = for_a_worker(&node, &caller, &name, wish.group.as_deref()).await?;
     // Ignoring a `group` in the body would hand out the jobs of others.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::{Method, Response};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use crate::blame::Attempt;
 use crate::host::CallError;
 use ringfort_engine::wire::{Content, ToEngine};
 use ringfort_features::tasks::lease::LeaseWatch;
@@ -62,6 +63,8 @@ pub(crate) enum Work {
         export: String,
         input: String,
         lease: Option<LeaseWatch>,
+        /// Only a job of a queue has one.
+        attempt: Option<Arc<Attempt>>,
     },
 }
 
@@ -72,6 +75,10 @@ impl Work {
             Self::Method { .. } => Role::Methods,
             Self::Job { role, .. } => *role,
         }
+    }
+
+    pub(crate) fn attempt(&self) -> Option<&Attempt> {
+        if let Self::Job { attempt, .. } = self { attempt.as_deref() } else { None }
     }
 
     pub(crate) fn export(&self) -> &str {

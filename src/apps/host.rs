@@ -36,6 +36,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::share::Pool;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
@@ -78,6 +79,8 @@ pub enum CallError {
     Store {
         status: u16,
     },
+    /// Ringfort has refused a task before that had changed anything.
+    Deferred,
     /// Its process ended before the handler had sent any change.
     Interrupted,
     Unknown,
@@ -294,6 +297,7 @@ impl Host {
             let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_AGAIN_AFTER);
             if (revision != state.sections.app.revision || is_due) && !state.is_being_restored() {
                 self.switch_to(&state.sections.app).await;
+                self.publish_fitness();
             }
             drop(state);
             let has_problem = self.current.borrow().problem.is_some();
@@ -303,6 +307,12 @@ impl Host {
                 () = tokio::time::sleep(LOAD_AGAIN_AFTER), if has_problem => {}
             }
         }
+    }
+
+    fn publish_fitness(&self) {
+        let current = self.current.borrow();
+        let lacks_process = current.version.as_ref().is_some_and(|it| !it.record.lock().failing_starts.is_empty());
+        self.cluster.set_impaired(Impairment::Engine, current.problem.is_some() || lacks_process);
     }
 
     /// Otherwise a site that has dropped the app's key would learn of it at its next restart.
@@ -348,6 +358,7 @@ impl Host {
         let mut period_began = time::mono();
         while changes.wait_for(|current| !current.calls.is_empty()).await.is_ok() {
             tick::next(TICK).await;
+            self.publish_fitness();
             if period_began.elapsed() >= PERIOD {
                 period_began = time::mono();
                 self.current.send_modify(|current| {

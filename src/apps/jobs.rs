@@ -18,6 +18,7 @@ impl From<CallError> for JobError {
         match error {
             CallError::NoApp | CallError::NotRunning => Self::NotBegun("the app does not run"),
             CallError::Busy | CallError::Barred | CallError::Refused(_) => Self::NotBegun("the app has too many calls"),
+            CallError::Deferred => Self::NotBegun("the app waits for its data, or for the address of a server"),
             CallError::Failed(_) | CallError::Store { status: 500 } => {
                 Self::Failed("the app failed, and `ringfort app logs` says why")
             }
@@ -39,7 +40,7 @@ impl AppJobs for Host {
             let export = export_for(&package, &job).ok_or(JobError::NotBegun("app.toml names no such export"))?;
             let input = format!(r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#, job.input);
             let role = if is_task { Role::Tasks } else { Role::Consumers };
-            let outcome = current.queue(Work::Job { role, export, input, lease: job.lease }, None)?;
+            let outcome = current.queue(Work::Job { role, export, input, lease: job.lease, attempt: None }, None)?;
             drop(current);
             let answer = String::from_utf8_lossy(outcome.await?.body()).into_owned();
             Ok(if is_task { public_note(package, &answer).await } else { answer })

@@ -4,6 +4,7 @@
 use ringfort_engine::wire::{Content, Thrown};
 use ringfort_runtime::error::NodeError;
 
+mod blame;
 mod call;
 pub mod deploy;
 pub mod failure;

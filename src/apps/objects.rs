@@ -1,5 +1,5 @@
 //! Takes a call of an object to the key's first live owner, which queues the calls of each id (ADR 39). That only avoids
-//! conflicts, so this node runs the call itself if the owner has surely not begun it.
+//! conflicts, so the call goes on to the next node if it has surely had no effect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use crate::call::QUEUE_TIME;
 use crate::cause_of;
 use crate::host::{CallError, Current, Host};
 use crate::package::Package;
+use ringfort_base::id::NodeId;
 use ringfort_base::{pulse, time};
 use ringfort_engine::wire::{CALL_TIME, cut};
 use ringfort_features::due::DueRows;
@@ -23,10 +24,11 @@ use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::call::{ObjectAnswer, ObjectCall, ObjectError};
 use ringfort_proto::app::row::Row;
-use ringfort_proto::app::turn::Trigger;
+use ringfort_proto::app::turn::{Refusal, Trigger};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::message::{Request, Response};
+use ringfort_proto::queue::id::{JobId, RunningJob};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered};
@@ -121,6 +123,7 @@ impl Objects {
         class: String,
         id: String,
         trigger: Trigger,
+        mut job: Option<RunningJob>,
     ) -> Result<String, NodeError> {
         if self.host.is_held() {
             return Err(unavailable("the app is held until an admin runs `ringfort app start`").into());
@@ -134,12 +137,24 @@ impl Objects {
                     reason: format!("it has 1 to {ONCE_BYTES_MAX} bytes"),
                 });
             }
+            // A worker outside the app is known by its job's id.
+            if !caller.is_app() {
+                job = once.as_deref().and_then(JobId::parse).map(|id| RunningJob { queue: None, id });
+            }
             places += argument.as_ref().map_or(0, String::len) / PLACE_BYTES;
         }
         let _places = self.places.try_acquire_many(places.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
         let key = self.locate_for(caller, &class, &id).await?.key;
         let sender = caller.share.as_ref().map(|share| share.number().get());
-        let called = self.route(key, ObjectCall { class, id, trigger, sender }).await?;
+        let call = Arc::new(ObjectCall { class, id, trigger, sender });
+        let called = match self.route(&key, &call).await {
+            // Only this node knows of the job, which may add to the backlog.
+            Err(ObjectError::Refused(Refusal::Undelivered(_))) if job.is_some() => {
+                self.run_here(key, call, job).await?
+            }
+            answer => answer?,
+        };
+
         if let Some(share) = caller.share.as_ref().filter(|_| called.put_bytes > 0) {
             let _the_next_call_is_refused = share.use_volume(called.put_bytes);
         }
@@ -177,25 +192,39 @@ impl Objects {
         Ok(Located { key, bucket: declared.bucket.clone(), format: declared.format, current, package })
     }
 
-    async fn route(self: &Arc<Self>, key: IndexKey, call: ObjectCall) -> ObjectAnswer {
-        match self.forward(&key, &call).await {
-            None | Some(Err(ObjectError::NotRunning)) => self.run_here(key, call).await,
-            Some(answer) => answer,
+    async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectAnswer {
+        let me = self.cluster.who.node;
+        let mut nodes = self.keys.strong().live_owners(key);
+        if !nodes.contains(&me) {
+            nodes.push(me);
         }
+
+        let mut refusal = ObjectError::NotRunning;
+        for node in nodes {
+            let answer = if node == me {
+                self.run_here(key.clone(), Arc::clone(call), None).await
+            } else {
+                self.forward(node, call).await
+            };
+            match answer {
+                Err(ObjectError::NotRunning) => {}
+                Err(ObjectError::DiskFull) => refusal = ObjectError::DiskFull,
+                answer => return answer,
+            }
+        }
+        Err(refusal)
     }
 
-    /// `None` if no other node has begun it.
-    async fn forward(&self, key: &IndexKey, call: &ObjectCall) -> Option<ObjectAnswer> {
-        let owner = self.keys.strong().first_owner(key)?;
+    async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectAnswer {
         let request = Request::Call(self.host.current.borrow().revision, Box::new(call.clone()));
         let body = self.cluster.frame(request, CATCH_UP_TIME).encode();
         let mut answer = self.cluster.ask(owner, Lane::Requests, body, QUEUE_TIME + CALL_TIME);
         loop {
             match timeout(CHECK_EVERY, &mut answer).await.map(|frame| frame.map(|frame| frame.response)) {
-                Ok(Ok(Response::Called(answer))) => return Some(*answer),
-                Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => return None,
+                Ok(Ok(Response::Called(answer))) => return *answer,
+                Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => return Err(ObjectError::NotRunning),
                 Err(_not_yet) if self.keys.strong().reaches(owner) => {}
-                _ => return Some(Err(ObjectError::Unknown)),
+                _ => return Err(ObjectError::Unknown),
             }
         }
     }
@@ -210,7 +239,7 @@ impl Objects {
             .filter(|it| is_ready && it.current.revision >= revision && it.current.problem.is_none())
             .map(|it| it.key);
         Response::Called(Box::new(match key {
-            Some(key) => self.run_here(key, call).await,
+            Some(key) => self.run_here(key, Arc::new(call), None).await,
             None => Err(ObjectError::NotRunning),
         }))
     }
@@ -224,7 +253,7 @@ impl Objects {
     }
 
     /// A turn has a task of its own, because it goes on after its answer.
-    async fn run_here(self: &Arc<Self>, key: IndexKey, call: ObjectCall) -> ObjectAnswer {
+    async fn run_here(self: &Arc<Self>, key: IndexKey, call: Arc<ObjectCall>, job: Option<RunningJob>) -> ObjectAnswer {
         let queue = match self.queues.lock().entry(key.clone()).or_default() {
             queue if Arc::strong_count(queue) > WAITING_MAX => return Err(busy()),
             queue => Arc::clone(queue),
@@ -234,7 +263,7 @@ impl Objects {
         worker::spawn_for_request("object", async move {
             let began = time::mono();
             match timeout(QUEUE_TIME, async { (queue.lock().await, objects.turns.acquire().await) }).await {
-                Ok(_turn) if !reply.is_closed() => objects.drive(&call, began, reply).await,
+                Ok(_turn) if !reply.is_closed() => objects.drive(&call, job, began, reply).await,
                 _ => drop(reply.send(Err(busy()))),
             }
             let mut queues = objects.queues.lock();

@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
+use crate::blame::Obstacle;
 use crate::call::{Call, Outcome, Role};
 use crate::failure::Failure;
 use crate::host::CallError;
@@ -53,20 +55,33 @@ pub(crate) struct Process {
     written: usize,
     calls: BTreeMap<u64, Open>,
     last_call: u64,
-    requests: FuturesUnordered<BoxFuture<'static, (u64, Response<Bytes>)>>,
+    requests: FuturesUnordered<BoxFuture<'static, (Sent, Response<Bytes>)>>,
     /// Replies in `output`. They count as requests, or a process that does not read could fill the node.
     reply_ends: Vec<usize>,
     phase: Phase,
     ticks: Interval,
     silent_ticks: u64,
-    /// A cancelled job may have left memory or a lock behind, so the process is replaced once it is idle.
+    /// A cancelled job may have left memory or a lock behind, so new jobs go to a new process.
     has_cancelled: bool,
+    /// Of any call. Calls can share a promise, such as that of a sign-in, and then fail together.
+    last_obstacle: Option<Obstacle>,
+}
+
+/// A nested request.
+#[derive(Clone, Copy)]
+struct Sent {
+    request: u64,
+    call: u64,
+    is_write: bool,
 }
 
 struct Open {
     call: Call,
     /// It has sent a nested request that may change something.
     may_have_written: bool,
+    /// Those of its writes that Ringfort has not refused.
+    effects: u64,
+    obstacle: Option<Obstacle>,
     /// At the last tick nobody waited for this job. It has had its time to clean up.
     was_over: bool,
 }
@@ -79,6 +94,20 @@ enum Phase {
     Retired,
     /// It has broken a limit or died, which is reported once.
     Broken,
+}
+
+impl Open {
+    fn note(&mut self, obstacle: Obstacle) {
+        if let (Obstacle::Refusal { detail, .. }, Some(attempt)) = (&obstacle, self.call.work.attempt()) {
+            attempt.refusal.get_or_init(|| detail.clone());
+        }
+        self.obstacle = Some(obstacle);
+    }
+
+    /// The status, if its last obstacle was a refusal by Ringfort.
+    fn refusal(&self) -> Option<u16> {
+        if let Some(Obstacle::Refusal { status, .. }) = self.obstacle { Some(status) } else { None }
+    }
 }
 
 impl Process {
@@ -104,6 +133,7 @@ impl Process {
             ticks,
             silent_ticks: 0,
             has_cancelled: false,
+            last_obstacle: None,
         };
         while process.phase == Phase::Loading {
             process.step(None).await?;
@@ -117,7 +147,7 @@ impl Process {
 
     /// Takes calls for as long as it can. Returns whether another process must follow it.
     pub(crate) async fn serve(&mut self, queue: &Queue) -> bool {
-        while self.phase == Phase::Serving && !(self.has_cancelled && self.calls.is_empty()) {
+        while self.phase == Phase::Serving && !self.has_cancelled {
             if let Err(failure) = self.step(Some(queue)).await {
                 self.end(failure);
             }
@@ -125,11 +155,16 @@ impl Process {
         self.phase != Phase::Retired
     }
 
+    pub(crate) async fn run_once(mut self, call: Call) {
+        self.send_call(call, time::mono());
+        self.drain().await;
+    }
+
     /// Lets the open calls finish, and ends the process.
     pub(crate) async fn drain(mut self) {
         let began = time::mono();
         while !self.calls.is_empty()
-            && (began.elapsed() < DRAIN_TIME || (self.role.runs_jobs() && self.phase == Phase::Retired))
+            && (began.elapsed() < DRAIN_TIME || (self.role.runs_jobs() && self.phase != Phase::Broken))
         {
             if let Err(failure) = self.step(None).await {
                 self.end(failure);
@@ -153,7 +188,11 @@ impl Process {
 
     fn abandon_calls(&mut self) {
         for Open { call, may_have_written, .. } in std::mem::take(&mut self.calls).into_values() {
-            self.version.finish(call, Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }));
+            self.version.finish(
+                call,
+                Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }),
+                false,
+            );
         }
     }
 
@@ -175,7 +214,7 @@ impl Process {
                 let now = time::mono();
                 new.into_iter().for_each(|call| self.send_call(call, now));
             }
-            Some((request, response)) = self.requests.next() => self.send_reply(request, &response),
+            Some((sent, response)) = self.requests.next() => self.send_reply(sent, &response),
             written = writer.write(unwritten), if !unwritten.is_empty() => {
                 // After an error, the read finds the process's last words and its end.
                 self.note_written(written.unwrap_or(self.output.len() - self.written));
@@ -195,11 +234,17 @@ impl Process {
         self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
         let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
         if has_jobs {
+            let mut cancels = false;
             for (&call, open) in &mut self.calls {
                 if std::mem::replace(&mut open.was_over, open.call.reply.is_closed()) {
                     wire::write(&mut self.output, &ToEngine::Cancel { call });
-                    self.has_cancelled = true;
+                    cancels = true;
                 }
+            }
+            if cancels {
+                self.has_cancelled = true;
+                let attempts = self.calls.values().filter_map(|open| open.call.work.attempt());
+                attempts.for_each(|attempt| attempt.saw_cancel.store(true, Ordering::Relaxed));
             }
             wire::write(&mut self.output, &ToEngine::Ping);
         }
@@ -225,12 +270,30 @@ impl Process {
         if call.sender.is_some_and(|device| self.version.is_barred(device, now)) {
             return call.refuse(CallError::Barred);
         }
+        // Such a job is about to be cancelled.
+        if self.role.runs_jobs() && self.calls.values().any(|open| open.call.reply.is_closed()) {
+            self.has_cancelled = true;
+            return self.version.requeue(call);
+        }
+
         self.last_call += 1;
         wire::write(&mut self.output, &call.message(self.last_call));
-        self.calls.insert(self.last_call, Open { call, may_have_written: false, was_over: false });
+        self.calls.insert(
+            self.last_call,
+            Open { call, may_have_written: false, effects: 0, obstacle: None, was_over: false },
+        );
     }
 
-    fn send_reply(&mut self, request: u64, response: &Response<Bytes>) {
+    fn send_reply(&mut self, Sent { request, call, is_write }: Sent, response: &Response<Bytes>) {
+        if let Some(obstacle) = Obstacle::of(response) {
+            self.last_obstacle = Some(obstacle.clone());
+            if let Some(open) = self.calls.get_mut(&call) {
+                open.note(obstacle);
+                // The outcome of a 504 is unknown.
+                open.effects -= u64::from(is_write && open.refusal().is_some_and(|status| status != 504));
+            }
+        }
+
         let content = Content { headers: &messages::headers_for_engine(response.headers()), body: response.body() };
         wire::write(&mut self.output, &ToEngine::Reply { request, status: response.status().as_u16(), content });
         self.reply_ends.push(self.output.len());
@@ -275,27 +338,49 @@ impl Process {
                 }
             },
             ToNode::Failed { call, cause, thrown } => self.fail(call, cause, thrown),
-            ToNode::Refused { call, status } => self.finish(call, Err(CallError::Store { status })),
+            ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
             ToNode::Request { request, call, method, path, content }
                 if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_REQUESTS_MAX =>
             {
                 let open = self.calls.get_mut(&call).ok_or_else(broke_protocol)?;
-                open.may_have_written |= method != "GET";
+                let sent = Sent { request, call, is_write: method != "GET" };
+                open.may_have_written |= sent.is_write;
+                open.effects += u64::from(sent.is_write);
                 let response = self.version.request(&open.call, method, path, content);
-                self.requests.push(Box::pin(async move { (request, response.await) }));
+                self.requests.push(Box::pin(async move { (sent, response.await) }));
             }
             ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(broke_protocol()),
         }
         Ok(())
     }
 
+    /// Ends a call that has not caught the error of a nested request.
+    fn fail_by_obstacle(&mut self, call: u64, status: u16) {
+        let shares_error = |open: &&mut Open| open.obstacle.is_none() && status != 500;
+        if let Some((open, obstacle)) = self.calls.get_mut(&call).filter(shares_error).zip(self.last_obstacle.clone()) {
+            open.note(obstacle);
+        }
+        self.finish(call, Err(CallError::Store { status }));
+    }
+
     fn fail(&mut self, call: u64, cause: Cause, thrown: Thrown) {
         let open = self.calls.get(&call).filter(|_| self.role != Role::Handlers);
         let failure =
             Failure::Call(cause, Thrown { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
-        let error = CallError::Failed(failure.in_one_line(&self.version.package));
+        let why = failure.in_one_line(&self.version.package);
+        let refusal = self.calls.get(&call).and_then(Open::refusal);
+        let error = match (self.role, cause, refusal) {
+            (Role::Methods, Cause::Threw, Some(status)) => CallError::Store { status },
+            // Another job may hold the memory.
+            (Role::Workers, Cause::OutOfMemory, _) if self.calls.len() > 1 => CallError::Unknown,
+            _ => CallError::Failed(why.clone()),
+        };
+
         match cause {
+            // Neither needs a crash report.
+            Cause::Status500 if refusal.is_some() => return,
+            Cause::Threw if refusal.is_some() => self.version.log("warn", &["after a refusal by Ringfort,", &why]),
             Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
             Cause::Threw => self.version.note_failure(failure),
             // After a call that never ended, a promise that later calls need may be stuck too.
@@ -325,9 +410,10 @@ impl Process {
     }
 
     fn finish(&mut self, call: u64, outcome: Outcome) {
-        if let Some(open) = self.calls.remove(&call) {
-            self.version.finish(open.call, outcome);
-        }
+        let Some(open) = self.calls.remove(&call) else { return };
+        let can_wait = self.role == Role::Tasks && open.refusal().is_some() && open.effects == 0;
+        let outcome = outcome.map_err(|error| if can_wait { CallError::Deferred } else { error });
+        self.version.finish(open.call, outcome, open.obstacle.is_some());
     }
 
     async fn cause_of_death(&mut self) -> Failure {

@@ -29,7 +29,7 @@ use ringfort_runtime::settings::Configuration;
 /// The path of such a nested request is `server:NAME PATH`.
 pub(crate) const PATH_PREFIX: &str = "server:";
 /// Tells the server's response from the node's refusal.
-const FROM_SERVER: HeaderName = HeaderName::from_static("ringfort-server");
+pub(crate) const FROM_SERVER: HeaderName = HeaderName::from_static("ringfort-server");
 const TEXT_BYTES_MAX: usize = 4096;
 /// Both leave the app time to catch the error, within a handler's limit and within a consumer's.
 const HANDLER_WAITS: Duration = Duration::from_secs(8);
@@ -51,6 +51,10 @@ pub struct Servers {
     control: Arc<Control>,
     configuration: Arc<Configuration>,
 }
+
+/// Marks a refusal that the server has caused, and not this site's set-up.
+#[derive(Clone)]
+pub(crate) struct ServerFailure;
 
 struct Outgoing {
     endpoint: Endpoint,
@@ -117,8 +121,13 @@ impl Servers {
         let servers = Arc::clone(self);
         let waits = if role.runs_jobs() { JOB_WAITS } else { HANDLER_WAITS };
         let late = move |_late| Err(unfinished(format!("the server did not answer in {} s", waits.as_secs())));
+        let failed = move |failure| {
+            let mut response = refuse(failure);
+            response.extensions_mut().insert(ServerFailure);
+            response
+        };
         Box::pin(
-            async move { timeout(waits, servers.exchange(outgoing)).await.unwrap_or_else(late).unwrap_or_else(refuse) },
+            async move { timeout(waits, servers.exchange(outgoing)).await.unwrap_or_else(late).unwrap_or_else(failed) },
         )
     }
 

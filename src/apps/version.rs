@@ -10,10 +10,11 @@ use futures_util::future::{self, BoxFuture};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::call::{Call, Outcome, Role, Work};
+use crate::call::{Call, Outcome, QUEUE_TIME, Role, Work};
 use crate::failure::Failure;
 use crate::host::{BARRED_TIME, CallError, Nested, Shared};
 use crate::messages;
@@ -33,6 +34,8 @@ use ringfort_runtime::worker;
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
+/// Of one role, the replaced processes that still finish their jobs; also the jobs that run alone. Each may hold a full heap.
+const EXTRA_PROCESSES_MAX: usize = 3;
 /// The least time between two starts in one place, and the pause after one that failed.
 const START_EVERY: Duration = Duration::from_millis(200);
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -60,6 +63,8 @@ pub(crate) struct Version {
     pub(crate) methods: OnceLock<BTreeSet<String>>,
     /// Devices whose call has broken a limit, and when.
     barred: Mutex<BTreeMap<u64, Instant>>,
+    /// For [`Self::run_alone`].
+    isolated: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -71,6 +76,8 @@ pub(crate) struct Record {
     /// Of each export of a queue: its failures since its last success, and the time of the last.
     pub(crate) failed_in_a_row: BTreeMap<String, (u64, Instant)>,
     pub(crate) restarts: u64,
+    /// The roles whose last process did not start.
+    pub(crate) failing_starts: BTreeSet<Role>,
     pub(crate) pids: BTreeSet<u32>,
     /// The count and the public reason of each distinct failure.
     pub(crate) failures: BTreeMap<String, (u64, String)>,
@@ -115,6 +122,7 @@ impl Version {
             queues: Mutex::default(),
             methods: OnceLock::new(),
             barred: Mutex::default(),
+            isolated: Arc::new(Semaphore::new(EXTRA_PROCESSES_MAX)),
         })
     }
 
@@ -149,14 +157,14 @@ impl Version {
     }
 
     async fn keep_process(self: Arc<Self>, role: Role, queue: Arc<Queue>, mut ready: Option<Process>) {
-        let mut draining = None;
+        let mut draining = Vec::<JoinHandle<()>>::new();
         loop {
             let began = time::mono();
             let started = if let Some(ready) = ready.take() { Ok(ready) } else { Process::start(&self, role).await };
             let mut process = match started {
                 Ok(process) => process,
                 Err(failure) => {
-                    self.note_death(role, failure, None);
+                    self.note_failed_start(role, failure);
                     if timeout(RETRY_AFTER, refuse_all(&queue)).await.is_ok() {
                         return;
                     }
@@ -165,17 +173,38 @@ impl Version {
             };
             let pid = process.pid();
             self.record.lock().pids.insert(pid);
+            self.record.lock().failing_starts.remove(&role);
             let needs_successor = process.serve(&queue).await;
             self.record.lock().pids.remove(&pid);
-            // At most two processes exist in this place, because each may hold a full heap.
-            if let Some(earlier) = draining.replace(worker::spawn("app-drain", process.drain())) {
-                let _panic_is_reported = earlier.await;
-            }
+
+            draining.retain(|drain| !drain.is_finished());
+            draining.push(worker::spawn("app-drain", process.drain()));
             if !needs_successor {
                 return;
             }
+            if !role.runs_jobs() && draining.len() > 1 {
+                // At most two processes exist in this place, because each may hold a full heap.
+                let _panic_is_reported = draining.remove(0).await;
+            } else if draining.len() > EXTRA_PROCESSES_MAX {
+                // A job may take a day, and new ones must not wait for it. The newest process has the least work to lose.
+                draining.pop().iter().for_each(JoinHandle::abort);
+            }
             tokio::time::sleep(START_EVERY.saturating_sub(began.elapsed())).await;
         }
+    }
+
+    /// Runs a job in a process of its own, where a crash can only be its fault.
+    pub(crate) async fn run_alone(self: &Arc<Self>, work: Work) -> Result<oneshot::Receiver<Outcome>, CallError> {
+        let permit =
+            timeout(QUEUE_TIME, Arc::clone(&self.isolated).acquire_owned()).await.map_err(|_late| CallError::Busy)?;
+        let process = Process::start(self, work.role()).await.map_err(|_like_its_siblings| CallError::NotRunning)?;
+
+        let (reply, replied) = oneshot::channel();
+        worker::spawn("app-alone", async move {
+            process.run_once(Call { work, sender: None, began: time::mono(), reply }).await;
+            drop(permit);
+        });
+        Ok(replied)
     }
 
     pub(crate) fn load_message(&self, role: Role) -> Vec<u8> {
@@ -240,6 +269,9 @@ impl Version {
         };
         let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
         request.extensions_mut().insert(Nested(Caller { share, ..self.caller.clone() }));
+        if let Some(attempt) = work.attempt() {
+            request.extensions_mut().insert(attempt.job.clone());
+        }
         api(request)
     }
 
@@ -261,7 +293,8 @@ impl Version {
         self.barred.lock().get(&device).is_some_and(|since| now < *since + BARRED_TIME)
     }
 
-    pub(crate) fn finish(&self, call: Call, mut outcome: Outcome) {
+    /// A call that `met_obstacle` never counts against this version.
+    pub(crate) fn finish(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
         if let (Ok(response), Ok(version)) = (&mut outcome, HeaderValue::from_str(&self.package.manifest.version)) {
             response.headers_mut().insert(FROM_APP, version);
         }
@@ -270,7 +303,9 @@ impl Version {
             Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
         };
         let mut record = self.record.lock();
-        record.tallies(call.work.role(), Some(&call)).for_each(|tally| tally.count_call(call.sender, has_failed));
+        record
+            .tallies(call.work.role(), Some(&call))
+            .for_each(|tally| tally.count_call(call.sender, has_failed && !met_obstacle));
         record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, call.began.elapsed());
         // A 500 is a failed method, which its own process reports. A job that was given up is refused everything.
         if let Err(CallError::Store { status }) = outcome
@@ -291,6 +326,19 @@ impl Version {
         drop(record);
         drop(call.work);
         let _client_left = call.reply.send(outcome);
+    }
+
+    fn note_failed_start(self: &Arc<Self>, role: Role, failure: Failure) {
+        self.record.lock().failing_starts.insert(role);
+        if matches!(failure, Failure::Call(..)) {
+            return self.note_death(role, failure, None);
+        }
+
+        // This code has loaded here before, so the machine is at fault. That needs an alarm, but no rollback.
+        self.note_failure(failure);
+        let mut record = self.record.lock();
+        record.restarts += 1;
+        record.recent.count_death(None);
     }
 
     pub(crate) fn note_death(self: &Arc<Self>, role: Role, failure: Failure, call: Option<&Call>) {

@@ -1,19 +1,20 @@
 //! Takes the jobs of the app's queues, and gives each to its export. Every node has `at_once` workers for each such queue.
+//! A job uses a try only when a worker reports that the job itself has failed.
 
+mod attempt;
 mod dead;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringfort_features::app_jobs::JobError;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::call::{Role, Work};
-use crate::host::{CallError, Host};
+use crate::host::Host;
 use crate::manifest::Worker;
-use ringfort_base::{time, units};
+use attempt::Unfinished;
+use ringfort_base::time;
 use ringfort_features::queues::take::Wish;
 use ringfort_features::queues::view::JobView;
 use ringfort_features::queues::{Queue, Queues};
@@ -32,6 +33,10 @@ const WAIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long a node that stops lets its jobs run.
 const STOP_TIME: Duration = Duration::from_secs(3);
+/// The bounds of the delay after Ringfort has refused a job.
+const REFUSED_DELAY_MS: [u64; 2] = [1_000, 30_000];
+/// Keeps a worker from racing through a backlog that cannot run.
+const PAUSE_AFTER_DEFERRAL: Duration = Duration::from_millis(50);
 
 pub struct Workers {
     control: Arc<Control>,
@@ -43,18 +48,18 @@ pub struct Workers {
     busy: tokio::sync::RwLock<()>,
 }
 
-/// The error stays with the job, so it may quote the app.
-fn failure(error: impl Into<String>) -> Report {
-    Report::Fail { error: error.into(), delay_ms: None, retry: true }
-}
-
-fn report_of(error: CallError) -> Report {
-    if let CallError::Failed(why) = error {
-        return failure(why);
-    }
-    match error.into() {
-        JobError::NotBegun(_) => Report::Release,
-        JobError::Failed(why) | JobError::Unknown(why) => failure(why),
+/// The text stays with the job, so it may quote the app.
+fn report_of(outcome: Result<(), Unfinished>, job: &JobView, now_ms: u64) -> Report {
+    let [least_ms, most_ms] = REFUSED_DELAY_MS;
+    match outcome {
+        Ok(()) => Report::Done,
+        Err(Unfinished::Failed(error)) => Report::Charge { error },
+        Err(Unfinished::Interrupted(reason)) => Report::Defer { reason: reason.to_owned(), delay_ms: least_ms },
+        Err(Unfinished::Refused(reason)) => {
+            // The job's age stands in for a count of its refusals.
+            let age_ms = time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
+            Report::Defer { reason, delay_ms: (age_ms / 10).clamp(least_ms, most_ms) }
+        }
     }
 }
 
@@ -131,16 +136,26 @@ impl Workers {
         }
     }
 
+    /// Whether this node should leave jobs to others, or for later.
+    fn stands_by(&self) -> bool {
+        let has_problem = self.host.current.borrow().problem.is_some();
+        has_problem || self.control.state().is_app_held() || self.cluster.sends_away() || self.cluster.yields_work()
+    }
+
     async fn work_once(&self, name: &str, end: impl Future<Output = ()>) -> Result<(), NodeError> {
-        // A take uses a try, so a node that could not run the job leaves it to others.
-        if self.control.state().is_app_held()
-            || self.cluster.sends_away()
-            || self.host.current.borrow().problem.is_some()
-        {
+        if self.stands_by() {
             return Err(NodeError::Busy);
         }
+
         let queue = self.queues.named(name).await?;
-        let wish = Wish { group: None, lease_ms: time::millis(LEASE), limit: 1, wait: WAIT, began: time::mono() };
+        let wish = Wish {
+            group: None,
+            lease_ms: time::millis(LEASE),
+            limit: 1,
+            wait: WAIT,
+            began: time::mono(),
+            is_for_app: true,
+        };
         let mut jobs = self.queues.take(&queue, &wish).await?;
         if jobs.is_empty() {
             jobs = self.queues.wait(&Caller::local(), &queue, &wish, futures_util::FutureExt::map(end, Ok)).await?;
@@ -149,12 +164,27 @@ impl Workers {
         let _busy = self.busy.read().await;
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
         let latest_start = wish.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
-        let report = tokio::select! {
-            outcome = self.call(|| self.worker_of(name), &job, latest_start) => outcome.err().unwrap_or(Report::Done),
-            () = self.keep_lease(&queue, &receipt) => failure("the machine could not extend the lease"),
-            () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => failure("the machine stopped"),
+
+        let run = async {
+            // That may have changed during the wait.
+            if self.stands_by() {
+                return Err(Unfinished::Interrupted("the machine left it to others"));
+            }
+            self.call(name, Self::worker_of, &job, latest_start).await
         };
-        self.report(&queue, &receipt, report, Instant::now() + LEASE).await
+        let outcome = tokio::select! {
+            outcome = run => outcome,
+            () = self.keep_lease(&queue, &receipt) => Err(Unfinished::Interrupted("the machine could not extend the lease")),
+            () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => Err(Unfinished::Interrupted("the machine stopped")),
+        };
+
+        let report = report_of(outcome, &job, self.cluster.time_ms());
+        let is_deferred = matches!(report, Report::Defer { .. });
+        self.report(&queue, &receipt, report, Instant::now() + LEASE).await?;
+        if is_deferred {
+            sleep(PAUSE_AFTER_DEFERRAL).await;
+        }
+        Ok(())
     }
 
     /// Repeats a report until it is taken or refused.
@@ -180,34 +210,5 @@ impl Workers {
                 return;
             }
         }
-    }
-
-    /// Dropping the future ends the call.
-    async fn call(
-        &self,
-        worker: impl Fn() -> Option<Worker>,
-        job: &JobView,
-        latest_start: std::time::Instant,
-    ) -> Result<(), Report> {
-        // A job of a new version must not meet the old export.
-        self.host.wait_until_running().await.map_err(report_of)?;
-        let Worker { export, timeout_ms, .. } =
-            worker().filter(|_| time::mono() < latest_start).ok_or(Report::Release)?;
-        let job = serde_json::to_string(job).map_err(|error| failure(error.to_string()))?;
-        // Other jobs can hold the process up, so it checks this again.
-        let start_by = time::system_ms() + time::millis(latest_start.saturating_duration_since(time::mono()));
-        let input = format!(r#"{{"export":"{export}","start_by":{start_by},"job":{job}}}"#);
-        let work = Work::Job { role: Role::Workers, export: export.clone(), input, lease: None };
-        let outcome = self.host.current.borrow().queue(work, None).map_err(report_of)?;
-        let too_slow = |_| {
-            let why = format!("the try took longer than {}", units::short_duration(timeout_ms));
-            if let Some(version) = &self.host.current.borrow().version {
-                version.log("error", &[&format!("the app failed: {export}: {why}")]);
-                version.record.lock().count_unreported(format!("{export}: {why}"));
-            }
-            failure(why)
-        };
-        let answer = timeout(Duration::from_millis(timeout_ms), outcome).await.map_err(too_slow)?.map_err(report_of)?;
-        if answer.body() == "late" { Err(Report::Release) } else { Ok(()) }
     }
 }

@@ -1,6 +1,7 @@
 //! Job queues. [`ringfort_proto::queue`] explains the protocol. This file puts jobs and takes the reports of workers; `take`
 //! finds jobs for them among the `offers` of the owners; `counts` feeds the console and the alarms; `orders` serves operators.
 
+mod archive;
 mod counts;
 mod offers;
 pub mod orders;
@@ -29,13 +30,14 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::message::{Request, Response};
-use ringfort_proto::queue::id::{JobId, Receipt, Tag};
+use ringfort_proto::queue::id::{JobId, Receipt, RunningJob, Tag};
 use ringfort_proto::queue::options::{self, JobOptions};
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Report, Step};
 use ringfort_proto::queue::{ERROR_BYTES_MAX, NO_GROUP};
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
@@ -57,6 +59,7 @@ pub struct Queues {
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
+    clock: Arc<WallClock>,
     stopping: Stopping,
     keys: Keys,
     watches: Arc<Watches>,
@@ -70,6 +73,9 @@ pub struct Queues {
     puts: AtomicU64,
     takes: AtomicU64,
     failures: AtomicU64,
+    releases: AtomicU64,
+    /// Archived jobs that this node has deleted after their retention.
+    purged: AtomicU64,
 }
 
 /// What this node keeps in memory for one queue. None of it is needed after a restart.
@@ -126,6 +132,7 @@ impl Queues {
             cluster: runtime.cluster.clone(),
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
+            clock: runtime.clock.clone(),
             stopping: runtime.stopping.clone(),
             due: DueRows::new(runtime, keys.clone(), |_, value| Row::decode(value).is_some()),
             keys,
@@ -137,6 +144,8 @@ impl Queues {
             puts: AtomicU64::new(0),
             takes: AtomicU64::new(0),
             failures: AtomicU64::new(0),
+            releases: AtomicU64::new(0),
+            purged: AtomicU64::new(0),
         }
     }
 
@@ -175,18 +184,8 @@ impl Queues {
         queues.filter(|(name, _)| view.check_open(name).is_ok()).map(|(name, it)| self.queue(name, it.id)).collect()
     }
 
-    /// A node that has just started waits until it knows that its clock is not the wrong one.
-    async fn time_ms(&self) -> u64 {
-        while !self.cluster.knows_time() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        self.cluster.time_ms()
-    }
-
     async fn step(&self, key: &IndexKey, step: Step) -> Result<Reply, NodeError> {
-        if !self.cluster.knows_time() {
-            self.time_ms().await;
-        }
+        self.cluster.wait_for_time().await?;
         match self.keys.strong().step(key, step).await? {
             Reply::Full => Err(NodeError::GroupFull),
             Reply::Stale => Err(NodeError::StaleReceipt),
@@ -220,17 +219,35 @@ impl Queues {
         options: &JobOptions,
         (content_type, body): (String, &[u8]),
         once: Option<&[u8]>,
+        by: Option<&RunningJob>,
     ) -> Result<JobPut, NodeError> {
         let queue = self.named(queue).await?;
         let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
         let job = NewJob { name, ..options.job(content_type, body)? };
         self.disk.check_space()?;
+        if let Some(ttl_ms) = job.ttl_ms.filter(|_| job.since_ms.is_none())
+            && !self.cluster.wait_for_time().await?.can_measure(ttl_ms)
+        {
+            return Err(NodeError::ClockDisputed);
+        }
+
         let random = || rng::u128().map_err(|source| NodeError::Io { doing: "naming a job", source });
         let key = match &options.group {
             Some(group) => group.clone(),
             None => format!("{NO_GROUP}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
         };
-        let reply = self.step(&queue.key(&key)?, Step::Put(job)).await?;
+        let step = match by {
+            Some(by) => Step::PutByJob(job, by.id.job),
+            None => Step::Put(job),
+        };
+        let reply = match self.step(&queue.key(&key)?, step).await {
+            // Not a passing refusal, which would give the job its try back for ever.
+            Err(NodeError::GroupFull) if by.is_some_and(|by| by.holds_up(&queue.name, Some(&key))) => {
+                return Err(Reason::Full.because("this job's own group is full, including its reserve").into());
+            }
+            reply => reply?,
+        };
+
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
         self.puts.fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
         self.note_outcome(&queue, "new jobs", if reply.is_a_change() { OK } else { "duplicate" }, 1);
@@ -248,12 +265,17 @@ impl Queues {
                 options::check_time("delay", *delay_ms)?;
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
+            Report::Charge { error } | Report::Defer { reason: error, .. } => {
+                error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+            }
             Report::Extend { lease_ms } => lease_ms.map_or(Ok(()), options::check_lease)?,
             Report::Done | Report::Release => {}
         }
-        let fails = matches!(report, Report::Fail { .. });
+        let fails = matches!(report, Report::Fail { .. } | Report::Charge { .. });
+        let releases = matches!(report, Report::Release | Report::Defer { .. });
         let ends = fails || matches!(report, Report::Done);
         let reply = self.step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
+        self.releases.fetch_add((releases && reply.is_a_change()).into(), Ordering::Relaxed);
         self.failures.fetch_add((fails && reply.is_a_change()).into(), Ordering::Relaxed);
         self.note_outcome(
             queue,
@@ -276,7 +298,9 @@ impl Queues {
 
     /// Stores what time has done to a row.
     async fn advance(self: Arc<Self>, key: IndexKey) {
-        let _else_it_is_found_again = self.step(&key, Step::Advance).await;
+        if self.step(&key, Step::Advance).await.is_ok() {
+            let _else_it_is_found_again = Box::pin(self.tend_dead(&key)).await;
+        }
     }
 
     /// Runs until the node stops. Without a queue it only waits for one.

@@ -97,6 +97,8 @@ pub enum Mutant {
     ClearPutsEarly,
     /// A `wake` that throws uses the timer up.
     LoseAFailedTimer,
+    /// An object with undelivered puts refuses even the call that would make room for them.
+    BacklogRefusesEveryCall,
     /// A repeated call runs again in spite of its `once` key.
     ForgetAOnceKey,
     /// A node hands out a job from its own copy, without a proposal.

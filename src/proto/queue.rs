@@ -4,7 +4,9 @@
 //! 2. Each [`step`] is a pure function of the row and the cluster's time. It runs inside a proposal, so steps never conflict.
 //! 3. Each owner keeps a [`window`] of the next ready rows, and offers them to takers. That is only advice: the step decides.
 //! 4. A row whose job must be declared dead is due, like the timer of an object ([`crate::due`]).
+//! 5. So is a row with too many dead jobs, until the oldest have moved to the [`archive`].
 
+pub mod archive;
 pub mod id;
 pub mod options;
 pub mod request;
@@ -22,7 +24,7 @@ pub const GROUP_NAME_BYTES_MAX: usize = 256;
 /// Each step rewrites its whole group.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
-/// In one group. Dead jobs have [`GROUP_BYTES_MAX`] of their own, so they never block a put.
+/// In the row of a group, within [`GROUP_BYTES_MAX`] of their own. Older ones move to the [`archive`].
 pub const DEAD_MAX: usize = 32;
 pub const ERROR_BYTES_MAX: usize = 1024;
 /// Begins the key of a job that has no group.

@@ -24,6 +24,7 @@ use ringfort_http::{body, long_poll, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::turn::Trigger;
+use ringfort_proto::queue::id::RunningJob;
 use ringfort_runtime::caller::Caller;
 
 pub(crate) const ROUTES: Routes = Routes {
@@ -105,13 +106,14 @@ fn describe_turn() -> Described {
 async fn call(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
+    job: Option<Extension<RunningJob>>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     let MethodCall { class, id, method, argument, once } =
         body::from_json(&body::whole(&node, &headers, body, CALL_BYTES_MAX).await?.bytes)?;
     let trigger = Trigger::Call { method, argument: argument.map(|json| json.get().to_owned()), once };
-    Ok(run(node, caller, ObjectName { class, id }, trigger).await)
+    Ok(run(node, caller, ObjectName { class, id }, trigger, job.map(|Extension(job)| job)).await)
 }
 
 async fn wake(
@@ -121,13 +123,19 @@ async fn wake(
     body: Body,
 ) -> Result<Response, Problem> {
     let name = body::document(&node, &headers, body).await?;
-    Ok(run(node, caller, name, Trigger::Wake).await)
+    Ok(run(node, caller, name, Trigger::Wake, None).await)
 }
 
-async fn run(node: Node, caller: Caller, ObjectName { class, id }: ObjectName, trigger: Trigger) -> Response {
+async fn run(
+    node: Node,
+    caller: Caller,
+    ObjectName { class, id }: ObjectName,
+    trigger: Trigger,
+    job: Option<RunningJob>,
+) -> Response {
     let has_slot = !caller.is_app();
     let response = Box::pin(async move {
-        let result = node.objects.call(&caller, class, id, trigger).await.map_err(Problem::from);
+        let result = node.objects.call(&caller, class, id, trigger, job).await.map_err(Problem::from);
         result
             .map(|json| ([(header::CONTENT_TYPE, "application/json")], format!(r#"{{"result":{json}}}"#)))
             .into_response()

@@ -20,15 +20,21 @@ use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::call::{Called, ObjectAnswer, ObjectCall, ObjectError};
 use ringfort_proto::app::row::{Put, Row, Value};
 use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use ringfort_proto::cluster::time::ClusterTime;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Condition, Update, apply};
 use ringfort_proto::kv::strong::operation::etag;
+use ringfort_proto::queue::id::{RunningJob, Tag};
+use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
 /// What a put counts for a device's volume beside its key and value.
 const PUT_WEIGHT: usize = 256;
 /// With the sixteen results that a row remembers, this fits into a value. The prelude has lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
+/// While the clocks disagree by more than this, a method that reads `me.now` is refused.
+const DOUBT_MS_MAX: u64 = 5 * 60_000;
 
 /// For `prelude/object.js`.
 #[derive(Serialize)]
@@ -39,19 +45,15 @@ struct Input<'i> {
     #[serde(skip_serializing_if = "Option::is_none")]
     argument: Option<&'i RawValue>,
     is_once: bool,
-    now: u64,
+    now: Option<u64>,
     format: u32,
     state: Option<&'i RawValue>,
     wake_at: Option<u64>,
     alarms: &'i BTreeSet<String>,
 }
 
-fn weight(Put { key, value, .. }: &Put) -> u64 {
-    let text = match value {
-        Value::Json(json) => json.get(),
-        Value::Text(text) | Value::Base64(text) => text,
-    };
-    (PUT_WEIGHT + key.len() + text.len()) as u64
+fn weight(put: &Put) -> u64 {
+    (PUT_WEIGHT + put.key.len() + put.text().len()) as u64
 }
 
 fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
@@ -76,7 +78,13 @@ fn prepare_jobs(mut change: Change, now_ms: u64) -> Result<Change, String> {
 }
 
 impl Objects {
-    pub(super) async fn drive(&self, call: &ObjectCall, began: Instant, reply: oneshot::Sender<ObjectAnswer>) {
+    pub(super) async fn drive(
+        &self,
+        call: &ObjectCall,
+        job: Option<RunningJob>,
+        began: Instant,
+        reply: oneshot::Sender<ObjectAnswer>,
+    ) {
         let mut reply = Some(reply);
         let mut answer = |answer: ObjectAnswer| {
             if let Err(ObjectError::Refused(Refusal::Threw(error))) = &answer {
@@ -84,7 +92,7 @@ impl Objects {
             }
             let _caller_left = reply.take().map(|reply| reply.send(answer));
         };
-        if let Err(error) = self.take_steps(call, began, &mut answer).await {
+        if let Err(error) = self.take_steps(call, job, began, &mut answer).await {
             answer(Err(error));
         }
     }
@@ -92,12 +100,14 @@ impl Objects {
     async fn take_steps(
         &self,
         call: &ObjectCall,
+        job: Option<RunningJob>,
         began: Instant,
         answer: &mut impl FnMut(ObjectAnswer),
     ) -> Result<(), ObjectError> {
         let object = self.locate(&call.class, &call.id)?;
+        self.cluster.wait_for_time().await.map_err(unavailable)?;
         let now_ms = || self.cluster.time_ms();
-        let mut turn = Turn::new(call.trigger.clone(), object.format);
+        let mut turn = Turn::new(call.trigger.clone(), object.format).within(job);
         let mut step = Step::Read;
         let mut put_bytes = 0;
         loop {
@@ -128,7 +138,9 @@ impl Objects {
                 Step::Write(action, condition) => match self.write(&object, &turn, action, condition).await {
                     Ok(etag) => turn.written(etag, now_ms()),
                     Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.conflicted(),
-                    Err(NodeError::DiskFull { .. } | NodeError::NoFiles { .. }) => return Err(ObjectError::DiskFull),
+                    Err(NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone) => {
+                        return Err(ObjectError::DiskFull);
+                    }
                     Err(
                         error @ (NodeError::TooFewOwners { .. }
                         | NodeError::Busy
@@ -157,21 +169,21 @@ impl Objects {
         let export = format!("{class}.{method}");
         let exists =
             object.current.version.as_ref().and_then(|it| it.methods.get()).is_some_and(|all| all.contains(&export));
-        let now = self.cluster.time_ms();
+        let time = self.cluster.time_or_own();
         let mut input = Input {
             class,
             id,
             method,
             argument: None,
             is_once: false,
-            now,
+            now: (time.doubt_ms <= DOUBT_MS_MAX).then_some(time.latest_ms()),
             format: row.format,
             state: row.state.as_deref(),
             wake_at,
             alarms: &row.alarms,
         };
         match trigger {
-            Trigger::Timer => self.host.objects.note_timer(now.saturating_sub(row.due.unwrap_or(now))),
+            Trigger::Timer => self.host.objects.note_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
             Trigger::Wake if exists => {}
             Trigger::Call { argument, once, .. } if exists && method != "wake" => {
                 input.argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(unavailable)?;
@@ -198,18 +210,32 @@ impl Objects {
             outcome => outcome,
         };
         match outcome.map(http::Response::into_body) {
-            Ok(json) => {
-                let change = serde_json::from_slice(&json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
-                let change = change.ok_or_else(|| format!("{export} left a change that cannot be stored"));
-                Ok(change.and_then(|change| prepare_jobs(change, now)))
-            }
+            Ok(json) => self.change_of(&export, &json, time),
+            Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
             Err(CallError::Failed(why)) => Ok(Err(why)),
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
-            Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
+            Err(CallError::Busy | CallError::Deferred | CallError::Refused(_)) => Err(busy()),
             Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
             Err(CallError::Interrupted | CallError::Unknown) => Err(unavailable("the app's process ended")),
         }
+    }
+
+    fn change_of(&self, export: &str, json: &[u8], time: ClusterTime) -> Result<Result<Change, String>, ObjectError> {
+        let change = serde_json::from_slice(json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
+        let change = change.ok_or_else(|| format!("{export} left a change that cannot be stored"));
+        let mut change = match change.and_then(|change| prepare_jobs(change, time.latest_ms())) {
+            Ok(change) => change,
+            Err(error) => return Ok(Err(error)),
+        };
+
+        if change.out.iter().filter_map(|put| put.job.as_ref()?.ttl).any(|ttl_ms| !time.can_measure(ttl_ms)) {
+            return Err(unavailable(NodeError::ClockDisputed));
+        }
+        if change.wake_at.is_some() && self.control.state().level() >= Level::THREE {
+            change.seed = Some(Tag(draw()));
+        }
+        Ok(Ok(change))
     }
 
     async fn write(
@@ -232,8 +258,7 @@ impl Objects {
     async fn deliver_all(&self, object: &Located, puts: &[Put]) -> (BTreeSet<usize>, Result<(), String>) {
         let mut lines = BTreeMap::<_, Vec<_>>::new();
         for (place, put) in puts.iter().enumerate() {
-            let group = put.job.as_ref().and_then(|job| job.group.as_ref());
-            lines.entry((&put.bucket, group.unwrap_or(&put.key))).or_default().push((place, put));
+            lines.entry((&put.bucket, put.group().unwrap_or(&put.key))).or_default().push((place, put));
         }
         let arrived = &Mutex::new(BTreeSet::new());
         let lines = lines.values().map(|line| async move {
@@ -263,7 +288,7 @@ impl Objects {
         let (content_type, body) = content_of(value)?;
         if let Some(options) = job {
             let once = format!("object {key}");
-            let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()));
+            let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()), None);
             return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", cause_of(error)));
         }
         let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };

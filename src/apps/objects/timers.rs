@@ -61,7 +61,7 @@ impl Objects {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
         // Like one device, one object causes no rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
-        match self.route(key, ObjectCall { class, id, trigger: Trigger::Timer, sender }).await {
+        match self.route(&key, &Arc::new(ObjectCall { class, id, trigger: Trigger::Timer, sender })).await {
             Ok(_) | Err(ObjectError::Refused(_)) => {}
             Err(_) => tokio::time::sleep(PAUSE).await,
         }

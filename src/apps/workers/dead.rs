@@ -1,5 +1,5 @@
 //! Gives the dead jobs of a queue to the export that the manifest names as `dead`, and drops those that it has handled. The
-//! first serving node that runs the app does that. All nodes watch for jobs that stay, and only those raise the alarm.
+//! first fit node does that. All nodes watch for jobs that stay, and only those raise the alarm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,28 +49,16 @@ impl Workers {
         self.host.package()?.manifest.queues.get(name)?.worker_for_dead()
     }
 
-    /// Asks the other nodes only while dead jobs wait. One that does not answer keeps its turn while it serves.
-    async fn is_first_with_app(&self, do_jobs_wait: bool) -> bool {
-        let serving = self.cluster.serving();
-        let me = self.cluster.who.node;
-        if serving.first() == Some(&me) {
-            return true;
-        }
-        if !do_jobs_wait || !serving.contains(&me) {
-            return false;
-        }
-        let (machines, _unanswered) = self.host.machines(&self.control.state()).await;
-        let names = self.control.node_names();
-        let lacks_app = |node| machines.iter().any(|it| it.problem.is_some() && names.get(node) == Some(&it.machine));
-        serving.range(..me).all(lacks_app)
+    fn is_first(&self) -> bool {
+        let first = self.cluster.serving().into_iter().min_by_key(|node| !self.cluster.is_fit(*node));
+        first == Some(self.cluster.who.node)
     }
 
     pub(super) async fn hand_over_dead(self: Arc<Self>, name: String) {
         let mut switched = self.host.current.subscribe();
         let mut handling = None::<Handling>;
-        let mut do_jobs_wait = false;
         loop {
-            let is_first = Box::pin(self.is_first_with_app(do_jobs_wait)).await;
+            let is_first = self.is_first();
             let worker = self.worker_for_dead(&name);
             let at_once = worker.as_ref().map(|it| it.at_once).filter(|_| is_first);
             if at_once != handling.as_ref().map(|it| it.at_once) {
@@ -78,7 +66,6 @@ impl Workers {
             }
             let left =
                 if worker.is_some() { Box::pin(self.look_at_dead(&name, handling.as_mut())).await.ok() } else { None };
-            do_jobs_wait = left.flatten().is_some();
             let is_handled =
                 left.is_some_and(|oldest_ms| oldest_ms.is_none_or(|ms| ms.abs_diff(self.cluster.time_ms()) < STUCK_MS));
             self.queues.set_dead_are_handled(&name, is_handled);
@@ -162,7 +149,7 @@ impl Workers {
         if !self.queues.is_dead(&*self.queues.named(name).await?, &job.id).await? {
             return Ok(());
         }
-        let called = self.call(|| self.worker_for_dead(name), &job, time::mono() + LOOK_RARELY).await;
+        let called = self.call(name, Self::worker_for_dead, &job, time::mono() + LOOK_RARELY).await;
         called.map_err(|_in_the_log| NodeError::Busy)?;
         // The audit leaves out what an app does.
         let app = Caller { name: APP_PREFIX.into(), ..Caller::local() };

@@ -23,7 +23,7 @@ use super::{jobs_in, path};
 use crate::alone::is_temporary;
 use crate::client::Client;
 use crate::output::{self, Done, Failure};
-use ringfort_api::queues::{JobDone, JobExtension, JobFailure};
+use ringfort_api::queues::{JobDone, JobExtension, JobFailure, JobRelease};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{time, units};
@@ -67,8 +67,16 @@ struct Stops {
     count: usize,
 }
 
-/// Why a try has failed, and whether another may succeed.
-type Failed = (String, bool);
+/// Why a try has not succeeded, and what becomes of the job.
+type Failed = (String, Fate);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    Retry,
+    Dead,
+    /// The job is not at fault, so it gets its try back.
+    Release,
+}
 
 impl Stops {
     fn listen() -> io::Result<Self> {
@@ -168,9 +176,10 @@ async fn finish(child: &mut Child, input: Vec<u8>, end: &mut Vec<u8>) -> Result<
             status = child.wait() => timeout(PAUSE, pipes).map(|_| status).await,
         }
     };
-    let status = status.map_err(|error| (error.to_string(), true))?;
+    let status = status.map_err(|error| (error.to_string(), Fate::Retry))?;
     let error = error_of(end, &status.to_string());
-    if status.success() { Ok(()) } else { Err((error, status.code() != Some(Exit::BadData.code().into()))) }
+    let fate = if status.code() == Some(Exit::BadData.code().into()) { Fate::Dead } else { Fate::Retry };
+    if status.success() { Ok(()) } else { Err((error, fate)) }
 }
 
 impl Worker<'_> {
@@ -258,17 +267,44 @@ impl Worker<'_> {
         stops: &mut Stops,
     ) -> Result<(), Failed> {
         let mut end = Vec::new();
-        let why = tokio::select! {
+        let limit = self.options.timeout.map_or(Duration::MAX, Duration::from_millis);
+        let (why, fate) = tokio::select! {
             biased;
             outcome = finish(child, input, &mut end) => return outcome,
-            failure = self.keep_lease(receipt) => format!("its lease could not be extended: {}", failure.message),
-            () = sleep(self.options.timeout.map_or(Duration::MAX, Duration::from_millis)) => "it ran longer than --timeout".to_owned(),
-            () = stops.until(2) => "its worker was stopped".to_owned(),
+            failure = self.keep_lease(receipt) => {
+                (format!("its lease could not be extended: {}", failure.message), Fate::Release)
+            }
+            () = sleep(limit) => ("it ran longer than --timeout".to_owned(), Fate::Retry),
+            () = stops.until(2) => ("its worker was stopped".to_owned(), Fate::Release),
         };
+
         let group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         let _gone = group.map(|group| rustix::process::kill_process_group(group, Signal::KILL));
         let has_succeeded = child.wait().await.is_ok_and(|status| status.success());
-        if has_succeeded { Ok(()) } else { Err((error_of(&end, &format!("killed, because {why}")), true)) }
+        if has_succeeded { Ok(()) } else { Err((error_of(&end, &format!("killed, because {why}")), fate)) }
+    }
+
+    async fn report_outcome(
+        &self,
+        job: &JobView,
+        receipt: String,
+        outcome: Result<(), Failed>,
+    ) -> Result<Instant, Failure> {
+        let until = Instant::now() + self.lease().max(OPERATION_BUDGET);
+        let Err((error, fate)) = outcome else { return self.report("/done", &json!(JobDone { receipt }), until).await };
+        let last_line = error.lines().last().unwrap_or_default();
+        self.say(&format!("try {} of job {} failed: {last_line}", job.nth_try, job.id));
+
+        // Release 0.4.0 lacks this route, and gets the failure instead.
+        if fate == Fate::Release
+            && let Ok(at) = self.report("/release", &json!(JobRelease { receipt: receipt.clone() }), until).await
+        {
+            self.say(&format!("job {} gets that try back", job.id));
+            return Ok(at);
+        }
+
+        let failure = JobFailure { receipt, error: Some(error), delay: None, retry: Some(fate != Fate::Dead) };
+        self.report("/fail", &json!(failure), until).await
     }
 
     async fn work(&self, job: &JobView, sent_ms: u64, stops: &mut Stops) -> Done {
@@ -280,19 +316,12 @@ impl Worker<'_> {
             child.map_err(|error| Failure::io("starting the command, or the program in its `#!` line", &error));
         let outcome = match &mut child {
             Ok(Some(child)) => self.supervise(child, &receipt, input, stops).await,
-            Ok(None) => Err(("it reached its worker after its TTL or its lease".to_owned(), true)),
-            Err(failure) => Err((failure.message.clone(), true)),
+            Ok(None) => Err(("it reached its worker after its TTL or its lease".to_owned(), Fate::Release)),
+            Err(failure) => Err((failure.message.clone(), Fate::Release)),
         };
-        let (rest, report) = match outcome {
-            Ok(()) => ("/done", json!(JobDone { receipt })),
-            Err((error, retry)) => {
-                let last_line = error.lines().last().unwrap_or_default();
-                self.say(&format!("try {} of job {} failed: {last_line}", job.nth_try, job.id));
-                ("/fail", json!(JobFailure { receipt, error: Some(error), delay: None, retry: Some(retry) }))
-            }
-        };
+
         let reported = tokio::select! {
-            reported = self.report(rest, &report, Instant::now() + self.lease().max(OPERATION_BUDGET)) => reported,
+            reported = self.report_outcome(job, receipt, outcome) => reported,
             () = stops.until(2).then(|()| sleep(4 * PAUSE)) => Err(silent()),
         };
         if let Err(failure) = reported {

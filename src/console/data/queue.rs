@@ -167,6 +167,7 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
                 &options,
                 (type_of(value.as_bytes()).to_owned(), value.as_bytes()),
                 once.as_deref().map(str::as_bytes),
+                None,
             )
             .await?;
         if let Some(key) = JobId::parse(&put.id).and_then(|id| Key::new(id.key.into()).ok()) {

@@ -309,9 +309,19 @@ export class Context {
    * @param {string} queue
    * @param {unknown} value
    * @param {Record<string, unknown>} options
-   * @returns {Promise<string | null>}
+   * @returns {Promise<string | undefined>}
    */
   async enqueue(queue, value, options = {}) {
+    return (await this.putJob(queue, value, options))?.id;
+  }
+
+  /**
+   * @param {string} queue
+   * @param {unknown} value
+   * @param {Record<string, unknown>} options
+   * @returns {Promise<{ id: string, duplicate: boolean } | null>}
+   */
+  async putJob(queue, value, options = {}) {
     if (value === undefined) throw new TypeError("ctx.enqueue needs a value");
     if (typeof options !== "object") throw new TypeError("the options of a job are an object");
     const { once, ...others } = options;
@@ -319,7 +329,7 @@ export class Context {
     const pairs = Object.entries(jobOptions(others)).map(([name, given]) => `${name}=${encodeURIComponent(given)}${DURATIONS.includes(name) ? "ms" : ""}`);
     const headers = typeof once === "string" ? { "idempotency-key": encodeURI(once) } : undefined;
     const response = await checked(this.request("POST", `/v1/queue/${segment(queue)}?${pairs.join("&")}`, value, headers));
-    return response && /** @type {{ id: string }} */ (await response.json()).id;
+    return response && /** @type {{ id: string, duplicate: boolean }} */ (await response.json());
   }
 
   /**

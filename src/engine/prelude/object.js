@@ -1,12 +1,12 @@
 // Runs one method of an object on a copy of its state. The node commits the change that this returns.
 
-import { jobOptions, toJson } from "./context.js";
+import { RingfortError, jobOptions, toJson } from "./context.js";
 import { native } from "./native.js";
 
 /** @typedef {import("./context.js").About} About */
 /** @typedef {import("./context.js").Context} Context */
 /** @typedef {Record<string, (...values: unknown[]) => unknown>} Class */
-/** @typedef {{ class: string, id: string, method: string, argument?: unknown, is_once: boolean, now: number }} Invocation */
+/** @typedef {{ class: string, id: string, method: string, argument?: unknown, is_once: boolean, now: number | null }} Invocation */
 /** @typedef {{ format: number, state: unknown, wake_at: number | null, alarms: string[] }} Stored */
 
 const KIB = 1024;
@@ -35,6 +35,11 @@ function timeOf(time) {
   return Math.max(ms, 0);
 }
 
+/** @type {() => never} */
+function refuseTime() {
+  throw Object.assign(new RingfortError("clock_disputed: the clocks of the machines disagree, so me.now is unknown"), { status: 503, code: "clock_disputed" });
+}
+
 class Me {
   #ctx;
   #about;
@@ -54,6 +59,7 @@ class Me {
     this.now = input.now;
     this.state = input.state;
     this.wakeAt = input.wake_at;
+    if (input.now === null) Object.defineProperty(this, "now", { get: refuseTime });
   }
 
   /** @type {Context["get"]} */

@@ -34,8 +34,8 @@ const KEPT_FOR: [u32; 2] = [5, 100];
 const QUICK: Duration = Duration::from_millis(200);
 /// Twice the longest wait of a take.
 const UNATTENDED_MS: u64 = 10 * 60_000;
-/// Rows from the future that one scan sets right.
-const MENDED_MAX: usize = 10_000;
+/// Rows that one scan hands to [`Queues::advance`].
+const ADVANCED_MAX: usize = 10_000;
 
 pub(super) struct Scan {
     partitions: Partitions,
@@ -114,42 +114,44 @@ impl Queues {
         partitions: Partitions,
         is_wanted_now: bool,
     ) -> Result<Counts, NodeError> {
-        let now_ms = self.time_ms().await;
+        let now_ms = self.cluster.wait_for_time().await?.now_ms;
         let asked_ms = Some(queue.asked_ms.fetch_min(now_ms, Ordering::Relaxed));
         let this = Arc::clone(&self);
         let mut last = Arc::clone(&queue.scan).lock_owned().await;
         if let Some(scan) = last.as_ref().filter(|scan| scan.serves(partitions, is_wanted_now)) {
             return Ok(Counts { asked_ms, ..scan.counts });
         }
-        let (counts, from_the_future) = worker::block("counting jobs", move || {
+        let (counts, to_advance) = worker::block("counting jobs", move || {
             this.keys.wait_for_whole_index()?;
             let began = time::mono();
-            let (counts, from_the_future) = this.scan(&queue, partitions)?;
+            let (counts, to_advance) = this.scan(&queue, partitions)?;
             *last = Some(Scan { partitions, counts, ended: time::mono(), took: began.elapsed() });
-            Ok((counts, from_the_future))
+            Ok((counts, to_advance))
         })
         .await?;
-        let mend = stream::iter(from_the_future).for_each_concurrent(64, move |key| Arc::clone(&self).advance(key));
+        let mend = stream::iter(to_advance).for_each_concurrent(64, move |key| Arc::clone(&self).advance(key));
         worker::spawn_for_request("due row", mend);
         Ok(Counts { asked_ms, ..counts })
     }
 
-    /// Also returns rows that a clock wrote while it was ahead, which no search finds. Blocks.
+    /// Also returns the rows that no search finds: those from a clock that was ahead, and expired ones of the archive. Blocks.
     fn scan(&self, queue: &Queue, partitions: Partitions) -> Result<(Counts, Vec<IndexKey>), NodeError> {
         let mut counts = Counts::default();
-        let mut from_the_future = Vec::new();
+        let mut to_advance = Vec::new();
         for partition in partitions.iter() {
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
             }
-            let now_ms = self.cluster.time_ms();
+            let time = self.cluster.time_or_own();
             self.store.scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
                 match cell::value(&object).and_then(|it| it.live(0)).map(|(_, body)| Row::decode(&body.0)) {
                     Some(Some(mut row)) => {
-                        if row::is_in_the_future(row.at, now_ms) && from_the_future.len() < MENDED_MAX {
-                            from_the_future.push(key.clone());
+                        let is_due =
+                            row::is_in_the_future(row.at, time.now_ms) || self.has_outlived_retention(key, &row);
+                        if is_due && to_advance.len() < ADVANCED_MAX {
+                            to_advance.push(key.clone());
                         }
-                        row.advance(now_ms);
+                        row.advance_to(time);
                         counts.add(Counts::of(&row));
                     }
                     Some(None) => counts.unreadable += 1,
@@ -158,7 +160,7 @@ impl Queues {
                 ControlFlow::Continue(())
             })?;
         }
-        Ok((counts, from_the_future))
+        Ok((counts, to_advance))
     }
 }
 
@@ -185,6 +187,8 @@ impl Subsystem for Queues {
             ("ringfort_jobs_put_total", "Jobs that were put through this machine.", total(&self.puts)),
             ("ringfort_jobs_taken_total", "Tries that this machine handed out.", total(&self.takes)),
             ("ringfort_jobs_failed_total", "Failures that workers reported to this machine.", total(&self.failures)),
+            ("ringfort_jobs_released_total", "Tries that jobs got back through this machine.", total(&self.releases)),
+            ("ringfort_jobs_purged_total", "Dead jobs that this machine deleted after 30 days.", total(&self.purged)),
         ]
         .map(|(name, help, value)| Gauge { name, help, value })
         .into()
@@ -210,7 +214,8 @@ impl Subsystem for Queues {
             (
                 Code::JobsDead,
                 dead,
-                "See why on the queue's page or with `ringfort queue dead NAME`. Then drop them, or retry those that are still wanted.",
+                "See why on the queue's page or with `ringfort queue dead NAME`. Then drop them, or retry those that are still wanted. \
+                 Beyond the last 32 of a group, they are deleted after 30 days.",
             ),
             (
                 Code::QueueUnattended,

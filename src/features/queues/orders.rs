@@ -1,5 +1,7 @@
 //! Lists the jobs of a group and the dead jobs of a queue, and retries, drops or cancels them.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::try_join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,8 +16,8 @@ use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::Row;
-use ringfort_proto::queue::step::{Order, Reply, Step, Which};
-use ringfort_proto::queue::{DIED, options};
+use ringfort_proto::queue::step::{Order, Step, Which};
+use ringfort_proto::queue::{DIED, archive, options};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -38,7 +40,7 @@ pub struct JobsChanged {
     pub left: usize,
 }
 
-fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
+pub(super) fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value
         .and_then(|it| it.live(0))
         .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0))
@@ -47,6 +49,13 @@ fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
 
 fn invalid(why: &str) -> NodeError {
     Reason::Invalid.because(why).into()
+}
+
+impl JobsChanged {
+    fn add(&mut self, more: &Self) {
+        self.jobs += more.jobs;
+        self.left += more.left;
+    }
 }
 
 impl JobSelection {
@@ -74,7 +83,7 @@ impl Queues {
     pub async fn jobs_of(&self, queue: &Queue, group: &str) -> Result<Jobs, NodeError> {
         options::check_group(group)?;
         let mut row = row_of(self.keys.strong().read(&queue.key(group)?).await?.as_ref())?;
-        row.advance(self.cluster.time_ms());
+        row.advance_to(self.cluster.time_or_own());
         let states: Vec<_> = row.states().collect();
         let all = row.jobs.into_iter().chain(row.dead).enumerate();
         Ok(Jobs {
@@ -86,10 +95,10 @@ impl Queues {
     pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
         let id = JobId::parse(id).ok_or_else(unreadable)?;
         let row = row_of(self.keys.strong().read(&queue.key(&id.key)?).await?.as_ref())?;
-        Ok(row.dead.iter().any(|job| job.id == id.job))
+        Ok(row.dead.iter().any(|job| job.id == id.job) || self.archived(queue, &id).await?.is_some())
     }
 
-    /// The dead jobs of so many groups, the latest first.
+    /// The dead jobs of so many rows, the latest first.
     pub async fn dead(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
         let cursor = |text| codec::from_base64url(text).ok_or_else(|| invalid("after: give the `next` of a page"));
         let after = after.filter(|text| !text.is_empty()).map(cursor).transpose()?;
@@ -99,10 +108,14 @@ impl Queues {
         let mut jobs = Vec::new();
         for (listed, object) in &found.rows {
             let dead = row_of(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
-            jobs.extend(
-                dead.into_iter().rev().map(|job| JobView::of_stored(&String::from_utf8_lossy(&listed.key), job, None)),
-            );
+            let key = String::from_utf8_lossy(&listed.key);
+            let key = archive::group_of(&key).unwrap_or(&key);
+            jobs.extend(dead.into_iter().rev().map(|job| JobView::of_stored(key, job, None)));
         }
+
+        // A job is in two rows while it moves to the archive.
+        let mut seen = BTreeSet::new();
+        jobs.retain(|job| seen.insert(job.id.clone()));
         Ok(Jobs { jobs, next: found.next.map(|next| codec::base64url(&next)) })
     }
 
@@ -129,40 +142,41 @@ impl Queues {
             };
             self.control.order_in_words(caller, format!("{does} of bucket `{name}`: {extent}"), Command::Note).await?;
         }
-        let mut changed = JobsChanged::default();
-        if let Some(key) = key {
-            return self.order_keys(&queue, &[key], (order, which), &mut changed).await.map(|()| changed);
-        }
-        // Backwards, so that it does not meet the jobs again that die of this retry.
-        let mut query = Query { index: DIED.to_owned(), reverse: true, limit: PAGE_GROUPS_MAX, ..Query::default() };
-        loop {
-            let page = async {
-                let found = self.indexes.query(name, &query).await?;
-                let keys: Vec<_> =
-                    found.rows.iter().map(|(it, _)| String::from_utf8_lossy(&it.key).into_owned()).collect();
-                self.order_keys(&queue, &keys, (order, which), &mut changed).await.map(|()| found.next)
-            };
-            match Box::pin(page).await {
-                Ok(None) => return Ok(changed),
-                Ok(next) => query.after = next,
-                Err(_a_part_may_be_done) => return Err(NodeError::OutcomeUnknown { acked_by: Vec::new() }),
+
+        let outcome = match key {
+            Some(key) => Box::pin(self.order_with_archive(&queue, &key, order, which)).await,
+            None => Box::pin(self.order_all(&queue, order)).await,
+        };
+        match outcome {
+            // These take several steps, so a part may be done.
+            Err(error) if order != Order::Cancel && !matches!(error, NodeError::Corrupt { .. }) => {
+                Err(NodeError::OutcomeUnknown { acked_by: Vec::new() })
             }
+            outcome => outcome,
         }
     }
 
-    async fn order_keys(
-        &self,
-        queue: &Queue,
-        keys: &[String],
-        (order, which): (Order, Which),
-        changed: &mut JobsChanged,
-    ) -> Result<(), NodeError> {
-        let step = |key| async move { self.step(&queue.key(key)?, Step::Order(order, which)).await };
-        for reply in try_join_all(keys.iter().map(String::as_str).map(step)).await? {
-            let Reply::Ordered { jobs, left } = reply else { return Err(NodeError::Unknown) };
-            changed.jobs += jobs;
-            changed.left += left;
+    async fn order_all(&self, queue: &Queue, order: Order) -> Result<JobsChanged, NodeError> {
+        let mut changed = JobsChanged::default();
+        let with_archive = self.groups_in_archive(queue).await?;
+        for group in &with_archive {
+            changed.add(&self.order_with_archive(queue, group, order, Which::All).await?);
         }
-        Ok(())
+
+        // Backwards, so that it does not meet the jobs again that die of this retry.
+        let mut query = Query { index: DIED.to_owned(), reverse: true, limit: PAGE_GROUPS_MAX, ..Query::default() };
+        loop {
+            let found = self.indexes.query(&queue.name, &query).await?;
+            let mut keys: Vec<_> =
+                found.rows.iter().map(|(it, _)| String::from_utf8_lossy(&it.key).into_owned()).collect();
+            keys.retain(|key| !with_archive.contains(key) && archive::group_of(key).is_none());
+
+            let steps = keys.iter().map(|key| self.order_step(queue, key, Step::Order(order, Which::All)));
+            try_join_all(steps).await?.iter().for_each(|more| changed.add(more));
+            query.after = found.next;
+            if query.after.is_none() {
+                return Ok(changed);
+            }
+        }
     }
 }

@@ -41,6 +41,8 @@ pub struct Wish {
     /// How long the taker will wait if no job is ready.
     pub wait: Duration,
     pub began: Instant,
+    /// The taker is a worker of the app; see [`Step::Lease`].
+    pub is_for_app: bool,
 }
 
 /// What the first waiting taker leaves to the next, so that many takers cost few messages.
@@ -74,7 +76,7 @@ impl Queues {
     pub async fn take(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<JobView>, NodeError> {
         wish.group.as_deref().map_or(Ok(()), options::check_group)?;
         options::check_lease(wish.lease_ms)?;
-        queue.asked_ms.store(self.time_ms().await, Ordering::Relaxed);
+        queue.asked_ms.store(self.cluster.wait_for_time().await?.now_ms, Ordering::Relaxed);
         let began = time::mono();
         while began.elapsed() < SEARCH_TIME {
             let keys = match &wish.group {
@@ -235,7 +237,9 @@ impl Queues {
 
     /// An error counts only if no job is taken, because the worker must get those that are.
     async fn lease(self: &Arc<Self>, queue: &Queue, wish: &Wish, keys: &[String]) -> Result<Vec<JobView>, NodeError> {
-        let take = |key| async move { self.step(&queue.key(key)?, Step::Take { lease_ms: wish.lease_ms }).await };
+        let lease_ms = wish.lease_ms;
+        let step = &if wish.is_for_app { Step::Lease { lease_ms } } else { Step::Take { lease_ms } };
+        let take = |key| async move { self.step(&queue.key(key)?, step.clone()).await };
         let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
         let now_ms = self.cluster.latest_time_ms();
         let mut jobs = Vec::new();

@@ -32,7 +32,7 @@ pub struct JobView {
     /// Counted from when the take was sent. Later than that, the TTL or the lease may be over.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_within_ms: Option<u64>,
-    /// How often it has been handed out.
+    /// The number of this try. In a list, the tries that it has used.
     #[serde(rename = "try")]
     pub nth_try: u32,
     pub tries: u32,
@@ -86,7 +86,7 @@ pub struct QueueView {
     /// They wait for their delay or back-off, or for that of a job ahead of them.
     pub delayed: u64,
     pub dead: u64,
-    /// Dead jobs that were deleted to make room for later ones of their group.
+    /// Dead jobs that release 0.4.0 deleted to make room for later ones of their group.
     pub displaced: u64,
     /// Since when the oldest job has waited that a worker could take.
     #[schemars(transform = schema::time)]

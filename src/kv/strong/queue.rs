@@ -248,7 +248,11 @@ impl Queue {
         let (rules, epoch) = rules_of(&view, &self.key)?;
         let around = Surroundings {
             sink: view.logs.get(&self.key.bucket()).and_then(|log| log.sinks.last()),
-            time_ms: if view.bucket(self.key.bucket())?.kind == Kind::Queue { cluster.time_ms() } else { 0 },
+            time: if view.bucket(self.key.bucket())?.kind == Kind::Queue {
+                cluster.time_or_own()
+            } else {
+                Default::default()
+            },
         };
         let partition = self.key.partition();
         let floor = store.floor(partition);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::queue::id::Tag;
 use crate::queue::options::JobOptions;
 
 /// The index that finds objects by their alarms.
@@ -15,6 +16,9 @@ const STUCK_AFTER_TRIES: u32 = 4;
 /// An object remembers so many calls with a `once` key, and further recent ones as long as they fit.
 const DONE_MIN: usize = 16;
 const DONE_RECENT_MS: u64 = 10 * 60_000;
+/// A longer gap between two such calls counts as this long. Otherwise an outage, a restore or a jump of the clock would
+/// make an object forget the very calls that are about to be repeated.
+const DONE_GAP_MS_MAX: u64 = 2 * 60_000;
 const DONE_BYTES: usize = 64 << 10;
 const DONE_WEIGHT: usize = 40;
 /// How long a removed object remembers its calls.
@@ -41,6 +45,9 @@ pub struct Row {
     pub state: Option<Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wake_at: Option<u64>,
+    /// Names the jobs of the next timer, so that they get the same ids if a restore repeats it. Needs format level 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seed: Option<Tag>,
     /// Committed, and perhaps not delivered.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub out: Vec<Put>,
@@ -88,6 +95,22 @@ pub struct TimerFailure {
     pub error: String,
 }
 
+impl Put {
+    /// The value as it is stored.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        match &self.value {
+            Value::Json(json) => json.get(),
+            Value::Text(text) | Value::Base64(text) => text,
+        }
+    }
+
+    #[must_use]
+    pub fn group(&self) -> Option<&str> {
+        self.job.as_ref()?.group.as_deref()
+    }
+}
+
 impl Row {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
@@ -111,18 +134,26 @@ impl Row {
     pub(super) fn settle(&mut self, now_ms: u64) {
         self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DONE_KEPT_MS) > now_ms);
         let mut bytes = 0;
+        let mut age_ms = 0;
+        let mut later_ms = now_ms;
         let kept = self.done.iter().rev().take_while(|done| {
             bytes += DONE_WEIGHT + done.once.len() + done.result.get().len();
-            bytes <= DONE_BYTES && done.at.saturating_add(DONE_RECENT_MS) > now_ms
+            age_ms += std::mem::replace(&mut later_ms, done.at).saturating_sub(done.at).min(DONE_GAP_MS_MAX);
+            bytes <= DONE_BYTES && age_ms < DONE_RECENT_MS
         });
         self.done.drain(..self.done.len().saturating_sub(kept.count().max(DONE_MIN)));
+
         let forget = self.done.last().filter(|_| self.state.is_none()).map(|last| last.at.saturating_add(DONE_KEPT_MS));
         let deliver = (!self.out.is_empty()).then_some(now_ms + DELIVERY_MS);
         let retry = self.failure.as_ref().map_or(0, |failure| {
             failure.at.min(now_ms) + (FIRST_PAUSE_MS << failure.tries.saturating_sub(1).min(10)).min(PAUSE_MS_MAX)
         });
+        let due = [self.wake_at, deliver, forget].into_iter().flatten().min().map(|due| due.max(retry));
+        // The back-off of a delivery does not delay a timer that has not failed itself.
+        let untried = self.wake_at.filter(|at| self.failure.as_ref().is_some_and(|failure| *at > failure.at));
         // Never in the past, where only a sweep would find it.
-        self.due = [self.wake_at, deliver, forget].into_iter().flatten().min().map(|due| due.max(retry).max(now_ms));
+        self.due = due.into_iter().chain(untried).min().map(|due| due.max(now_ms));
+
         self.alarms.remove(STUCK);
         self.alarms.extend(self.failure.iter().filter(|it| it.tries >= STUCK_AFTER_TRIES).map(|_| STUCK.to_owned()));
     }

@@ -5,6 +5,9 @@
 //! 3. Write state, timer and puts as one row, under the ETag. After a conflict, begin again.
 //! 4. Deliver the puts, answer, and clear them. If this node dies first, the row is due, and a timer delivers them.
 //!
+//! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to the same backlog, because
+//! any other call may be the one that makes room.
+//!
 //! A driver may give up at any step. The call has then had no effect, unless a write was in doubt or has succeeded.
 
 use std::collections::BTreeSet;
@@ -14,10 +17,15 @@ use serde::{Deserialize, Serialize};
 use super::row::{Done, Json, Put, Row, TimerFailure};
 use crate::kv::object::{Action, Condition};
 use crate::mutant::Mutant;
-use ringfort_base::codec::Blob;
+use crate::queue::id::{RunningJob, Tag};
+use ringfort_base::checksum;
+use ringfort_base::codec::{self, Blob};
 
 #[cfg(test)]
 mod tests;
+
+/// All undelivered puts of an object, as JSON. With the state and the remembered results they fit into a value.
+const BACKLOG_BYTES_MAX: usize = 576 << 10;
 
 /// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +46,9 @@ pub struct Change {
     pub alarms: BTreeSet<String>,
     pub out: Vec<Put>,
     pub result: Json,
+    /// A random [`Row::seed`] from the driver, in case the method has set a new timer.
+    #[serde(skip)]
+    pub seed: Option<Tag>,
 }
 
 /// What the driver does next. Each step has a method of [`Turn`] for its result.
@@ -87,6 +98,10 @@ pub struct Turn {
     etag: Option<String>,
     /// The row must be written even if the method changes nothing.
     is_dirty: bool,
+    job: Option<RunningJob>,
+    /// Why the puts of earlier turns are still in the row.
+    blocked: Option<String>,
+    has_new_puts: bool,
     phase: Phase,
     answer: Option<Result<Json, Refusal>>,
 }
@@ -112,9 +127,18 @@ impl Turn {
             row: Row::default(),
             etag: None,
             is_dirty: false,
+            job: None,
+            blocked: None,
+            has_new_puts: false,
             phase: Phase::Preparing,
             answer: None,
         }
+    }
+
+    /// The call of a job may add to a backlog, because the backlog may be waiting for that job.
+    #[must_use]
+    pub fn within(self, job: Option<RunningJob>) -> Self {
+        Self { job, ..self }
     }
 
     #[must_use]
@@ -131,6 +155,7 @@ impl Turn {
     pub fn read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
         let (bytes, etag) = found.unzip();
         self.is_dirty = false;
+        self.blocked = None;
         let Some(row) = bytes.map_or(Some(Row::default()), Row::decode) else {
             return self.finish(Err(Refusal::Unreadable), now_ms);
         };
@@ -162,16 +187,22 @@ impl Turn {
     pub fn delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
             self.row.out.clear();
+            self.row.failure.take_if(|_| self.blocked.take().is_some());
             self.is_dirty = true;
         }
         if let Phase::Committing(result) = &mut self.phase {
             let result = std::mem::take(result);
             return self.finish(Ok(result), now_ms);
         }
-        if let Err(why) = outcome {
-            return self.fail(Refusal::Undelivered(why), now_ms);
+
+        let has_no_method = self.trigger == Trigger::Timer && self.row.wake_at.is_none_or(|at| at > now_ms);
+        match outcome {
+            Ok(()) => self.row.failure = None,
+            Err(why) if has_no_method || Mutant::BacklogRefusesEveryCall.is_on() => {
+                return self.fail(Refusal::Undelivered(why), now_ms);
+            }
+            Err(why) => self.blocked = Some(why),
         }
-        self.row.failure = None;
         self.begin(now_ms)
     }
 
@@ -191,7 +222,7 @@ impl Turn {
     }
 
     pub fn ran(&mut self, outcome: Result<Change, String>, now_ms: u64) -> Step {
-        let Change { state, mut wake_at, mut alarms, out, result } = match outcome {
+        let Change { state, mut wake_at, mut alarms, mut out, result, seed } = match outcome {
             Ok(change) => change,
             Err(error) => return self.fail(Refusal::Threw(error), now_ms),
         };
@@ -199,6 +230,13 @@ impl Turn {
             wake_at = None;
             alarms.clear();
         }
+        if let Err(refusal) = self.check_backlog(&out) {
+            return self.fail(refusal, now_ms);
+        }
+        if let Some(why) = self.blocked.clone() {
+            self.note_failure(&Refusal::Undelivered(why), now_ms);
+        }
+
         let old = &mut self.row;
         let once = self.trigger.once();
         let is_call = matches!(self.trigger, Trigger::Call { .. });
@@ -211,17 +249,44 @@ impl Turn {
         let mut done = std::mem::take(&mut old.done);
         done.extend(once.map(|once| Done { once, at: now_ms, result: result.clone() }));
 
-        let failure = old.failure.take().filter(|_| is_call && wake_at == old.wake_at);
-        self.row = Row { due: None, alarms, format: self.format, state, wake_at, out, done, failure };
+        let keeps_timer = is_call && wake_at == old.wake_at;
+        let failure = old.failure.take().filter(|_| keeps_timer || self.blocked.is_some());
+        let seed = match old.seed.zip(old.wake_at) {
+            Some((own, _)) if keeps_timer => Some(own),
+            Some((own, at)) if self.trigger == Trigger::Timer => Some(name_jobs(&mut out, own, at)),
+            _ => seed,
+        };
+
+        self.has_new_puts = !out.is_empty();
+        out.splice(..0, old.out.drain(..));
+        let seed = wake_at.and(seed);
+        self.row = Row { due: old.due, alarms, format: self.format, state, wake_at, seed, out, done, failure };
         self.answer = Mutant::AnswerBeforeTheCommit.is_on().then(|| Ok(result.clone()));
         self.phase = Phase::Committing(result);
         self.write(now_ms)
     }
 
+    fn check_backlog(&self, new: &[Put]) -> Result<(), Refusal> {
+        let Some(why) = self.blocked.as_ref().filter(|_| !new.is_empty()) else { return Ok(()) };
+        let waiting = &self.row.out;
+        let fits = serde_json::to_vec(&(waiting, new)).is_ok_and(|json| json.len() <= BACKLOG_BYTES_MAX);
+        let must_wait = |put: &Put| waiting.iter().any(|it| it.bucket == put.bucket && it.group() == put.group());
+
+        match &self.job {
+            Some(_) if fits => Ok(()),
+            None if fits && !new.iter().any(must_wait) => Ok(()),
+            // Waiting would never end, so this counts as the job's own failure.
+            Some(job) if waiting.iter().any(|put| job.holds_up(&put.bucket, put.group())) => Err(Refusal::Threw(
+                "the jobs of this group enqueue more jobs into it than the object can keep".to_owned(),
+            )),
+            Some(_) | None => Err(Refusal::Undelivered(why.clone())),
+        }
+    }
+
     pub fn written(&mut self, etag: String, now_ms: u64) -> Step {
         self.etag = Some(etag);
         let Phase::Committing(result) = &mut self.phase else { return Step::End };
-        if !self.row.out.is_empty() {
+        if self.has_new_puts {
             return Step::Deliver;
         }
         let result = std::mem::take(result);
@@ -238,12 +303,16 @@ impl Turn {
     }
 
     fn fail(&mut self, refusal: Refusal, now_ms: u64) -> Step {
+        self.note_failure(&refusal, now_ms);
+        self.finish(Err(refusal), now_ms)
+    }
+
+    fn note_failure(&mut self, refusal: &Refusal, now_ms: u64) {
         if self.trigger == Trigger::Timer {
             let tries = self.row.failure.as_ref().map_or(1, |last| last.tries.saturating_add(1));
             self.row.failure = Some(TimerFailure { at: now_ms, tries, error: refusal.to_string() });
             self.row.wake_at.take_if(|_| Mutant::LoseAFailedTimer.is_on());
         }
-        self.finish(Err(refusal), now_ms)
     }
 
     fn finish(&mut self, answer: Result<Json, Refusal>, now_ms: u64) -> Step {
@@ -254,7 +323,13 @@ impl Turn {
 
     fn write(&mut self, now_ms: u64) -> Step {
         self.is_dirty = false;
+        let due_before = self.row.due;
         self.row.settle(now_ms);
+        // Steady calls must not postpone the timer that raises the alarm about a backlog.
+        if let Some(due) = due_before.filter(|_| self.blocked.is_some() && self.trigger != Trigger::Timer) {
+            self.row.due = self.row.due.min(Some(due.max(now_ms)));
+        }
+
         let put = |body: Vec<u8>| Action::Put {
             content_type: "application/json".to_owned(),
             body: Blob(body.into()),
@@ -267,4 +342,14 @@ impl Turn {
         };
         Step::Write(self.row.encode().map_or(Action::Delete, put), condition)
     }
+}
+
+/// Names the jobs of a timer, and returns the seed of the next one. The content is part of the name, because a worker
+/// would drop a different job under a known id.
+fn name_jobs(puts: &mut [Put], seed: Tag, wake_at: u64) -> Tag {
+    for (place, put) in puts.iter_mut().enumerate().filter(|(_, put)| put.job.is_some()) {
+        let head = format!("{} {wake_at} {place} {}\n", seed.0, put.bucket);
+        put.key = codec::hex(&checksum::sha256_16(&[head.as_bytes(), put.text().as_bytes()]));
+    }
+    Tag(checksum::sha256_u64(&[&seed.0.to_le_bytes()]))
 }

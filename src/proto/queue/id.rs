@@ -48,6 +48,22 @@ pub struct Receipt {
     pub id: JobId,
 }
 
+/// The job from within which a request comes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunningJob {
+    /// Known only for the app's own workers.
+    pub queue: Option<String>,
+    pub id: JobId,
+}
+
+impl RunningJob {
+    /// Whether that group may be waiting for this job to end.
+    #[must_use]
+    pub fn holds_up(&self, queue: &str, group: Option<&str>) -> bool {
+        group == Some(&self.id.key) && self.queue.as_ref().is_none_or(|own| own == queue)
+    }
+}
+
 impl JobId {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {

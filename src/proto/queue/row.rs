@@ -3,11 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
-use super::{DEAD_MAX, GROUP_BYTES_MAX};
+use crate::cluster::time::ClusterTime;
 use ringfort_base::codec;
 
 /// Clocks that differ by more than this are wrong.
 pub const SKEW_MS: u64 = 3_000;
+/// How long a job waits for the clocks to agree on whether it has expired.
+const DISPUTE_PAUSE_MS: u64 = 5_000;
 
 /// Times are milliseconds since 1970. An unknown field is an error, because writing the row back would drop it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +18,7 @@ pub struct Row {
     /// From when the first job may be handed out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<u64>,
-    /// When the next job dies, unless it is done before.
+    /// When the next job dies, unless it is done before, or since when dead jobs wait for the archive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     /// When the last job died.
@@ -28,9 +30,12 @@ pub struct Row {
     /// The oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead: Vec<Job>,
-    /// Dead jobs that later ones have displaced.
+    /// Dead jobs that release 0.4.0 has deleted to make room for later ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub displaced: u32,
+    /// How much later than `at` it may be, while the clocks disagree.
+    #[serde(skip)]
+    pub doubt_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +53,7 @@ pub struct Job {
     /// From its `Idempotency-Key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub once: Option<Tag>,
-    /// How often it was handed out.
+    /// The tries that it has used.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub taken: u32,
     /// Its delay, lease or back-off.
@@ -176,7 +181,7 @@ impl Span {
 }
 
 impl Job {
-    /// What counts towards [`GROUP_BYTES_MAX`].
+    /// What counts towards [`super::GROUP_BYTES_MAX`].
     pub(super) fn bytes(&self) -> usize {
         let (Body::Text(body) | Body::Base64(body)) = &self.body;
         [body, &self.content_type].into_iter().chain(&self.error).map(|text| escaped_bytes(text)).sum()
@@ -201,10 +206,13 @@ impl Job {
         if self.taken >= self.tries { Some(free_ms) } else { self.expires_ms().map(|at| at.max(free_ms)) }
     }
 
-    pub(super) fn cause_of_death(&self, now_ms: u64) -> Option<Cause> {
-        // After the clock has gone back by more than its TTL, nobody knows the age of a job.
-        let is_too_old =
-            |ttl| now_ms >= self.put.saturating_add(ttl) || is_in_the_future(self.put.saturating_sub(ttl), now_ms);
+    pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<Cause> {
+        let now_ms = time.now_ms;
+        // After all clocks have gone back by more than its TTL, nobody knows the age of a job.
+        let is_too_old = |ttl| {
+            now_ms >= self.put.saturating_add(ttl)
+                || (time.doubt_ms == 0 && is_in_the_future(self.put.saturating_sub(ttl), now_ms))
+        };
         if self.lease().is_some() && self.waits(now_ms) {
             None
         } else if self.taken >= self.tries {
@@ -244,6 +252,16 @@ impl Row {
         (!self.jobs.is_empty() || !self.dead.is_empty()).then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
+    /// Like [`Self::advance`], for a time that may be disputed.
+    pub fn advance_to(&mut self, time: ClusterTime) -> bool {
+        self.doubt_ms = time.doubt_ms;
+        self.advance(time.now_ms)
+    }
+
+    pub(super) fn time(&self) -> ClusterTime {
+        ClusterTime { now_ms: self.at, doubt_ms: self.doubt_ms }
+    }
+
     /// Moves the row to this time. Returns whether that must be stored.
     pub fn advance(&mut self, now_ms: u64) -> bool {
         let mut is_changed = is_in_the_future(self.at, now_ms);
@@ -253,21 +271,29 @@ impl Row {
         for wait in self.jobs.iter_mut().filter_map(|job| job.wait.as_mut()) {
             is_changed |= wait.follow_clock(now_ms);
         }
-        let dying = |(place, job): (usize, &Job)| Some((place, job.cause_of_death(now_ms)?));
+
+        let time = self.time();
+        let dying = |(place, job): (usize, &Job)| Some((place, job.cause_of_death(time)?));
         while let Some((place, cause)) = self.jobs.iter().enumerate().find_map(dying) {
             self.bury(place, cause);
             is_changed = true;
         }
+
+        // A job that has expired by some clocks only may neither die nor start.
+        if let Some(first) = self.jobs.first_mut()
+            && !first.waits(now_ms)
+            && first.expires_ms().is_some_and(|at| at <= time.latest_ms())
+        {
+            first.wait = Some(Span::new(now_ms, DISPUTE_PAUSE_MS));
+            is_changed = true;
+        }
+
         self.settle();
         is_changed
     }
 
     pub(super) fn bury(&mut self, place: usize, cause: Cause) {
         self.dead.push(Job { wait: None, death: Some(Death { at: self.at, cause }), ..self.jobs.remove(place) });
-        while self.dead.len() > DEAD_MAX || self.dead.iter().map(Job::bytes).sum::<usize>() > GROUP_BYTES_MAX {
-            self.dead.remove(0);
-            self.displaced = self.displaced.saturating_add(1);
-        }
     }
 
     /// Sets the fields that follow from the others.
@@ -275,6 +301,9 @@ impl Row {
         self.ready = self.jobs.first().map(|first| first.wait.map_or(first.put.min(self.at), Span::end));
         self.due = self.jobs.iter().filter_map(Job::dies_ms).min();
         self.died = self.dead.last().and_then(|job| job.death).map(|death| death.at);
+        if !self.overflow().is_empty() {
+            self.due = self.died.min(Some(self.at));
+        }
         if self.dead.is_empty() {
             self.displaced = 0;
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
 use super::row::{Body, Cause, Job, Row, Span};
-use super::{GROUP_BYTES_MAX, GROUP_JOBS_MAX};
+use super::{GROUP_BYTES_MAX, GROUP_JOBS_MAX, JOB_BYTES_MAX};
 use crate::mutant::Mutant;
 use ringfort_base::checksum;
 use ringfort_base::id::OpId;
@@ -15,6 +15,11 @@ use ringfort_base::id::OpId;
 /// A back-off doubles up to this length.
 const BACKOFF_MS_MAX: u64 = 3_600_000;
 const RELEASE_PAUSE_MS: u64 = 1_000;
+/// The jobs that one reserve adds to a group; see [`Step::PutByJob`]. It also adds [`JOB_BYTES_MAX`].
+const RESERVE_JOBS: usize = 32;
+/// With all dead jobs that still wait for the archive. Such a row fits into a value.
+const ROW_JOBS_MAX: usize = 576;
+const ROW_BYTES_MAX: usize = 768 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewJob {
@@ -44,6 +49,19 @@ pub enum Step {
     Order(Order, Which),
     /// Only lets time pass.
     Advance,
+    /// A put from within this job of the app. It may use a reserve of a full group, and a second one in its own group,
+    /// because the group could otherwise wait for that job. If the job is dead, the put may reuse its name.
+    ///
+    /// Release 0.4.0 refuses a hand-over of this step and the following ones, and the sender then proposes it itself.
+    PutByJob(NewJob, Tag),
+    /// A take that uses no try, for a worker that outlives its jobs' crashes. It reports those with [`Report::Charge`].
+    Lease {
+        lease_ms: u64,
+    },
+    /// Removes the dead jobs with these fingerprints, which the archive has.
+    Evict(Vec<Tag>),
+    /// Retries a dead job from the archive, given as JSON.
+    Revive(String),
 }
 
 /// What a worker says about its job.
@@ -60,8 +78,17 @@ pub enum Report {
     Extend {
         lease_ms: Option<u64>,
     },
-    /// The worker could not begin, so the try does not count.
+    /// The job is not at fault, so it gets the try of its take back.
     Release,
+    /// Ends a [`Step::Lease`] with a failure of the job, which uses a try.
+    Charge {
+        error: String,
+    },
+    /// Ends a [`Step::Lease`] without using a try.
+    Defer {
+        reason: String,
+        delay_ms: u64,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,6 +142,13 @@ pub enum Reply {
     Unreadable,
 }
 
+impl Step {
+    #[must_use]
+    pub fn new_job(&self) -> Option<&NewJob> {
+        if let Self::Put(new) | Self::PutByJob(new, _) = self { Some(new) } else { None }
+    }
+}
+
 impl Reply {
     #[must_use]
     pub fn is_a_change(&self) -> bool {
@@ -134,8 +168,18 @@ impl Row {
     /// Takes a step at the row's time, after [`Self::advance`]. `tag` names the job or the take that it makes.
     pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
         let reply = match step {
-            Step::Put(new) => self.put(new, tag),
-            Step::Take { lease_ms } => self.take(*lease_ms, tag),
+            Step::Put(new) => self.put(new, tag, None),
+            Step::PutByJob(new, by) => self.put(new, tag, Some(*by)),
+            Step::Take { lease_ms } => self.take(*lease_ms, tag, 1),
+            Step::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
+            Step::Evict(copied) => {
+                let jobs = self.dead.extract_if(.., |job| copied.contains(&job.fingerprint())).count();
+                Reply::Ordered { jobs, left: 0 }
+            }
+            Step::Revive(json) => serde_json::from_str(json).map_or(Reply::Unreadable, |job| {
+                let is_back = self.revive(job);
+                Reply::Ordered { jobs: is_back.into(), left: (!is_back).into() }
+            }),
             Step::Report { job, take, report } => self.report(*job, *take, report),
             Step::Order(order, which) => self.order(*order, *which),
             Step::Advance => Reply::Nothing,
@@ -145,23 +189,34 @@ impl Row {
         reply
     }
 
-    fn has_room_for(&self, job: &Job) -> bool {
-        self.jobs.len() < GROUP_JOBS_MAX
-            && self.jobs.iter().chain([job]).map(Job::bytes).sum::<usize>() <= GROUP_BYTES_MAX
+    fn bytes(&self) -> usize {
+        self.jobs.iter().chain(&self.dead).map(Job::bytes).sum()
+    }
+
+    fn group_has_room(&self, job: &Job, reserves: usize) -> bool {
+        let bytes: usize = self.jobs.iter().chain([job]).map(Job::bytes).sum();
+        self.jobs.len() < GROUP_JOBS_MAX + reserves * RESERVE_JOBS
+            && bytes <= GROUP_BYTES_MAX + reserves * JOB_BYTES_MAX
+    }
+
+    fn row_has_room(&self, job: &Job) -> bool {
+        self.dead.is_empty()
+            || (self.jobs.len() + self.dead.len() < ROW_JOBS_MAX && self.bytes() + job.bytes() <= ROW_BYTES_MAX)
     }
 
     fn next_place(&self) -> u64 {
         self.jobs.iter().chain(&self.dead).map(|job| job.place.saturating_add(1)).max().unwrap_or(0)
     }
 
-    fn put(&mut self, new: &NewJob, id: Tag) -> Reply {
+    fn put(&mut self, new: &NewJob, id: Tag, by: Option<Tag>) -> Reply {
         let once = new.name.map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
-        if let Some(known) = self.jobs.iter().chain(&self.dead).find(|job| once.is_some() && job.once == once) {
+        let other_dead = self.dead.iter().filter(|job| Some(job.id) != by);
+        if let Some(known) = self.jobs.iter().chain(other_dead).find(|job| once.is_some() && job.once == once) {
             return if known.body == new.body { Reply::Duplicate(known.id) } else { Reply::NameReused };
         }
         // An object may repeat its put after the name is forgotten. Workers can then tell by the id.
         let id = once.filter(|_| new.since_ms.is_some()).unwrap_or(id);
-        let put = new.since_ms.unwrap_or(self.at);
+        let put = new.since_ms.unwrap_or(self.time().latest_ms());
         let job = Job {
             id,
             place: self.next_place(),
@@ -179,7 +234,10 @@ impl Row {
             content_type: new.content_type.clone(),
             body: new.body.clone(),
         };
-        if !self.has_room_for(&job) && job.cause_of_death(self.at).is_none() {
+
+        let reserves = by.map_or(0, |by| 1 + usize::from(self.jobs.first().is_some_and(|first| first.id == by)));
+        let fits = self.group_has_room(&job, reserves) || job.cause_of_death(self.time()).is_some();
+        if !fits || !self.row_has_room(&job) {
             return Reply::Full;
         }
         if let Some(first) = self.jobs.first_mut().filter(|it| Mutant::PutRenewsTheLease.is_on() && it.take.is_some()) {
@@ -189,18 +247,20 @@ impl Row {
         Reply::Put(id)
     }
 
-    /// The take counts the try, so that a job which kills its workers dies too.
-    fn take(&mut self, lease_ms: u64, take: Tag) -> Reply {
+    /// An ordinary take uses the try at once, so that a job which kills its workers dies too.
+    fn take(&mut self, lease_ms: u64, take: Tag, tries_used: u32) -> Reply {
+        let from_ms = self.time().latest_ms();
         let reach = if Mutant::SkipTheFirstJob.is_on() { 2 } else { 1 };
         let Some(job) = self.jobs.iter_mut().take(reach).find(|job| !job.waits(self.at)) else { return Reply::Nothing };
-        job.taken += 1;
+        let nth_try = job.taken + 1;
+        job.taken += tries_used;
         job.take = Some(take);
         job.failed = false;
-        job.wait = Some(Span::new(self.at, lease_ms));
+        job.wait = Some(Span::new(from_ms, lease_ms));
         Reply::Taken(Taken {
             job: job.id,
             take,
-            nth_try: job.taken,
+            nth_try,
             tries: job.tries,
             put_ms: job.put,
             expires_ms: job.expires_ms(),
@@ -211,29 +271,42 @@ impl Row {
 
     /// A receipt outlives its lease until the next take, because late work is still work.
     fn report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
+        let from_ms = self.time().latest_ms();
+        // Errors must not grow the row without bound while its dead jobs wait for the archive.
+        let keeps_errors = self.dead.is_empty() || self.bytes() <= ROW_BYTES_MAX;
+
         let mut all = self.jobs.iter_mut().chain(&mut self.dead).enumerate();
         let Some((place, job)) = all.find(|(_, job)| job.id == id) else {
             return if matches!(report, Report::Extend { .. }) { Reply::Stale } else { Reply::Nothing };
         };
         match report {
             _ if job.take != Some(take) && !Mutant::CountAStaleReceipt.is_on() => return Reply::Stale,
-            Report::Fail { .. } if job.failed => return Reply::Nothing,
+            Report::Fail { .. } | Report::Charge { .. } | Report::Defer { .. } if job.failed => return Reply::Nothing,
             _ if job.failed => return Reply::Stale,
             Report::Done => [&mut self.jobs, &mut self.dead].into_iter().for_each(|it| it.retain(|job| job.id != id)),
             Report::Extend { lease_ms } => {
                 let Some(lease) = job.wait else { return Reply::Stale };
-                job.wait = Some(Span::new(self.at, lease_ms.unwrap_or(lease.ms)));
+                job.wait = Some(Span::new(from_ms, lease_ms.unwrap_or(lease.ms)));
             }
             Report::Fail { error, delay_ms, retry } => {
                 let doubled_ms = job.backoff.saturating_mul(2_u64.saturating_pow(job.taken.saturating_sub(1)));
                 let backoff_ms = doubled_ms.min(BACKOFF_MS_MAX).max(job.backoff);
                 job.failed = true;
-                job.error = Some(error.clone());
-                job.wait = job.wait.map(|_| Span::new(self.at, delay_ms.unwrap_or(backoff_ms)));
+                job.error = keeps_errors.then(|| error.clone());
+                job.wait = job.wait.map(|_| Span::new(from_ms, delay_ms.unwrap_or(backoff_ms)));
                 if job.death.is_none() && (!retry || job.taken >= job.tries) {
                     self.bury(place, Cause::Failed);
                 }
             }
+            Report::Charge { error } => {
+                job.taken += 1;
+                return self.report(id, take, &Report::Fail { error: error.clone(), delay_ms: None, retry: true });
+            }
+            Report::Defer { reason, delay_ms } => {
+                let report = Report::Fail { error: reason.clone(), delay_ms: Some(*delay_ms), retry: true };
+                return self.report(id, take, &report);
+            }
+            Report::Release if job.death.is_some() => return Reply::Stale,
             Report::Release => {
                 job.failed = true;
                 job.taken = job.taken.saturating_sub(1);
@@ -252,14 +325,25 @@ impl Row {
             return Reply::Ordered { jobs: meant, left: 0 };
         }
         let mut jobs = 0;
-        while let Some((at, job)) =
-            self.dead.iter().enumerate().filter(|(_, job)| is_meant(job)).min_by_key(|(_, job)| job.place)
-            && self.has_room_for(job)
+        while let Some(job) = self.dead.iter().filter(|job| is_meant(job)).min_by_key(|job| job.place).cloned()
+            && self.revive(job)
         {
-            let job = Job { place: self.next_place(), ..self.dead.remove(at) };
-            self.jobs.push(Job { put: self.at, taken: 0, take: None, failed: false, error: None, death: None, ..job });
             jobs += 1;
         }
         Reply::Ordered { jobs, left: meant - jobs }
+    }
+
+    /// Puts a dead job at the end of the group, unless that is full. A job can be both here and in the archive.
+    fn revive(&mut self, job: Job) -> bool {
+        let [is_alive, is_dead] = [&self.jobs, &self.dead].map(|list| list.iter().any(|it| it.id == job.id));
+        if !is_alive {
+            if !self.group_has_room(&job, 0) || !(is_dead || self.row_has_room(&job)) {
+                return false;
+            }
+            let (place, put) = (self.next_place(), self.time().latest_ms());
+            self.jobs.push(Job { place, put, taken: 0, take: None, failed: false, error: None, death: None, ..job });
+        }
+        self.dead.retain(|it| it.id != job.id);
+        true
     }
 }

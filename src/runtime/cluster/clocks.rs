@@ -44,15 +44,20 @@ impl Cluster {
         }
     }
 
-    /// The earliest that the cluster's time can be, or else this node's own clock.
+    /// [`Self::time`], or else this node's own clock.
+    pub fn time_or_own(&self) -> ClusterTime {
+        self.time().unwrap_or_else(|| ClusterTime::agreed(time::wall_ms()))
+    }
+
+    /// The earliest that the cluster's time can be.
     pub fn time_ms(&self) -> u64 {
-        self.time().map_or_else(time::wall_ms, |time| time.now_ms)
+        self.time_or_own().now_ms
     }
 
     /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only from reports, which lag.
     pub fn latest_time_ms(&self) -> u64 {
         let own_ms = time::wall_ms();
-        let time_ms = self.time().map_or(own_ms, ClusterTime::latest_ms);
+        let time_ms = self.time_or_own().latest_ms();
         if own_ms.abs_diff(time_ms) < REPORT_LAG_MS { time_ms } else { time_ms + REPORT_LAG_MS }
     }
 

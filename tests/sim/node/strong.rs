@@ -11,6 +11,7 @@ use crate::io::{Io, host_of};
 use crate::wire::{Ask, Tell, Word};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::KEYED_OP_TTL;
+use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::Rules;
@@ -116,7 +117,7 @@ impl Node {
             wall_ms: self.wall_ms(io),
             above: purged.max(Some(promised)),
             keeping: Keeping { memory: self.memory(io), proposal_ms: io.strong.proposal_ms, name_ms },
-            around: Surroundings { sink: self.view(io).sinks.last(), time_ms: self.wall_ms(io) },
+            around: Surroundings { sink: self.view(io).sinks.last(), time: ClusterTime::agreed(self.wall_ms(io)) },
         }
     }
 

@@ -26,6 +26,8 @@ declare namespace Ringfort {
     call<T = unknown>(className: string, id: string, method: string, argument?: unknown, options?: { once?: string | null }): Promise<T>;
     /** Puts a job, and returns its id. A repeat with the same `once` key puts no second one. */
     enqueue(queue: string, value: unknown, options?: JobOptions & { once?: string }): Promise<string>;
+    /** Like `enqueue`, and also says whether an earlier put with that `once` key has made the job. */
+    putJob(queue: string, value: unknown, options?: JobOptions & { once?: string }): Promise<{ id: string; duplicate: boolean }>;
     /** Calls a server in app.toml. The body is a value as for `put`, or URLSearchParams. Any status is returned. */
     fetch(server: string, path?: string, init?: { method?: string; headers?: Record<string, string>; body?: unknown }): Promise<Response>;
     /** Raises or ends an alarm that app.toml declares, for the whole cluster. */

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cell::{Ballot, State};
 use super::outbox::Trim;
+use crate::cluster::time::ClusterTime;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::object::apply::{Refusal, digest_of};
@@ -82,7 +83,7 @@ pub struct Surroundings {
     /// The bucket's newest sink, in the view that gave the proposal its epoch.
     pub sink: Option<SinkId>,
     /// The cluster's time. Only a queue needs it.
-    pub time_ms: u64,
+    pub time: ClusterTime,
 }
 
 /// What a state shows about a request's earlier tries.
@@ -157,7 +158,7 @@ impl State {
                 self.outbox.trim(trim, around.sink);
                 (Outcome::Outbox(if trim.logged.is_empty() { self.outbox.0.clone() } else { Vec::new() }), false)
             }
-            Operation::Queue(step) => self.step(step, version, keeping, around.time_ms),
+            Operation::Queue(step) => self.step(step, version, keeping, around.time),
             Operation::Write { action, condition, name } => {
                 let (outcome, is_changed) = self.write(action, condition, *name, version, keeping);
                 if is_changed && around.sink.is_some() {
@@ -182,15 +183,20 @@ impl State {
         self.value = content.map(|content| Sibling { content, ..version.as_sibling(None) });
     }
 
-    fn step(&mut self, step: &Step, version: Ballot, keeping: Keeping, time_ms: u64) -> (Outcome, bool) {
+    fn step(&mut self, step: &Step, version: Ballot, keeping: Keeping, time: ClusterTime) -> (Outcome, bool) {
         let outcome = |reply, at_ms| Outcome::Stepped { reply: Box::new(reply), dot: version.dot, at_ms };
         let stored = self.value.as_ref().and_then(|value| value.live(0));
         let Some(mut row) = stored.map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0)) else {
-            return (outcome(Reply::Unreadable, time_ms), false);
+            return (outcome(Reply::Unreadable, time.now_ms), false);
         };
-        let has_advanced = row.advance(time_ms);
-        let (name, digest) =
-            if let Step::Put(new) = step { (new.name, new.name.map_or(0, |_| new.digest())) } else { (None, 0) };
+        let has_advanced = row.advance_to(time);
+        let (name, digest) = step.new_job().map_or((None, 0), |new| (new.name, new.name.map_or(0, |_| new.digest())));
+        if let Step::PutByJob(_, by) = step
+            && row.jobs.iter().all(|job| job.id != *by)
+        {
+            // A duplicate of the dead job would be dropped together with it.
+            self.ops.retain(|seen| is_proposal(seen) || Some(seen.id) != name || Tag::of(seen.stamp, seen.dot) != *by);
+        }
         if let Step::Order(Order::Cancel, which) = step {
             // A cancel and a new put under the same name is how a reminder is moved.
             let is_cancelled =

@@ -216,7 +216,8 @@ impl<T> Proposer<T> {
         // None has been answered, so every order is linearizable. In the order of arrival the nearest client would win every
         // compare-and-set. Reads come last, so that their clients get the newest value.
         batch.sort_by_cached_key(|(nth, it)| (it.request.operation == Operation::Read, draw(ballot, *nth)));
-        let around = Surroundings { time_ms: start.around.time_ms + now_ms.saturating_sub(*began_ms), ..start.around };
+        let mut around = start.around;
+        around.time.now_ms += now_ms.saturating_sub(*began_ms);
         // Versions rise in the order in which they take effect, because a sink's receiver keeps the highest.
         for (nth, (_, Waiting { request, proposed, .. })) in (0..).zip(batch) {
             let dot = Dot { counter: ballot.dot.counter + nth, ..ballot.dot };

@@ -1,0 +1,103 @@
+//! Runs one try of a job, and decides whether a failure is the job's own.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use tokio::time::timeout;
+
+use super::Workers;
+use crate::blame::Attempt;
+use crate::call::{Role, Work};
+use crate::host::CallError;
+use crate::manifest::Worker;
+use ringfort_base::{time, units};
+use ringfort_features::app_jobs::JobError;
+use ringfort_features::queues::view::JobView;
+use ringfort_proto::queue::id::{JobId, RunningJob};
+
+const TOO_LATE: Unfinished = Unfinished::Interrupted("it could not start in time");
+
+pub(super) enum Unfinished {
+    /// Only this costs a try.
+    Failed(String),
+    /// Ringfort has refused one of its requests.
+    Refused(String),
+    /// This machine could not run it to its end.
+    Interrupted(&'static str),
+}
+
+impl From<CallError> for Unfinished {
+    fn from(error: CallError) -> Self {
+        if let CallError::Failed(why) = error {
+            return Self::Failed(why);
+        }
+        match error.into() {
+            JobError::NotBegun(why) => Self::Interrupted(why),
+            JobError::Failed(why) | JobError::Unknown(why) => Self::Failed(why.to_owned()),
+        }
+    }
+}
+
+impl Workers {
+    /// Dropping the future ends the call.
+    pub(super) async fn call(
+        &self,
+        queue: &str,
+        worker: fn(&Self, &str) -> Option<Worker>,
+        job: &JobView,
+        latest_start: Instant,
+    ) -> Result<(), Unfinished> {
+        // A job of a new version must not meet the old export.
+        self.host.wait_until_running().await?;
+        let Worker { export, timeout_ms, .. } =
+            worker(self, queue).filter(|_| time::mono() < latest_start).ok_or(TOO_LATE)?;
+        let version = self.host.current.borrow().version.clone().ok_or(CallError::NotRunning)?;
+
+        let unreadable = || Unfinished::Failed("the job cannot be passed to the app".to_owned());
+        let (id, json) = JobId::parse(&job.id).zip(serde_json::to_string(job).ok()).ok_or_else(unreadable)?;
+        let attempt = Arc::new(Attempt::new(RunningJob { queue: Some(queue.to_owned()), id }));
+        // Other jobs can hold the process up, so it checks the start again.
+        let work = |start_within_ms: u64| {
+            let start_by = time::system_ms().saturating_add(start_within_ms);
+            let input = format!(r#"{{"export":"{export}","start_by":{start_by},"job":{json}}}"#);
+            Work::Job {
+                role: Role::Workers,
+                export: export.clone(),
+                input,
+                lease: None,
+                attempt: Some(Arc::clone(&attempt)),
+            }
+        };
+
+        let limit = Duration::from_millis(timeout_ms);
+        let start_within_ms = time::millis(latest_start.saturating_duration_since(time::mono()));
+        let queued = self.host.current.borrow().queue(work(start_within_ms), None)?;
+        let mut outcome = timeout(limit, queued).await;
+
+        // The shared process has ended, and any of its jobs may be the cause.
+        if let Ok(Err(CallError::Interrupted | CallError::Unknown)) = outcome {
+            let expires_ms = job.expires_at.as_deref().filter(|_| job.died_at.is_none()).and_then(time::parse_rfc3339);
+            let ttl_left_ms = expires_ms.unwrap_or(u64::MAX).saturating_sub(self.cluster.latest_time_ms());
+            attempt.saw_cancel.store(false, Ordering::Relaxed);
+            let alone = Box::pin(version.run_alone(work(ttl_left_ms))).await?;
+            outcome = timeout(limit, async { alone.await.unwrap_or(Err(CallError::Unknown)) }).await;
+        }
+
+        match (outcome, attempt.refusal.get()) {
+            (Ok(Ok(response)), _) if response.body() == "late" => Err(TOO_LATE),
+            (Ok(Ok(_)), _) => Ok(()),
+            (_, Some(refusal)) => Err(Unfinished::Refused(refusal.clone())),
+            (Ok(Err(error)), None) => Err(error.into()),
+            (Err(_late), None) if attempt.saw_cancel.load(Ordering::Relaxed) => {
+                Err(Unfinished::Interrupted("it may have waited for another job, which was cancelled"))
+            }
+            (Err(_late), None) => {
+                let why = format!("the try took longer than {}", units::short_duration(timeout_ms));
+                version.log("error", &[&format!("the app failed: {export}: {why}")]);
+                version.record.lock().count_unreported(format!("{export}: {why}"));
+                Err(Unfinished::Failed(why))
+            }
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Moves dead jobs into the [`archive`] and out of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+
+use futures_util::future::try_join_all;
+
+use super::orders::{JobsChanged, row_of};
+use super::{Queue, Queues, unreadable};
+use ringfort_base::codec::Blob;
+use ringfort_kv::list::Range;
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::map::JSON;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::strong::operation::{Operation, etag};
+use ringfort_proto::queue::id::JobId;
+use ringfort_proto::queue::row::{Job, Row};
+use ringfort_proto::queue::step::{Order, Reply, Step, Which};
+use ringfort_proto::queue::{GROUP_JOBS_MAX, NO_GROUP, archive};
+use ringfort_runtime::error::NodeError;
+
+/// Rows that are written at a time.
+const AT_ONCE: usize = 32;
+const PAGE: usize = 256;
+
+pub(super) struct Archived {
+    key: IndexKey,
+    version: Dot,
+    job: Job,
+}
+
+impl Archived {
+    fn of(key: IndexKey, value: Option<&Sibling>) -> Result<Option<Self>, NodeError> {
+        Ok(row_of(value)?.dead.pop().zip(value).map(|(job, value)| Self { key, version: value.dot, job }))
+    }
+}
+
+impl Queues {
+    /// Archives the overflow of a group, or deletes an archived job after its retention.
+    pub(super) async fn tend_dead(&self, key: &IndexKey) -> Result<(), NodeError> {
+        let name = str::from_utf8(key.user_key()).map_err(|_no_text| unreadable())?;
+        if name.starts_with(NO_GROUP) && archive::group_of(name).is_none() {
+            return Ok(());
+        }
+        let value = self.keys.strong().read(key).await?;
+        let row = row_of(value.as_ref())?;
+
+        if self.has_outlived_retention(key, &row)
+            && let Some(archived) = Archived::of(key.clone(), value.as_ref())?
+        {
+            self.purged.fetch_add(self.delete_archived(&archived).await?.into(), Ordering::Relaxed);
+        }
+
+        for jobs in row.overflow().chunks(AT_ONCE) {
+            try_join_all(jobs.iter().map(|job| self.copy_to_archive(key, name, job))).await?;
+            self.step(key, Step::Evict(jobs.iter().map(Job::fingerprint).collect())).await?;
+        }
+        Ok(())
+    }
+
+    /// Both the cluster's time and the recent history of this node's clock must say so.
+    pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &Row) -> bool {
+        let Some(died_ms) = row.died.filter(|_| key.user_key().starts_with(archive::PREFIX.as_bytes())) else {
+            return false;
+        };
+        archive::has_expired(died_ms, self.cluster.time_ms().min(self.clock.time_to_remove().now_ms(died_ms)))
+    }
+
+    /// Like a report, this goes on below the disk's reserve.
+    async fn copy_to_archive(&self, from: &IndexKey, group: &str, job: &Job) -> Result<(), NodeError> {
+        let key = Key::new(archive::key_of(&JobId { job: job.id, key: group.to_owned() }).into())?;
+        let body = Blob(archive::row_of(job.clone()).encode().ok_or_else(unreadable)?.into());
+        let action = Action::Put { content_type: JSON.to_owned(), body, ttl_ms: None };
+        let write = Operation::Write { action, condition: Condition::None, name: None };
+        self.keys.strong().write(&IndexKey::new(from.bucket(), &key), write).await.map(drop)
+    }
+
+    /// Returns false if the row has changed, as when its job was retried and has died again.
+    async fn delete_archived(&self, archived: &Archived) -> Result<bool, NodeError> {
+        let condition = Condition::Matches(vec![etag(archived.version)]);
+        let delete = Operation::Write { action: Action::Delete, condition, name: None };
+        match self.keys.strong().write(&archived.key, delete).await {
+            Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(false),
+            outcome => outcome.map(|_| true),
+        }
+    }
+
+    pub(super) async fn archived(&self, queue: &Queue, id: &JobId) -> Result<Option<Archived>, NodeError> {
+        if id.group().is_none() {
+            return Ok(None);
+        }
+        let key = queue.key(&archive::key_of(id))?;
+        let value = self.keys.strong().read(&key).await?;
+        Archived::of(key, value.as_ref())
+    }
+
+    /// Visits each archived job below `prefix` with its group, until `visit` returns false.
+    async fn visit_archive(
+        &self,
+        queue: &Queue,
+        prefix: String,
+        after: Vec<u8>,
+        visit: &mut (dyn FnMut(&str, Archived) -> bool + Send),
+    ) -> Result<(), NodeError> {
+        let mut outcome = Ok(());
+        let each = |key: &[u8], object: &Object| {
+            let key = String::from_utf8_lossy(key);
+            match queue.key(&key).and_then(|key| Archived::of(key, object.live(0).next())) {
+                Ok(found) => archive::group_of(&key).zip(found).is_none_or(|(group, found)| visit(group, found)),
+                Err(error) => {
+                    outcome = Err(error);
+                    false
+                }
+            }
+        };
+        self.keys
+            .visit_objects(queue.id, Range { prefix: prefix.into(), after, way: Way::Forward }, PAGE, each)
+            .await?;
+        outcome
+    }
+
+    pub(super) async fn groups_in_archive(&self, queue: &Queue) -> Result<BTreeSet<String>, NodeError> {
+        let mut groups = BTreeSet::new();
+        let mut note = |group: &str, _| {
+            groups.insert(group.to_owned());
+            true
+        };
+        self.visit_archive(queue, archive::PREFIX.to_owned(), Vec::new(), &mut note).await?;
+        Ok(groups)
+    }
+
+    /// Carries out an order for one key, together with its jobs in the archive.
+    pub(super) async fn order_with_archive(
+        &self,
+        queue: &Queue,
+        key: &str,
+        order: Order,
+        which: Which,
+    ) -> Result<JobsChanged, NodeError> {
+        match (order, which) {
+            (Order::Cancel, _) => self.order_step(queue, key, Step::Order(order, which)).await,
+            (Order::Retry, Which::All) => self.retry_group(queue, key).await,
+            (Order::Drop, Which::All) => {
+                let in_row = self.order_step(queue, key, Step::Order(order, which)).await?;
+                Ok(JobsChanged { jobs: in_row.jobs + self.drop_archived(queue, key).await?, left: 0 })
+            }
+            (_, Which::One(job)) => self.order_one(queue, &JobId { job, key: key.to_owned() }, order).await,
+        }
+    }
+
+    async fn order_one(&self, queue: &Queue, id: &JobId, order: Order) -> Result<JobsChanged, NodeError> {
+        // The row comes first, so that a job which moves meanwhile is not missed.
+        let mut changed = self.order_step(queue, &id.key, Step::Order(order, Which::One(id.job))).await?;
+        let Some(archived) = self.archived(queue, id).await? else { return Ok(changed) };
+
+        if order == Order::Retry {
+            changed = self.order_step(queue, &id.key, Step::Revive(archived.job.to_json())).await?;
+        }
+        if changed.left == 0 && self.delete_archived(&archived).await? {
+            changed.jobs = 1;
+        }
+        Ok(changed)
+    }
+
+    pub(super) async fn order_step(&self, queue: &Queue, key: &str, step: Step) -> Result<JobsChanged, NodeError> {
+        let Reply::Ordered { jobs, left } = self.step(&queue.key(key)?, step).await? else {
+            return Err(NodeError::Unknown);
+        };
+        Ok(JobsChanged { jobs, left })
+    }
+
+    async fn drop_archived(&self, queue: &Queue, group: &str) -> Result<usize, NodeError> {
+        let mut dropped = 0;
+        let mut after = Vec::new();
+        loop {
+            let mut page = Vec::new();
+            let mut collect = |of: &str, archived| {
+                page.extend((of == group).then_some(archived));
+                page.len() < PAGE
+            };
+            self.visit_archive(queue, archive::prefix_of(group), after, &mut collect).await?;
+
+            let deleted = try_join_all(page.iter().map(|archived| self.delete_archived(archived))).await?;
+            dropped += deleted.into_iter().filter(|is_deleted| *is_deleted).count();
+            let Some(last) = page.get(PAGE - 1) else { return Ok(dropped) };
+            after = last.key.user_key().to_vec();
+        }
+    }
+
+    /// Retries as many dead jobs as fit into the group, in the order of their puts.
+    async fn retry_group(&self, queue: &Queue, group: &str) -> Result<JobsChanged, NodeError> {
+        // Jobs that move during the retry would lose their order.
+        let key = queue.key(group)?;
+        self.tend_dead(&key).await?;
+
+        let mut oldest = BTreeMap::new();
+        let mut dead = 0;
+        let mut collect = |of: &str, archived: Archived| {
+            if of == group {
+                dead += 1;
+                oldest.insert((archived.job.put, archived.job.place, archived.job.id), Some(archived));
+            }
+            if oldest.len() > GROUP_JOBS_MAX {
+                oldest.pop_last();
+            }
+            true
+        };
+        self.visit_archive(queue, archive::prefix_of(group), Vec::new(), &mut collect).await?;
+        if oldest.is_empty() {
+            return self.order_step(queue, group, Step::Order(Order::Retry, Which::All)).await;
+        }
+        for job in row_of(self.keys.strong().read(&key).await?.as_ref())?.dead {
+            dead += usize::from(oldest.entry((job.put, job.place, job.id)).or_default().is_none());
+        }
+
+        let mut jobs = 0;
+        for ((.., id), archived) in oldest.into_iter().take(GROUP_JOBS_MAX) {
+            let changed = match &archived {
+                Some(archived) => self.order_step(queue, group, Step::Revive(archived.job.to_json())).await?,
+                None => self.order_one(queue, &JobId { job: id, key: group.to_owned() }, Order::Retry).await?,
+            };
+            if changed.left > 0 {
+                break;
+            }
+            jobs += 1;
+            if let Some(archived) = &archived {
+                self.delete_archived(archived).await?;
+            }
+        }
+        Ok(JobsChanged { jobs, left: dead - jobs })
+    }
+}

@@ -1,0 +1,69 @@
+//! Dead jobs that do not fit into the row of their group. Each gets a row of its own in the same bucket, so indexes, counts
+//! and backups treat it like a dead job without a group.
+//!
+//! ```text
+//! key = ~dead/GROUP/JOB
+//! ```
+//! A job is copied there first and evicted from its group afterwards, so a crash leaves it in both and never in neither.
+
+use super::id::{JobId, Tag};
+use super::row::{Job, Row};
+use super::{DEAD_MAX, GROUP_BYTES_MAX};
+
+pub const PREFIX: &str = "~dead/";
+/// Counted from the job's death.
+pub const RETENTION_DAYS: u64 = 30;
+
+#[must_use]
+pub fn prefix_of(group: &str) -> String {
+    format!("{PREFIX}{group}/")
+}
+
+#[must_use]
+pub fn key_of(id: &JobId) -> String {
+    prefix_of(&id.key) + &String::from(id.job)
+}
+
+/// `None` for a key outside the archive.
+#[must_use]
+pub fn group_of(key: &str) -> Option<&str> {
+    Some(key.strip_prefix(PREFIX)?.rsplit_once('/')?.0)
+}
+
+#[must_use]
+pub fn row_of(job: Job) -> Row {
+    let mut row = Row { at: job.death.map_or(0, |death| death.at), dead: vec![job], ..Row::default() };
+    row.settle();
+    row
+}
+
+#[must_use]
+pub fn has_expired(died_ms: u64, now_ms: u64) -> bool {
+    now_ms.saturating_sub(died_ms) >= RETENTION_DAYS * 86_400_000
+}
+
+impl Job {
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Changes if the job is retried and dies again, so that a late eviction cannot remove it.
+    #[must_use]
+    pub fn fingerprint(&self) -> Tag {
+        Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
+    }
+}
+
+impl Row {
+    /// The oldest dead jobs, which must move to the archive.
+    #[must_use]
+    pub fn overflow(&self) -> &[Job] {
+        let mut bytes = 0;
+        let staying = self.dead.iter().rev().take(DEAD_MAX).take_while(|job| {
+            bytes += job.bytes();
+            bytes <= GROUP_BYTES_MAX
+        });
+        self.dead.split_at(self.dead.len() - staying.count()).0
+    }
+}
