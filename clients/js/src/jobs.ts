@@ -108,8 +108,6 @@ export class Lease<T> {
 
   /** Runs the function if the job may start, and returns the report that is due. */
   async #attempt(handle: Handler<T>, onError: (error: unknown) => void, stop?: AbortSignal): Promise<Report | undefined> {
-    if (stop?.aborted) return () => this.#releaseOrFail("the worker stopped before it started the job");
-
     if (!this.start.isCertain()) {
       const error = new Error("the job reached its worker after its TTL or its lease");
       onError(error);

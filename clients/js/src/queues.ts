@@ -38,7 +38,7 @@ export interface TakeOptions {
 }
 
 export interface WorkOptions extends Omit<TakeOptions, "limit"> {
-  /** Once it aborts, the worker finishes its job, or its take, which lasts up to `wait` (5,000 ms). It starts no further job. */
+  /** Once it aborts, the worker finishes its take, which lasts up to `wait` (5,000 ms), and its job. */
   signal?: AbortSignal;
   /** Hears of failed tries, lost jobs and outages in place of the console. */
   onError?: (error: unknown) => void;

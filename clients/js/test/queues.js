@@ -151,7 +151,7 @@ export const cases = {
     same(await queue.cancel({ group }), 2);
   },
 
-  async "queues: a stop cuts no take off, and its job is released unstarted"(setup) {
+  async "queues: a stop cuts no take off, and its job is done"(setup) {
     const stop = new AbortController();
     const take = ({ signal }) => {
       stop.abort();
@@ -160,8 +160,8 @@ export const cases = {
     };
 
     let runs = 0;
-    same(await workOnce(setup, () => runs++, { stop, answers: { take } }), { reports: ["release"], errors: [] });
-    same(runs, 0);
+    same(await workOnce(setup, () => runs++, { stop, answers: { take } }), { reports: ["done"], errors: [] });
+    same(runs, 1);
   },
 
   async "queues: a job that a stop interrupts is released, but not one that fails meanwhile"(setup) {

@@ -184,10 +184,10 @@ class WorkerTest(Case):
         worker, ran = OneJob(self, start_within_ms=0), []
         self.assertEqual((worker.run(ran.append), ran), (["release"], []))
 
-    def test_a_job_that_arrives_after_the_stop_is_not_started(self):
+    def test_a_job_that_arrives_after_the_stop_is_still_done(self):
         worker, ran = OneJob(self), []
         worker.on_take = worker.stop.set
-        self.assertEqual((worker.run(ran.append), ran), (["release"], []))
+        self.assertEqual((worker.run(ran.append), len(ran)), (["done"], 1))
 
     def test_a_job_that_a_planned_stop_interrupts_is_released(self):
         for error, wanted in [

@@ -79,10 +79,6 @@ class Job:
             raise
 
     def _run(self, handle: Callable[["Job"], object], stop: threading.Event) -> None:
-        if stop.is_set():
-            self._give_back("the worker stopped before it started the job", stop.is_set)
-            return
-
         if time.monotonic() >= self._latest_start:
             self._give_back(TimeoutError("the job reached its worker after its TTL or its lease"), stop.is_set)
             return
