@@ -218,7 +218,8 @@ impl Backups {
                 let versions_from =
                     (state.level() >= Level::THREE).then(|| state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
                 saved = if bucket.definition.kind == Kind::File {
-                    Box::pin(file_buckets::save(writer, head, &files, (name, bucket.id), &output)).await
+                    Box::pin(file_buckets::save(writer, head, &files, snapshot.as_ref(), (name, bucket.id), &output))
+                        .await
                 } else {
                     save(writer, head, rows_of(bucket), versions_from, &output).await
                 };
@@ -244,7 +245,7 @@ impl Backups {
     }
 }
 
-/// Files come first: they are not in the snapshot, so they should be as close to it as possible.
+/// Files come first: one that is deleted before its turn is much slower to read from the snapshot.
 fn in_order_of_saving(state: &State) -> Vec<(&String, &Bucket)> {
     let mut buckets: Vec<_> = state.visible_buckets().collect();
     sort::by_key(&mut buckets, |(_, bucket)| bucket.definition.kind != Kind::File);

@@ -21,11 +21,12 @@ use ringfort_base::limits::{OPERATION_BUDGET, REPAIR_OVERLAY_BYTES};
 use ringfort_base::time;
 use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
+use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::files::{Chunk, Edit, Extent, KEY_BYTES_MAX, Precondition, Refusal, Row, Version};
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::kv::object::{Action, Condition, Sibling, apply};
+use ringfort_proto::kv::object::{Action, Condition, Object, Sibling, apply};
 use ringfort_proto::kv::rows::Depth;
 use ringfort_proto::kv::strong::operation::{self, Operation};
 use ringfort_runtime::Runtime;
@@ -219,6 +220,30 @@ impl Files {
             files.extend(decode(&row.unwrap_or_default())?.current.map(|version| (file, version)));
         }
         Ok(FilePage { files, next: page.next })
+    }
+
+    /// Like [`Self::list`], at the moment of the snapshot.
+    pub async fn list_at(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        bucket: &Arc<FileBucket>,
+        range: Range,
+        limit: usize,
+    ) -> Result<FilePage, NodeError> {
+        let mut rows = Vec::new();
+        let collect = |key: &[u8], object: &Object| {
+            rows.push((key.to_vec(), row_of(object.live(0).next())));
+            rows.len() < limit
+        };
+        self.keys.visit_objects_at(Some(snapshot), bucket.rows, range, limit, collect).await?;
+
+        let next = rows.last().filter(|_| rows.len() == limit).map(|(key, _)| key.clone());
+        let mut files = Vec::new();
+        for (key, row) in rows {
+            let file = bucket.file(Key::new(key)?);
+            files.extend(row?.current.map(|version| (file, version)));
+        }
+        Ok(FilePage { files, next })
     }
 
     async fn row(&self, file: &FileRef) -> Result<Row, NodeError> {

@@ -1,5 +1,5 @@
-//! Saves and restores the files of a bucket. A backup is no snapshot, so it follows each row to its chunks, and begins
-//! a file again if they are deleted meanwhile. A restore uploads each file like a client.
+//! Saves and restores the files of a bucket. A backup follows each row to its chunks. Without a snapshot, it begins a
+//! file again if they are deleted meanwhile. A restore uploads each file like a client.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,6 +19,7 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, time};
 use ringfort_kv::list::Range;
+use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::files::Version;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::Way;
@@ -87,6 +88,7 @@ pub(super) async fn save(
     mut writer: Writer,
     head: Part,
     files: &Arc<Files>,
+    snapshot: Option<&Arc<Snapshot>>,
     (name, id): (&str, BucketId),
     output: &Output<'_>,
 ) -> Result<Writer, NodeError> {
@@ -94,9 +96,13 @@ pub(super) async fn save(
     writer.part(&head).map_err(failed)?;
     let mut next = Some(Vec::new());
     while let Some(after) = next {
-        let page = files.list(bucket, Range { prefix: Vec::new(), after, way: Way::Forward }, LIST_PAGE_MAX).await?;
+        let range = Range { prefix: Vec::new(), after, way: Way::Forward };
+        let page = match snapshot {
+            Some(snapshot) => files.list_at(snapshot, bucket, range, LIST_PAGE_MAX).await?,
+            None => files.list(bucket, range, LIST_PAGE_MAX).await?,
+        };
         for (file, version) in page.files {
-            writer = save_file(writer, files, &file, version, output).await?;
+            writer = save_file(writer, files, snapshot, &file, version, output).await?;
         }
         next = page.next;
     }
@@ -106,6 +112,7 @@ pub(super) async fn save(
 async fn save_file(
     mut writer: Writer,
     files: &Arc<Files>,
+    snapshot: Option<&Arc<Snapshot>>,
     file: &FileRef,
     listed: Version,
     output: &Output<'_>,
@@ -114,7 +121,7 @@ async fn save_file(
     let mut is_pinned = false;
     while let Some(version) = wanted.take() {
         writer.part(&Part::File(FileHead::of(file.key(), &version))).map_err(failed)?;
-        let mut download = files.download(file.clone(), version.clone(), 0..version.size);
+        let mut download = files.download(file.clone(), version.clone(), 0..version.size).at(snapshot);
         loop {
             let began = time::mono();
             match download.next().await {

@@ -14,9 +14,12 @@ use tokio::task::JoinHandle;
 
 use super::{FileRef, Files, Retries};
 use ringfort_base::time;
+use ringfort_kv::list;
+use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::files::{CHUNK_BYTES, Chunk, Version, chunk_count};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -52,6 +55,7 @@ pub struct Download {
     files: Arc<Files>,
     file: FileRef,
     version: Version,
+    snapshot: Option<Arc<Snapshot>>,
     /// The bytes that are not read yet.
     left: Range<u64>,
     ready: VecDeque<Bytes>,
@@ -76,6 +80,7 @@ impl Files {
             files: Arc::clone(self),
             file,
             version,
+            snapshot: None,
             left: bytes,
             ready: VecDeque::new(),
             batch: None,
@@ -86,6 +91,12 @@ impl Files {
 }
 
 impl Download {
+    /// Reads the chunks that have been deleted since this snapshot from there.
+    #[must_use]
+    pub fn at(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
+        Self { snapshot: snapshot.cloned(), ..self }
+    }
+
     /// The next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the version is no longer kept.
     pub async fn next(&mut self) -> Result<Option<Bytes>, NodeError> {
         self.read_ahead().await?;
@@ -149,7 +160,7 @@ impl Download {
             return Ok(chunk);
         }
         let mut retries = Retries::new();
-        let found = loop {
+        let mut found = loop {
             let turn = self.files.reads.remote.acquire().await;
             let read = Box::pin(self.files.keys.read_key(&key, None)).await;
             drop(turn);
@@ -159,11 +170,26 @@ impl Download {
                 Err(error) => retries.after(self.file.name_in(error)).await?,
             }
         };
+
+        if let Some(snapshot) = self.snapshot.as_ref().filter(|_| found.is_none()) {
+            found = Box::pin(self.read_at(snapshot, &key)).await?;
+        }
         match found {
             Some(chunk) => Ok(chunk),
             None if self.files.row(&self.file).await?.names(self.version.upload) => Err(self.damaged()),
             None => Err(NodeError::FileChanged),
         }
+    }
+
+    async fn read_at(&self, snapshot: &Arc<Snapshot>, key: &IndexKey) -> Result<Option<Bytes>, NodeError> {
+        let mut chunk = None;
+        let take_first = |found: &[u8], object: &Object| {
+            chunk = body_of((found == key.user_key()).then(|| Arc::new(object.clone())));
+            false
+        };
+        let range = list::Range { prefix: key.user_key().to_vec(), after: Vec::new(), way: Way::Forward };
+        self.files.keys.visit_objects_at(Some(snapshot), key.bucket(), range, 1, take_first).await?;
+        Ok(chunk)
     }
 
     /// Takes the wanted part of the next chunk.

@@ -24,6 +24,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// All durable objects of this moment, for [`Self::scan_at`]. The journal must be paused.
+    #[expect(clippy::disallowed_methods, reason = "the index sorts the keys")]
     pub fn freeze(&self) -> FrozenScan {
         let durable = self.journal.durable();
 
