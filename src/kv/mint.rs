@@ -2,7 +2,6 @@
 //! all go through [`Keys::mint`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::Keys;
 use crate::entries::Logged;
@@ -93,7 +92,7 @@ impl Keys {
         let room = self.check_room(key, update, rule, log.map(|(log, _)| log));
         let (pending, version) = self.0.store.update(key, |old, next| {
             let above = next.above.max(view.state.stamp_floor(key.bucket()));
-            let new = self.next_version(key.bucket(), Next { above, ..next });
+            let new = self.next_version(key.bucket(), &update.action, Next { above, ..next });
             let dot = Dot { actor: new.actor, counter: new.counter };
             let outcome = match rule {
                 Rule::Unless(is_there) if old.is_some_and(is_there) => return Decision::Confirm(Ok(None)),
@@ -198,9 +197,9 @@ impl Keys {
         Ok(restored::object(kind, values, actor, stamp, now_ms)?)
     }
 
-    fn next_version(&self, bucket: BucketId, Next { counter, above }: Next) -> NewVersion {
+    fn next_version(&self, bucket: BucketId, action: &Action, Next { counter, above }: Next) -> NewVersion {
         let actor = self.0.store.actor().in_bucket(bucket);
-        let behind_ms = self.0.cluster.behind_ms.load(Ordering::Relaxed);
+        let behind_ms = action.ttl_ms().map_or(0, |_| self.0.cluster.own_clock_behind_ms());
         NewVersion { actor, counter, now_ms: time::wall_ms(), behind_ms, above, memory: memory() }
     }
 }

@@ -1,5 +1,6 @@
 //! Collects the clocks from which [`ClusterTime`] is derived.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -59,6 +60,14 @@ impl Cluster {
         let own_ms = time::wall_ms();
         let time_ms = self.time_or_own().latest_ms();
         if own_ms.abs_diff(time_ms) < REPORT_LAG_MS { time_ms } else { time_ms + REPORT_LAG_MS }
+    }
+
+    /// What a TTL that begins by this node's clock needs in addition, so that it does not end early.
+    pub fn own_clock_behind_ms(&self) -> u64 {
+        match self.time().filter(|time| time.doubt_ms > 0) {
+            Some(disputed) => disputed.latest_ms().saturating_sub(time::wall_ms()),
+            None => self.behind_ms.load(Ordering::Relaxed),
+        }
     }
 
     /// Whether this node has heard all clocks, or has waited long enough. For work that must go on in a minority too.
