@@ -24,6 +24,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::{schema, time};
+use ringfort_features::queues::nested::JobRun;
 use ringfort_features::queues::take::{LIMIT_MAX, Wish};
 use ringfort_features::queues::view::{JobPut, Jobs};
 use ringfort_features::queues::{Queue, check_access};
@@ -252,9 +253,9 @@ async fn put(
         options::check_group(group).map_err(NodeError::from)?;
         node.queues.charge(&caller, &name, group, None).await?;
     }
-    Ok(Json(
-        node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref(), parts.extensions.get()).await?,
-    ))
+
+    let run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
+    Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref(), run).await?))
 }
 
 async fn for_a_worker(node: &Node, caller: &Caller, name: &str, group: Option<&str>) -> Result<Arc<Queue>, Problem> {

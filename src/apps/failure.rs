@@ -13,6 +13,8 @@ pub(crate) enum Failure {
     Call(Cause, Thrown),
     /// The node's own words for how a process ended.
     Process(String),
+    /// From outside, as when the machine lacks memory. The app's own limits end a process in other ways.
+    Killed(String),
 }
 
 /// What may leave the site.
@@ -40,7 +42,7 @@ impl Failure {
 
     fn in_words(&self, error: impl Fn(&Thrown) -> String) -> String {
         match self {
-            Self::Process(how) => how.clone(),
+            Self::Process(how) | Self::Killed(how) => how.clone(),
             Self::Call(Cause::Threw, thrown) => {
                 format!("{} threw {}", thrown.export.as_deref().unwrap_or("it"), error(thrown))
             }

@@ -19,6 +19,7 @@ use ringfort_base::{pulse, time};
 use ringfort_engine::wire::{CALL_TIME, cut};
 use ringfort_features::due::DueRows;
 use ringfort_features::indexes::Indexes;
+use ringfort_features::queues::nested::JobRun;
 use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
@@ -147,18 +148,35 @@ impl Objects {
         let key = self.locate_for(caller, &class, &id).await?.key;
         let sender = caller.share.as_ref().map(|share| share.number().get());
         let call = Arc::new(ObjectCall { class, id, trigger, sender });
-        let called = match self.route(&key, &call).await {
-            // Only this node knows of the job, which may add to the backlog.
-            Err(ObjectError::Refused(Refusal::Undelivered(_))) if job.is_some() => {
-                self.run_here(key, call, job).await?
-            }
-            answer => answer?,
-        };
+        let mut answer = self.route(&key, &call).await;
+        // Only this node knows of the job, which may add to the backlog.
+        if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&answer, job)
+            && Box::pin(self.job_queues.may_hold_up_puts(&job)).await.map_err(unavailable)?
+        {
+            answer = self.run_here(key, call, Some(job)).await;
+        }
+        let called = answer?;
 
         if let Some(share) = caller.share.as_ref().filter(|_| called.put_bytes > 0) {
             let _the_next_call_is_refused = share.use_volume(called.put_bytes);
         }
         Ok(called.result)
+    }
+
+    /// Like [`Self::call`], for a job of the app.
+    pub async fn call_within(
+        self: &Arc<Self>,
+        run: &JobRun,
+        caller: &Caller,
+        class: String,
+        id: String,
+        trigger: Trigger,
+    ) -> Result<String, NodeError> {
+        let once = match &trigger {
+            Trigger::Call { method, once: Some(once), .. } => Some([&class, &id, method, once].map(String::clone)),
+            Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => None,
+        };
+        run.call(once, Box::pin(self.call(caller, class, id, trigger, Some(run.job.clone())))).await
     }
 
     async fn locate_for(&self, caller: &Caller, class: &str, id: &str) -> Result<Located, NodeError> {

@@ -1,7 +1,7 @@
 //! One engine process: starts it, passes calls to it, and answers its nested requests. A process that breaks the protocol
 //! is killed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
@@ -35,6 +35,7 @@ use ringfort_proto::app::SERVERS_MAX;
 /// Twice what can wait for one object.
 const OPEN_CALLS_MAX: usize = 512;
 const ALL_REQUESTS_MAX: usize = REQUESTS_MAX[0] + REQUESTS_MAX[1] + SERVERS_MAX * REQUESTS_MAX[2];
+const SIGKILL: i32 = 9;
 const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
@@ -63,8 +64,10 @@ pub(crate) struct Process {
     silent_ticks: u64,
     /// A cancelled job may have left memory or a lock behind, so new jobs go to a new process.
     has_cancelled: bool,
-    /// Of any call. Calls can share a promise, such as that of a sign-in, and then fail together.
-    last_obstacle: Option<Obstacle>,
+    /// False while too many replaced processes still finish their jobs.
+    is_replaceable: bool,
+    /// The latest ones, each with its call. Calls can share a promise, such as that of a sign-in, and then fail together.
+    obstacles: VecDeque<(u64, Obstacle)>,
 }
 
 /// A nested request.
@@ -98,7 +101,9 @@ enum Phase {
 
 impl Open {
     fn note(&mut self, obstacle: Obstacle) {
-        if let (Obstacle::Refusal { detail, .. }, Some(attempt)) = (&obstacle, self.call.work.attempt()) {
+        if let (Obstacle::Refusal { detail, .. }, Some(attempt)) = (&obstacle, self.call.work.attempt())
+            && !self.call.reply.is_closed()
+        {
             attempt.refusal.get_or_init(|| detail.clone());
         }
         self.obstacle = Some(obstacle);
@@ -133,7 +138,8 @@ impl Process {
             ticks,
             silent_ticks: 0,
             has_cancelled: false,
-            last_obstacle: None,
+            is_replaceable: true,
+            obstacles: VecDeque::new(),
         };
         while process.phase == Phase::Loading {
             process.step(None).await?;
@@ -146,8 +152,12 @@ impl Process {
     }
 
     /// Takes calls for as long as it can. Returns whether another process must follow it.
-    pub(crate) async fn serve(&mut self, queue: &Queue) -> bool {
-        while self.phase == Phase::Serving && !self.has_cancelled {
+    pub(crate) async fn serve(&mut self, queue: &Queue, is_replaceable: impl Fn() -> bool) -> bool {
+        while self.phase == Phase::Serving {
+            self.is_replaceable = is_replaceable();
+            if self.has_cancelled && self.is_replaceable {
+                break;
+            }
             if let Err(failure) = self.step(Some(queue)).await {
                 self.end(failure);
             }
@@ -176,6 +186,10 @@ impl Process {
     }
 
     fn end(&mut self, failure: Failure) {
+        if matches!(failure, Failure::Killed(_)) {
+            let attempts = self.calls.values().filter_map(|open| open.call.work.attempt());
+            attempts.for_each(|attempt| attempt.was_killed.store(true, Ordering::Relaxed));
+        }
         self.note_broken(failure, None);
         self.abandon_calls();
     }
@@ -234,17 +248,11 @@ impl Process {
         self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
         let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
         if has_jobs {
-            let mut cancels = false;
             for (&call, open) in &mut self.calls {
                 if std::mem::replace(&mut open.was_over, open.call.reply.is_closed()) {
                     wire::write(&mut self.output, &ToEngine::Cancel { call });
-                    cancels = true;
+                    self.has_cancelled = true;
                 }
-            }
-            if cancels {
-                self.has_cancelled = true;
-                let attempts = self.calls.values().filter_map(|open| open.call.work.attempt());
-                attempts.for_each(|attempt| attempt.saw_cancel.store(true, Ordering::Relaxed));
             }
             wire::write(&mut self.output, &ToEngine::Ping);
         }
@@ -271,9 +279,16 @@ impl Process {
             return call.refuse(CallError::Barred);
         }
         // Such a job is about to be cancelled.
-        if self.role.runs_jobs() && self.calls.values().any(|open| open.call.reply.is_closed()) {
+        if self.role.runs_jobs() && self.is_replaceable && self.calls.values().any(|open| open.call.reply.is_closed()) {
             self.has_cancelled = true;
             return self.version.requeue(call);
+        }
+
+        // Any further open calls are marked already.
+        if self.has_cancelled || !self.calls.is_empty() {
+            let other = self.calls.last_key_value().map(|(_, open)| &open.call);
+            let attempts = other.into_iter().chain([&call]).filter_map(|call| call.work.attempt());
+            attempts.for_each(|attempt| attempt.had_neighbour.store(true, Ordering::Relaxed));
         }
 
         self.last_call += 1;
@@ -286,7 +301,10 @@ impl Process {
 
     fn send_reply(&mut self, Sent { request, call, is_write }: Sent, response: &Response<Bytes>) {
         if let Some(obstacle) = Obstacle::of(response) {
-            self.last_obstacle = Some(obstacle.clone());
+            if self.obstacles.len() == OPEN_CALLS_MAX {
+                self.obstacles.pop_front();
+            }
+            self.obstacles.push_back((call, obstacle.clone()));
             if let Some(open) = self.calls.get_mut(&call) {
                 open.note(obstacle);
                 // The outcome of a 504 is unknown.
@@ -319,6 +337,12 @@ impl Process {
                 return Err(Failure::Process(format!("this machine cannot confine its process with seccomp: {why}")));
             }
             ToNode::Pong => {}
+            ToNode::SharesError { call, of } => {
+                let obstacle = self.obstacles.iter().rfind(|(call, _)| *call == of);
+                if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).zip(obstacle) {
+                    open.note(obstacle.clone());
+                }
+            }
             ToNode::Responded { content, .. } if is_loading => {
                 let methods = serde_json::from_slice(content.body).map_err(|_garbage| broke_protocol())?;
                 self.version.methods.get_or_init(|| methods);
@@ -358,8 +382,8 @@ impl Process {
     /// Ends a call that has not caught the error of a nested request.
     fn fail_by_obstacle(&mut self, call: u64, status: u16) {
         let shares_error = |open: &&mut Open| open.obstacle.is_none() && status != 500;
-        if let Some((open, obstacle)) = self.calls.get_mut(&call).filter(shares_error).zip(self.last_obstacle.clone()) {
-            open.note(obstacle);
+        if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).filter(shares_error).zip(self.obstacles.back()) {
+            open.note(obstacle.clone());
         }
         self.finish(call, Err(CallError::Store { status }));
     }
@@ -418,10 +442,9 @@ impl Process {
 
     async fn cause_of_death(&mut self) -> Failure {
         let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return broke_protocol() };
-        Failure::Process(match status.signal() {
-            Some(signal) => format!("its process ended by {}", crash::signal_in_words(signal)),
-            None => format!("its process ended with {status}"),
-        })
+        let Some(signal) = status.signal() else { return Failure::Process(format!("its process ended with {status}")) };
+        let how = format!("its process ended by {}", crash::signal_in_words(signal));
+        if signal == SIGKILL { Failure::Killed(how) } else { Failure::Process(how) }
     }
 }
 

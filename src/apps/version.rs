@@ -174,7 +174,12 @@ impl Version {
             let pid = process.pid();
             self.record.lock().pids.insert(pid);
             self.record.lock().failing_starts.remove(&role);
-            let needs_successor = process.serve(&queue).await;
+            // A queued job that is stuck behind a cancelled one runs again alone. Tasks and consumers have no such way out.
+            let is_replaceable = || {
+                role != Role::Workers
+                    || draining.iter().filter(|drain| !drain.is_finished()).count() < EXTRA_PROCESSES_MAX
+            };
+            let needs_successor = process.serve(&queue, is_replaceable).await;
             self.record.lock().pids.remove(&pid);
 
             draining.retain(|drain| !drain.is_finished());
@@ -193,7 +198,7 @@ impl Version {
         }
     }
 
-    /// Runs a job in a process of its own, where a crash can only be its fault.
+    /// Runs a job in a process of its own, where a crash or a timeout can only be its fault.
     pub(crate) async fn run_alone(self: &Arc<Self>, work: Work) -> Result<oneshot::Receiver<Outcome>, CallError> {
         let permit =
             timeout(QUEUE_TIME, Arc::clone(&self.isolated).acquire_owned()).await.map_err(|_late| CallError::Busy)?;
@@ -270,7 +275,7 @@ impl Version {
         let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
         request.extensions_mut().insert(Nested(Caller { share, ..self.caller.clone() }));
         if let Some(attempt) = work.attempt() {
-            request.extensions_mut().insert(attempt.job.clone());
+            request.extensions_mut().insert(Arc::clone(&attempt.run));
         }
         api(request)
     }
@@ -334,7 +339,12 @@ impl Version {
             return self.note_death(role, failure, None);
         }
 
-        // This code has loaded here before, so the machine is at fault. That needs an alarm, but no rollback.
+        // This code has loaded here before.
+        self.note_fault_of_machine(failure);
+    }
+
+    /// It needs an alarm, but no rollback.
+    fn note_fault_of_machine(self: &Arc<Self>, failure: Failure) {
         self.note_failure(failure);
         let mut record = self.record.lock();
         record.restarts += 1;
@@ -342,6 +352,10 @@ impl Version {
     }
 
     pub(crate) fn note_death(self: &Arc<Self>, role: Role, failure: Failure, call: Option<&Call>) {
+        if matches!(failure, Failure::Killed(_)) {
+            return self.note_fault_of_machine(failure);
+        }
+
         self.note_failure(failure);
         let mut record = self.record.lock();
         record.restarts += 1;
@@ -353,7 +367,7 @@ impl Version {
         let text = match failure {
             // The app has just logged the error itself.
             Failure::Call(Cause::Status500, _) => "the app failed: it answered 500".to_owned(),
-            Failure::Call(..) | Failure::Process(_) => {
+            Failure::Call(..) | Failure::Process(_) | Failure::Killed(_) => {
                 format!("the app failed: {}", wire::cut(&failure.in_full(&self.package), 2 * TEXT_BYTES_MAX))
             }
         };

@@ -18,6 +18,7 @@ use ringfort_base::time;
 use ringfort_features::queues::take::Wish;
 use ringfort_features::queues::view::JobView;
 use ringfort_features::queues::{Queue, Queues};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::queue::id::Receipt;
 use ringfort_proto::queue::step::Report;
 use ringfort_runtime::caller::Caller;
@@ -165,18 +166,26 @@ impl Workers {
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
         let latest_start = wish.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
-        let run = async {
+        let run = attempt::run_of(name, &job)?;
+        let call = async {
             // That may have changed during the wait.
             if self.stands_by() {
                 return Err(Unfinished::Interrupted("the machine left it to others"));
             }
-            self.call(name, Self::worker_of, &job, latest_start).await
+            self.call(name, Self::worker_of, &job, &run, latest_start).await
         };
         let outcome = tokio::select! {
-            outcome = run => outcome,
+            outcome = call => outcome,
             () = self.keep_lease(&queue, &receipt) => Err(Unfinished::Interrupted("the machine could not extend the lease")),
             () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => Err(Unfinished::Interrupted("the machine stopped")),
         };
+
+        if outcome.is_err()
+            && self.control.state().level() >= Level::THREE
+            && let Some(progress) = run.unsaved_progress()
+        {
+            self.report(&queue, &receipt, Report::Save(progress), Instant::now() + LEASE).await?;
+        }
 
         let report = report_of(outcome, &job, self.cluster.time_ms());
         let is_deferred = matches!(report, Report::Defer { .. });

@@ -61,6 +61,8 @@ pub(crate) struct Calls {
     timers: BTreeMap<u64, Rc<Call>>,
     current: Rc<Call>,
     turn_began: Duration,
+    /// This turn handles an error that may pass.
+    follows_error: bool,
     armed: Option<Duration>,
     /// A limit that this turn has broken, with the exception that shows where.
     broken: Option<(Cause, Thrown)>,
@@ -138,6 +140,8 @@ impl Calls {
     pub(crate) fn end_turn(&mut self) {
         let began = std::mem::replace(&mut self.turn_began, read(ClockId::ThreadCPUTime));
         self.current.cpu.update(|cpu| cpu + (self.turn_began - began));
+        self.follows_error = false;
+
         self.broken_limit();
         if let Some((cause, thrown)) = self.broken.take() {
             self.current.is_stopped.set(true);
@@ -165,6 +169,7 @@ impl Calls {
     pub(crate) fn respond(&mut self, number: u64, status: u16, content: Content<'_>) {
         let Some(call) = self.open.remove(&number) else { return };
         if status == 500 {
+            self.note_shared_error(number);
             let logged = call.logged.take().unwrap_or_default();
             if let Some(status) = logged.passing_status {
                 return self.output.send(&ToNode::Refused { call: number, status });
@@ -180,10 +185,17 @@ impl Calls {
         if (call == self.current.number && self.blame_limit(&exception)) || self.open.remove(&call).is_none() {
             return;
         }
+        self.note_shared_error(call);
         self.output.send(&match exception.passing_status {
             Some(status) => ToNode::Refused { call, status },
             None => ToNode::Failed { call, cause: Cause::Threw, thrown: exception.thrown },
         });
+    }
+
+    fn note_shared_error(&mut self, call: u64) {
+        if self.follows_error && call != self.current.number {
+            self.output.send(&ToNode::SharesError { call, of: self.current.number });
+        }
     }
 
     pub(crate) fn note_unhandled(&mut self, exception: Exception) {
@@ -234,6 +246,7 @@ impl Calls {
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
         let (call, sent) = self.requests.remove(&request)?;
         let now = read(ClockId::Monotonic);
+        self.follows_error = matches!(status, 429 | 503 | 504 | 507);
         if matches!(status, 503 | 504) || now - sent >= HINDRANCE {
             self.hindered = Some(now);
         }

@@ -107,6 +107,11 @@ pub enum ToNode<'m> {
         call: u64,
     },
     Pong,
+    /// This call is about to fail as a direct result of an error that another call got. They may share a promise.
+    SharesError {
+        call: u64,
+        of: u64,
+    },
     /// The last message of a process whose call ignored the interrupt.
     Stuck {
         call: u64,

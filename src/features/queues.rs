@@ -3,6 +3,7 @@
 
 mod archive;
 mod counts;
+pub mod nested;
 mod offers;
 pub mod orders;
 pub mod take;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use crate::due::DueRows;
 use crate::indexes::Indexes;
 use crate::watch::Watches;
+use nested::JobRun;
 use ringfort_base::id::{BucketId, NodeId, OpId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{checksum, rng};
@@ -30,7 +32,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::message::{Request, Response};
-use ringfort_proto::queue::id::{JobId, Receipt, RunningJob, Tag};
+use ringfort_proto::queue::id::{JobId, Receipt, Tag};
 use ringfort_proto::queue::options::{self, JobOptions};
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::Row;
@@ -194,6 +196,7 @@ impl Queues {
             reply @ (Reply::Put(_)
             | Reply::Duplicate(_)
             | Reply::Taken(_)
+            | Reply::Resumed(..)
             | Reply::Noted
             | Reply::Ordered { .. }
             | Reply::Nothing) => Ok(reply),
@@ -219,7 +222,7 @@ impl Queues {
         options: &JobOptions,
         (content_type, body): (String, &[u8]),
         once: Option<&[u8]>,
-        by: Option<&RunningJob>,
+        by: Option<&JobRun>,
     ) -> Result<JobPut, NodeError> {
         let queue = self.named(queue).await?;
         let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
@@ -236,16 +239,9 @@ impl Queues {
             Some(group) => group.clone(),
             None => format!("{NO_GROUP}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
         };
-        let step = match by {
-            Some(by) => Step::PutByJob(job, by.id.job),
-            None => Step::Put(job),
-        };
-        let reply = match self.step(&queue.key(&key)?, step).await {
-            // Not a passing refusal, which would give the job its try back for ever.
-            Err(NodeError::GroupFull) if by.is_some_and(|by| by.holds_up(&queue.name, Some(&key))) => {
-                return Err(Reason::Full.because("this job's own group is full, including its reserve").into());
-            }
-            reply => reply?,
+        let reply = match by {
+            Some(run) => Box::pin(self.put_within(run, &queue, &key, job)).await?,
+            None => self.step(&queue.key(&key)?, Step::Put(job)).await?,
         };
 
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
@@ -269,7 +265,7 @@ impl Queues {
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
             Report::Extend { lease_ms } => lease_ms.map_or(Ok(()), options::check_lease)?,
-            Report::Done | Report::Release => {}
+            Report::Done | Report::Release | Report::Save(_) => {}
         }
         let fails = matches!(report, Report::Fail { .. } | Report::Charge { .. });
         let releases = matches!(report, Report::Release | Report::Defer { .. });

@@ -14,6 +14,7 @@ use crate::long_poll;
 use crate::problem::Problem;
 use crate::served::Served;
 use ringfort_apps::host::{Api, REPLY_BYTES_MAX, REPLY_TIME};
+use ringfort_features::queues::nested::JobRun;
 
 #[must_use]
 pub fn api(served: Served) -> Api {
@@ -24,7 +25,9 @@ pub fn api(served: Served) -> Api {
             let too_slow = || {
                 Problem::new(StatusCode::GATEWAY_TIMEOUT, "too_slow", "the request did not end within the call's time")
             };
-            match timeout(REPLY_TIME, answer(&served, request)).await.unwrap_or_else(|_late| Err(too_slow())) {
+            // A job must learn that a method has failed by taking too long, or it would get its try back for ever.
+            let limit = if request.extensions().get::<Arc<JobRun>>().is_some() { 3 * REPLY_TIME } else { REPLY_TIME };
+            match timeout(limit, answer(&served, request)).await.unwrap_or_else(|_late| Err(too_slow())) {
                 Ok(response) => response,
                 Err(problem) => {
                     let (head, body) = problem.into_response().into_parts();

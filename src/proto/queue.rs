@@ -9,6 +9,7 @@
 pub mod archive;
 pub mod id;
 pub mod options;
+pub mod progress;
 pub mod request;
 pub mod row;
 pub mod step;

@@ -1,7 +1,6 @@
 //! One group of a queue as the manual describes it, without replicas or rows. It says what each step must answer.
 
 use crate::check::{Promise, Violation};
-use ringfort_proto::queue::DEAD_MAX;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::SKEW_MS;
 use ringfort_proto::queue::step::{Order, Reply, Report, Step, Which};
@@ -67,7 +66,6 @@ impl Model {
             *counts = [*began, *counts].into_iter().find(|at| *at <= now + SKEW_MS).unwrap_or(now);
         }
         self.dead.extend(self.line.extract_if(.., |job| job.is_over(now)));
-        self.dead.drain(..self.dead.len().saturating_sub(DEAD_MAX));
     }
 
     fn allows(&mut self, step: &Step, reply: &Reply, now: u64) -> bool {
@@ -92,7 +90,11 @@ impl Model {
                 *job = Job { used: job.used + 1, phase: Phase::Held(taken.take), pause: (now, now, *lease_ms), ..*job };
                 (taken.job, taken.nth_try) == (job.id, job.used)
             }
-            (Step::Take { .. }, Reply::Nothing, None) | (Step::Advance, Reply::Nothing, _) => true,
+            (Step::Lease { lease_ms }, Reply::Taken(taken), Some(job)) => {
+                *job = Job { phase: Phase::Held(taken.take), pause: (now, now, *lease_ms), ..*job };
+                (taken.job, taken.nth_try) == (job.id, job.used + 1)
+            }
+            (Step::Take { .. } | Step::Lease { .. }, Reply::Nothing, None) | (Step::Advance, Reply::Nothing, _) => true,
             (Step::Report { job, take, report }, ..) => *reply == self.report(*job, *take, report, now),
             (Step::Order(order, Which::All), Reply::Ordered { jobs, left: 0 }, _) => {
                 let mut dead = std::mem::take(&mut self.dead);
@@ -109,16 +111,28 @@ impl Model {
         let is_dead = self.dead.iter().any(|job| job.id == id);
         let list = if is_dead { &mut self.dead } else { &mut self.line };
         match (list.iter_mut().find(|job| job.id == id), report) {
-            (None, Report::Done | Report::Fail { .. }) => return Reply::Nothing,
-            (Some(job), Report::Fail { .. }) if job.phase == Phase::Failed(take) => return Reply::Nothing,
+            (None, Report::Done | Report::Fail { .. } | Report::Defer { .. } | Report::Release) => {
+                return Reply::Nothing;
+            }
+            (Some(job), Report::Fail { .. } | Report::Defer { .. } | Report::Release)
+                if job.phase == Phase::Failed(take) =>
+            {
+                return Reply::Nothing;
+            }
             (Some(job), _) if job.phase != Phase::Held(take) => return Reply::Stale,
             (Some(_), Report::Done) => list.retain(|job| job.id != id),
             (Some(job), Report::Extend { .. }) if !is_dead => job.pause = (now, now, job.pause.2),
             (Some(job), Report::Fail { .. }) => {
                 *job = Job { phase: Phase::Failed(take), pause: (now, now, job.backoff_ms << (job.used - 1)), ..*job };
             }
-            (_, Report::Extend { .. }) => return Reply::Stale,
-            (_, Report::Release) => unreachable!("only apps release jobs"),
+            (Some(job), Report::Defer { delay_ms, .. }) => {
+                *job = Job { phase: Phase::Failed(take), pause: (now, now, *delay_ms), ..*job };
+            }
+            (Some(job), Report::Release) if !is_dead => {
+                *job = Job { used: job.used - 1, phase: Phase::Failed(take), pause: (now, now, 1000), ..*job };
+            }
+            (_, Report::Extend { .. } | Report::Release) => return Reply::Stale,
+            (_, Report::Charge { .. } | Report::Save(_)) => unreachable!("no simulated job of an app fails"),
         }
         Reply::Noted
     }

@@ -229,7 +229,8 @@ export const cases = {
 
     const [first] = await queue.take({ group });
     await first.release();
-    same((await fails(first.release(), Refused)).code, "stale_receipt");
+    await first.release();
+    same((await fails(first.done(), Refused)).code, "stale_receipt");
 
     const handle = () => {
       stop.abort();

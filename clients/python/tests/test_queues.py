@@ -129,7 +129,8 @@ class QueuesTest(ClusterCase):
 
         (first,) = queue.take(group="g")
         first.release()
-        self.assertRaises(ringfort.Fenced, first.release)
+        first.release()
+        self.assertRaises(ringfort.Fenced, first.done)
 
         def handle(_):
             stop.set()

@@ -1,11 +1,14 @@
 //! Calls, wakes and shows one object of the app. `ctx.call` comes here too. The id is not in the path, where clients and
 //! proxies would resolve its dots and slashes.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use ringfort_features::queues::nested::JobRun;
 use ringfort_proto::kv::embed::even_null;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -24,7 +27,6 @@ use ringfort_http::{body, long_poll, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::turn::Trigger;
-use ringfort_proto::queue::id::RunningJob;
 use ringfort_runtime::caller::Caller;
 
 pub(crate) const ROUTES: Routes = Routes {
@@ -106,14 +108,14 @@ fn describe_turn() -> Described {
 async fn call(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    job: Option<Extension<RunningJob>>,
+    job: Option<Extension<Arc<JobRun>>>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     let MethodCall { class, id, method, argument, once } =
         body::from_json(&body::whole(&node, &headers, body, CALL_BYTES_MAX).await?.bytes)?;
     let trigger = Trigger::Call { method, argument: argument.map(|json| json.get().to_owned()), once };
-    Ok(run(node, caller, ObjectName { class, id }, trigger, job.map(|Extension(job)| job)).await)
+    Ok(run(node, caller, ObjectName { class, id }, trigger, job.map(|Extension(run)| run)).await)
 }
 
 async fn wake(
@@ -131,12 +133,16 @@ async fn run(
     caller: Caller,
     ObjectName { class, id }: ObjectName,
     trigger: Trigger,
-    job: Option<RunningJob>,
+    job: Option<Arc<JobRun>>,
 ) -> Response {
     let has_slot = !caller.is_app();
     let response = Box::pin(async move {
-        let result = node.objects.call(&caller, class, id, trigger, job).await.map_err(Problem::from);
+        let result = match job {
+            Some(run) => Box::pin(node.objects.call_within(&run, &caller, class, id, trigger)).await,
+            None => node.objects.call(&caller, class, id, trigger, None).await,
+        };
         result
+            .map_err(Problem::from)
             .map(|json| ([(header::CONTENT_TYPE, "application/json")], format!(r#"{{"result":{json}}}"#)))
             .into_response()
     });

@@ -1,5 +1,7 @@
 //! Counts and lists the jobs of queues, and retries, drops or cancels them.
 
+use std::sync::Arc;
+
 use axum::extract::{Request, State};
 use axum::http::Uri;
 use axum::routing::MethodRouter;
@@ -12,6 +14,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_features::queues::check_access;
+use ringfort_features::queues::nested::JobRun;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged, PAGE_GROUPS_MAX};
 use ringfort_features::queues::view::{Jobs, QueueList, QueueView};
 use ringfort_http::body;
@@ -110,5 +113,8 @@ async fn order(
     let (parts, body) = request.into_parts();
     parameter::parse(&parts.uri, &[])?;
     let selection = body::document(&node, &parts.headers, body).await?;
+    if let Some(run) = parts.extensions.get::<Arc<JobRun>>().filter(|_| order == Order::Cancel) {
+        run.note_cancel();
+    }
     Ok(Json(node.queues.order(&caller, &name_of(&parts.uri)?, order, selection).await?))
 }

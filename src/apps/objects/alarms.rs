@@ -116,7 +116,7 @@ impl Subsystem for Objects {
         let cause = "Timers of the app's objects have waited for more than a minute.";
         let to_do = "None is lost. Mend other alarms first; `ringfort app status` shows how long `wake` takes.";
         let finding = || Finding { doubt_ms: DOUBT_MS, ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do) };
-        Vec::from_iter((self.host.objects.timers().lag_ms > BEHIND_MS).then(finding))
+        Vec::from_iter((self.host.objects.timers().lag_ms > BEHIND_MS && !self.host.is_held()).then(finding))
     }
 
     fn findings(&self) -> Vec<Finding> {

@@ -19,13 +19,13 @@ use ringfort_engine::wire::{CALL_TIME, cut};
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::call::{Called, ObjectAnswer, ObjectCall, ObjectError};
 use ringfort_proto::app::row::{Put, Row, Value};
-use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, name_jobs};
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Condition, Update, apply};
 use ringfort_proto::kv::strong::operation::etag;
-use ringfort_proto::queue::id::{RunningJob, Tag};
+use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
@@ -66,13 +66,20 @@ fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
 }
 
 /// Names each job, so that a repeated delivery puts it once. A job that no queue would take must fail before the commit.
-fn prepare_jobs(mut change: Change, now_ms: u64) -> Result<Change, String> {
+fn prepare_jobs(mut change: Change, call: &ObjectCall, now_ms: u64) -> Result<Change, String> {
     for Put { key, value, job, .. } in &mut change.out {
         let Some(options) = job else { continue };
         let (content_type, body) = content_of(value)?;
         options.since = Some(now_ms);
         options.job(content_type, &body).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
         *key = format!("{:032x}", rng::u128().map_err(cause_of)?);
+    }
+
+    // Other `once` keys can come again for a new call.
+    if let Trigger::Call { method, once: Some(once), .. } = &call.trigger
+        && JobId::parse(once).is_some()
+    {
+        name_jobs(&mut change.out, &serde_json::json!([call.class, call.id, method, once]).to_string());
     }
     Ok(change)
 }
@@ -210,7 +217,7 @@ impl Objects {
             outcome => outcome,
         };
         match outcome.map(http::Response::into_body) {
-            Ok(json) => self.change_of(&export, &json, time),
+            Ok(json) => self.change_of(call, &json, time),
             Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
             Err(CallError::Failed(why)) => Ok(Err(why)),
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
@@ -221,10 +228,16 @@ impl Objects {
         }
     }
 
-    fn change_of(&self, export: &str, json: &[u8], time: ClusterTime) -> Result<Result<Change, String>, ObjectError> {
+    fn change_of(
+        &self,
+        call: &ObjectCall,
+        json: &[u8],
+        time: ClusterTime,
+    ) -> Result<Result<Change, String>, ObjectError> {
         let change = serde_json::from_slice(json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
-        let change = change.ok_or_else(|| format!("{export} left a change that cannot be stored"));
-        let mut change = match change.and_then(|change| prepare_jobs(change, time.latest_ms())) {
+        let change = change
+            .ok_or_else(|| format!("{}.{} left a change that cannot be stored", call.class, call.trigger.method()));
+        let mut change = match change.and_then(|change| prepare_jobs(change, call, time.latest_ms())) {
             Ok(change) => change,
             Err(error) => return Ok(Err(error)),
         };
@@ -235,7 +248,7 @@ impl Objects {
         if change.wake_at.is_some() && self.control.state().level() >= Level::THREE {
             change.seed = Some(Tag(draw()));
         }
-        Ok(Ok(change))
+        Ok(Ok(Change { doubt_ms: time.doubt_ms, ..change }))
     }
 
     async fn write(

@@ -11,10 +11,12 @@ use crate::blame::Attempt;
 use crate::call::{Role, Work};
 use crate::host::CallError;
 use crate::manifest::Worker;
-use ringfort_base::{time, units};
+use ringfort_base::{pulse, time, units};
 use ringfort_features::app_jobs::JobError;
+use ringfort_features::queues::nested::JobRun;
 use ringfort_features::queues::view::JobView;
 use ringfort_proto::queue::id::{JobId, RunningJob};
+use ringfort_runtime::error::NodeError;
 
 const TOO_LATE: Unfinished = Unfinished::Interrupted("it could not start in time");
 
@@ -39,6 +41,11 @@ impl From<CallError> for Unfinished {
     }
 }
 
+pub(super) fn run_of(queue: &str, job: &JobView) -> Result<Arc<JobRun>, NodeError> {
+    let id = JobId::parse(&job.id).ok_or(NodeError::Unknown)?;
+    Ok(Arc::new(JobRun::new(RunningJob { queue: Some(queue.to_owned()), id }, job.progress.clone())))
+}
+
 impl Workers {
     /// Dropping the future ends the call.
     pub(super) async fn call(
@@ -46,6 +53,7 @@ impl Workers {
         queue: &str,
         worker: fn(&Self, &str) -> Option<Worker>,
         job: &JobView,
+        run: &Arc<JobRun>,
         latest_start: Instant,
     ) -> Result<(), Unfinished> {
         // A job of a new version must not meet the old export.
@@ -54,11 +62,10 @@ impl Workers {
             worker(self, queue).filter(|_| time::mono() < latest_start).ok_or(TOO_LATE)?;
         let version = self.host.current.borrow().version.clone().ok_or(CallError::NotRunning)?;
 
-        let unreadable = || Unfinished::Failed("the job cannot be passed to the app".to_owned());
-        let (id, json) = JobId::parse(&job.id).zip(serde_json::to_string(job).ok()).ok_or_else(unreadable)?;
-        let attempt = Arc::new(Attempt::new(RunningJob { queue: Some(queue.to_owned()), id }));
+        let json = serde_json::to_string(job).map_err(|error| Unfinished::Failed(error.to_string()))?;
+        let new_attempt = || Arc::new(Attempt::new(Arc::clone(run)));
         // Other jobs can hold the process up, so it checks the start again.
-        let work = |start_within_ms: u64| {
+        let work = |attempt: &Arc<Attempt>, start_within_ms: u64| {
             let start_by = time::system_ms().saturating_add(start_within_ms);
             let input = format!(r#"{{"export":"{export}","start_by":{start_by},"job":{json}}}"#);
             Work::Job {
@@ -66,31 +73,45 @@ impl Workers {
                 export: export.clone(),
                 input,
                 lease: None,
-                attempt: Some(Arc::clone(&attempt)),
+                attempt: Some(Arc::clone(attempt)),
             }
         };
 
         let limit = Duration::from_millis(timeout_ms);
         let start_within_ms = time::millis(latest_start.saturating_duration_since(time::mono()));
-        let queued = self.host.current.borrow().queue(work(start_within_ms), None)?;
+        let mut attempt = new_attempt();
+        let revision = self.control.state().sections.app.revision;
+        let queued = self.host.current.borrow().queue(work(&attempt, start_within_ms), None)?;
         let mut outcome = timeout(limit, queued).await;
 
-        // The shared process has ended, and any of its jobs may be the cause.
-        if let Ok(Err(CallError::Interrupted | CallError::Unknown)) = outcome {
+        let may_be_anothers_fault = match &outcome {
+            Ok(Err(CallError::Interrupted | CallError::Unknown)) => !attempt.was_killed.load(Ordering::Relaxed),
+            Ok(_) => false,
+            Err(_late) => attempt.had_neighbour.load(Ordering::Relaxed),
+        };
+        if may_be_anothers_fault {
             let expires_ms = job.expires_at.as_deref().filter(|_| job.died_at.is_none()).and_then(time::parse_rfc3339);
             let ttl_left_ms = expires_ms.unwrap_or(u64::MAX).saturating_sub(self.cluster.latest_time_ms());
-            attempt.saw_cancel.store(false, Ordering::Relaxed);
-            let alone = Box::pin(version.run_alone(work(ttl_left_ms))).await?;
+            attempt = new_attempt();
+            let alone = Box::pin(version.run_alone(work(&attempt, ttl_left_ms))).await?;
             outcome = timeout(limit, async { alone.await.unwrap_or(Err(CallError::Unknown)) }).await;
         }
 
         match (outcome, attempt.refusal.get()) {
             (Ok(Ok(response)), _) if response.body() == "late" => Err(TOO_LATE),
             (Ok(Ok(_)), _) => Ok(()),
+            (Ok(Err(CallError::Failed(why))), Some(refusal)) => {
+                Err(Unfinished::Refused(format!("{refusal}; then {why}")))
+            }
             (_, Some(refusal)) => Err(Unfinished::Refused(refusal.clone())),
+            _ if attempt.was_killed.load(Ordering::Relaxed) => Err(Unfinished::Interrupted("its process was killed")),
+            // It may have called a method that is gone.
+            (Ok(Err(_)), None) if self.control.state().sections.app.revision != revision => {
+                Err(Unfinished::Interrupted("the app's version changed while it ran"))
+            }
             (Ok(Err(error)), None) => Err(error.into()),
-            (Err(_late), None) if attempt.saw_cancel.load(Ordering::Relaxed) => {
-                Err(Unfinished::Interrupted("it may have waited for another job, which was cancelled"))
+            (Err(_late), None) if pulse::stood_still_within(limit) >= limit / 10 => {
+                Err(Unfinished::Interrupted("the machine was frozen"))
             }
             (Err(_late), None) => {
                 let why = format!("the try took longer than {}", units::short_duration(timeout_ms));

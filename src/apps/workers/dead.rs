@@ -149,7 +149,8 @@ impl Workers {
         if !self.queues.is_dead(&*self.queues.named(name).await?, &job.id).await? {
             return Ok(());
         }
-        let called = self.call(name, Self::worker_for_dead, &job, time::mono() + LOOK_RARELY).await;
+        let run = super::attempt::run_of(name, &job)?;
+        let called = self.call(name, Self::worker_for_dead, &job, &run, time::mono() + LOOK_RARELY).await;
         called.map_err(|_in_the_log| NodeError::Busy)?;
         // The audit leaves out what an app does.
         let app = Caller { name: APP_PREFIX.into(), ..Caller::local() };

@@ -8,6 +8,7 @@ import { native } from "./native.js";
 /** @typedef {Record<string, (...values: unknown[]) => unknown>} Class */
 /** @typedef {{ class: string, id: string, method: string, argument?: unknown, is_once: boolean, now: number | null }} Invocation */
 /** @typedef {{ format: number, state: unknown, wake_at: number | null, alarms: string[] }} Stored */
+/** @typedef {{ puts: Map<string, string>, alarms: Set<string>, isOver: boolean, refusal?: Error }} Effects */
 
 const KIB = 1024;
 const PUTS_MAX = 64;
@@ -35,9 +36,10 @@ function timeOf(time) {
   return Math.max(ms, 0);
 }
 
-/** @type {() => never} */
-function refuseTime() {
-  throw Object.assign(new RingfortError("clock_disputed: the clocks of the machines disagree, so me.now is unknown"), { status: 503, code: "clock_disputed" });
+/** @type {(effects: Effects) => never} */
+function refuseTime(effects) {
+  effects.refusal = Object.assign(new RingfortError("clock_disputed: the clocks of the machines disagree, so me.now is unknown"), { status: 503, code: "clock_disputed" });
+  throw effects.refusal;
 }
 
 class Me {
@@ -49,7 +51,7 @@ class Me {
    * @param {Invocation & Stored} input
    * @param {Context} ctx
    * @param {About} about
-   * @param {{ puts: Map<string, string>, alarms: Set<string>, isOver: boolean }} effects
+   * @param {Effects} effects
    */
   constructor(input, ctx, about, effects) {
     this.#ctx = ctx;
@@ -59,7 +61,7 @@ class Me {
     this.now = input.now;
     this.state = input.state;
     this.wakeAt = input.wake_at;
-    if (input.now === null) Object.defineProperty(this, "now", { get: refuseTime });
+    if (input.now === null) Object.defineProperty(this, "now", { get: () => refuseTime(effects) });
   }
 
   /** @type {Context["get"]} */
@@ -125,18 +127,25 @@ class Me {
  * @returns {Promise<string>}
  */
 export async function runMethod(methods, input, ctx, about) {
-  const effects = { puts: /** @type {Map<string, string>} */ (new Map()), alarms: new Set(input.alarms), isOver: false };
+  /** @type {Effects} */
+  const effects = { puts: new Map(), alarms: new Set(input.alarms), isOver: false };
   const me = new Me(input, ctx, about, effects);
   const initial = input.state === null ? toJson(methods.initial ?? {}) : undefined;
-  if (initial !== undefined) {
-    me.state = JSON.parse(initial);
-  } else if (input.format !== about.classes[input.class]) {
-    me.state = await methods.migrate?.(me.state, input.format);
-    if (me.state === undefined || me.state === null) throw new TypeError("migrate must return the new state");
+  let result;
+  try {
+    if (initial !== undefined) {
+      me.state = JSON.parse(initial);
+    } else if (input.format !== about.classes[input.class]) {
+      me.state = await methods.migrate?.(me.state, input.format);
+      if (me.state === undefined || me.state === null) throw new TypeError("migrate must return the new state");
+    }
+    const method = methods[input.method];
+    if (!method) throw new TypeError("an object with a timer needs a method wake(me)");
+    result = toJson(await method.call(methods, me, input.argument));
+  } catch (error) {
+    // The method may have wrapped the refusal in an error of its own.
+    throw effects.refusal ?? error;
   }
-  const method = methods[input.method];
-  if (!method) throw new TypeError("an object with a timer needs a method wake(me)");
-  const result = toJson(await method.call(methods, me, input.argument));
   effects.isOver = true;
 
   if (Object.keys(me).length > 4) throw new TypeError("only me.state and me.wakeAt can be set");

@@ -28,7 +28,9 @@ use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::kv::object::Action;
 use ringfort_proto::log::sink;
+use ringfort_proto::queue::row::Row;
 use ringfort_proto::register::refused_bucket;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
@@ -39,6 +41,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
+const OLD_OBJECTS_WARNING: &str = "the app's objects are as old as the backup; if they number their puts, they will \
+    overwrite the newer values of a bucket that you fill from elsewhere, so advance their counters first";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
@@ -283,6 +287,7 @@ impl Restore {
         if !contents.app.is_empty() {
             let app = SavedApp { package: contents.app, paused, outputs };
             backups.restore_app(&caller, app, &options, &mut report).await?;
+            report.notes.extend((!options.without.is_empty()).then(|| OLD_OBJECTS_WARNING.to_owned()));
         }
         report.notes.extend(options.without.iter().map(|name| format!("bucket `{name}` was left out, and is empty")));
         claim.open(&buckets).await?;
@@ -488,7 +493,10 @@ fn store(
             Line::Value(text) => {
                 let Some(bucket) = current else { continue };
                 claim.check_writable(bucket)?;
-                let (entry, _) = exported::read(text, time::wall_ms()).map_err(|(_, wrong)| refused(wrong))?;
+                let (mut entry, _) = exported::read(text, time::wall_ms()).map_err(|(_, wrong)| refused(wrong))?;
+                if bucket.definition.kind == Kind::Queue {
+                    entry.values.iter_mut().for_each(release_running_job);
+                }
                 storing.restored(number, &name, entry)?;
             }
             Line::Part(part) => {
@@ -512,5 +520,15 @@ fn store(
                 }
             }
         }
+    }
+}
+
+fn release_running_job(value: &mut Action) {
+    if let Action::Put { body, .. } = value
+        && let Some(mut row) = Row::decode(&body.0)
+        && row.release_after_restore()
+        && let Some(released) = row.encode()
+    {
+        body.0 = released.into();
     }
 }

@@ -21,6 +21,7 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::queue::options;
+use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::{Head, SKEW_MS};
 use ringfort_proto::queue::step::{Reply, Report, Step};
@@ -245,9 +246,13 @@ impl Queues {
         let mut jobs = Vec::new();
         let mut failure = None;
         for (key, reply) in keys.iter().zip(replies) {
-            let Ok(Reply::Taken(taken)) = reply else {
-                failure = failure.or(reply.err());
-                continue;
+            let (taken, progress) = match reply {
+                Ok(Reply::Taken(taken)) => (taken, Progress::default()),
+                Ok(Reply::Resumed(taken, progress)) => (taken, progress),
+                other => {
+                    failure = failure.or(other.err());
+                    continue;
+                }
             };
             let receipt = Receipt { take: taken.take, id: JobId { job: taken.job, key: key.clone() } };
             if taken.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
@@ -259,6 +264,7 @@ impl Queues {
                 jobs.push(JobView {
                     receipt: Some(receipt.to_string()),
                     start_within_ms,
+                    progress,
                     ..JobView::of_taken(&receipt.id, taken)
                 });
             }

@@ -10,6 +10,7 @@ use ringfort_base::{codec, schema, time};
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::coding;
 use ringfort_proto::queue::id::JobId;
+use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::request::Counts;
 use ringfort_proto::queue::row::{Body, Cause, Job, Span, State};
 use ringfort_proto::queue::step::Taken;
@@ -67,6 +68,9 @@ pub struct JobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub value_b64: Option<String>,
+    /// Only for the app's own workers.
+    #[serde(skip)]
+    pub progress: Progress,
 }
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]

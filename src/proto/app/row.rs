@@ -27,6 +27,8 @@ const DONE_KEPT_MS: u64 = 24 * 3_600_000;
 const DELIVERY_MS: u64 = 5_000;
 const FIRST_PAUSE_MS: u64 = 1_000;
 const PAUSE_MS_MAX: u64 = 10 * 60_000;
+/// Nothing tells an object that a full group has room again.
+const DELIVERY_PAUSE_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
 
@@ -145,8 +147,10 @@ impl Row {
 
         let forget = self.done.last().filter(|_| self.state.is_none()).map(|last| last.at.saturating_add(DONE_KEPT_MS));
         let deliver = (!self.out.is_empty()).then_some(now_ms + DELIVERY_MS);
+        let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);
+        let pause_ms_max = if has_due_timer { PAUSE_MS_MAX } else { DELIVERY_PAUSE_MS_MAX };
         let retry = self.failure.as_ref().map_or(0, |failure| {
-            failure.at.min(now_ms) + (FIRST_PAUSE_MS << failure.tries.saturating_sub(1).min(10)).min(PAUSE_MS_MAX)
+            failure.at.min(now_ms) + (FIRST_PAUSE_MS << failure.tries.saturating_sub(1).min(10)).min(pause_ms_max)
         });
         let due = [self.wake_at, deliver, forget].into_iter().flatten().min().map(|due| due.max(retry));
         // The back-off of a delivery does not delay a timer that has not failed itself.

@@ -49,6 +49,9 @@ pub struct Change {
     /// A random [`Row::seed`] from the driver, in case the method has set a new timer.
     #[serde(skip)]
     pub seed: Option<Tag>,
+    /// From the driver: how much later it may be, while the clocks disagree.
+    #[serde(skip)]
+    pub doubt_ms: u64,
 }
 
 /// What the driver does next. Each step has a method of [`Turn`] for its result.
@@ -135,7 +138,7 @@ impl Turn {
         }
     }
 
-    /// The call of a job may add to a backlog, because the backlog may be waiting for that job.
+    /// The call of a job from a full group may add to a backlog, because the backlog may be waiting for that job.
     #[must_use]
     pub fn within(self, job: Option<RunningJob>) -> Self {
         Self { job, ..self }
@@ -222,7 +225,7 @@ impl Turn {
     }
 
     pub fn ran(&mut self, outcome: Result<Change, String>, now_ms: u64) -> Step {
-        let Change { state, mut wake_at, mut alarms, mut out, result, seed } = match outcome {
+        let Change { state, mut wake_at, mut alarms, mut out, result, seed, doubt_ms } = match outcome {
             Ok(change) => change,
             Err(error) => return self.fail(Refusal::Threw(error), now_ms),
         };
@@ -247,13 +250,16 @@ impl Turn {
             return self.finish(Ok(result), now_ms);
         }
         let mut done = std::mem::take(&mut old.done);
-        done.extend(once.map(|once| Done { once, at: now_ms, result: result.clone() }));
+        done.extend(once.map(|once| Done { once, at: now_ms.saturating_add(doubt_ms), result: result.clone() }));
 
         let keeps_timer = is_call && wake_at == old.wake_at;
         let failure = old.failure.take().filter(|_| keeps_timer || self.blocked.is_some());
         let seed = match old.seed.zip(old.wake_at) {
             Some((own, _)) if keeps_timer => Some(own),
-            Some((own, at)) if self.trigger == Trigger::Timer => Some(name_jobs(&mut out, own, at)),
+            Some((own, at)) if self.trigger == Trigger::Timer => {
+                name_jobs(&mut out, &format!("{} {at}", own.0));
+                Some(Tag(checksum::sha256_u64(&[&own.0.to_le_bytes()])))
+            }
             _ => seed,
         };
 
@@ -269,17 +275,22 @@ impl Turn {
     fn check_backlog(&self, new: &[Put]) -> Result<(), Refusal> {
         let Some(why) = self.blocked.as_ref().filter(|_| !new.is_empty()) else { return Ok(()) };
         let waiting = &self.row.out;
-        let fits = serde_json::to_vec(&(waiting, new)).is_ok_and(|json| json.len() <= BACKLOG_BYTES_MAX);
+        let bytes = serde_json::to_vec(&(waiting, new)).map_or(usize::MAX, |json| json.len());
         let must_wait = |put: &Put| waiting.iter().any(|it| it.bucket == put.bucket && it.group() == put.group());
+        let is_in_same_queue = |job: &RunningJob| {
+            waiting.iter().any(|put| job.holds_up(&put.bucket, put.group()) || job.queue.as_ref() == Some(&put.bucket))
+        };
 
         match &self.job {
-            Some(_) if fits => Ok(()),
-            None if fits && !new.iter().any(must_wait) => Ok(()),
-            // Waiting would never end, so this counts as the job's own failure.
-            Some(job) if waiting.iter().any(|put| job.holds_up(&put.bucket, put.group())) => Err(Refusal::Threw(
-                "the jobs of this group enqueue more jobs into it than the object can keep".to_owned(),
+            Some(job) if is_in_same_queue(job) && bytes <= BACKLOG_BYTES_MAX => Ok(()),
+            // Waiting might never end, so this counts as the job's own failure.
+            Some(job) if is_in_same_queue(job) => Err(Refusal::Threw(
+                "the jobs of this queue enqueue more jobs into it than the object can keep".to_owned(),
             )),
-            Some(_) | None => Err(Refusal::Undelivered(why.clone())),
+            // The other half is for the jobs that make room.
+            Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
+            _ if bytes <= BACKLOG_BYTES_MAX && !new.iter().any(must_wait) => Ok(()),
+            _ => Err(Refusal::Undelivered(why.clone())),
         }
     }
 
@@ -344,12 +355,11 @@ impl Turn {
     }
 }
 
-/// Names the jobs of a timer, and returns the seed of the next one. The content is part of the name, because a worker
-/// would drop a different job under a known id.
-fn name_jobs(puts: &mut [Put], seed: Tag, wake_at: u64) -> Tag {
+/// Names jobs after a unique `origin`, so that they keep their ids if a restore repeats it. The content is part of the
+/// name, because a worker would drop a different job under a known id.
+pub fn name_jobs(puts: &mut [Put], origin: &str) {
     for (place, put) in puts.iter_mut().enumerate().filter(|(_, put)| put.job.is_some()) {
-        let head = format!("{} {wake_at} {place} {}\n", seed.0, put.bucket);
+        let head = format!("{origin} {place} {}\n", put.bucket);
         put.key = codec::hex(&checksum::sha256_16(&[head.as_bytes(), put.text().as_bytes()]));
     }
-    Tag(checksum::sha256_u64(&[&seed.0.to_le_bytes()]))
 }

@@ -63,9 +63,7 @@ impl Command {
             Self::RaiseFloors { .. } => {
                 "raises new fences and version numbers above those of the lost cluster".to_owned()
             }
-            Self::RaiseStamps { bucket, .. } => {
-                format!("raises the versions of bucket `{bucket}` above the saved ones")
-            }
+            Self::RaiseStamps { bucket, .. } => format!("raises new versions in `{bucket}` above the saved ones"),
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
             Self::App(command) => command.in_words(),

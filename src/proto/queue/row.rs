@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
+use super::progress::Progress;
 use crate::cluster::time::ClusterTime;
 use ringfort_base::codec;
 
@@ -69,6 +70,8 @@ pub struct Job {
     pub error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub death: Option<Death>,
+    #[serde(default, skip_serializing_if = "Progress::is_empty")]
+    pub progress: Progress,
     #[serde(rename = "type", default, skip_serializing_if = "String::is_empty")]
     pub content_type: String,
     pub body: Body,
@@ -134,7 +137,7 @@ pub fn is_in_the_future(at_ms: u64, now_ms: u64) -> bool {
 }
 
 /// The size of a text within JSON.
-fn escaped_bytes(text: &str) -> usize {
+pub(super) fn escaped_bytes(text: &str) -> usize {
     let width = |byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
         ..b' ' => 6,
@@ -184,7 +187,8 @@ impl Job {
     /// What counts towards [`super::GROUP_BYTES_MAX`].
     pub(super) fn bytes(&self) -> usize {
         let (Body::Text(body) | Body::Base64(body)) = &self.body;
-        [body, &self.content_type].into_iter().chain(&self.error).map(|text| escaped_bytes(text)).sum()
+        let texts = [body, &self.content_type].into_iter().chain(&self.error);
+        texts.map(|text| escaped_bytes(text)).sum::<usize>() + self.progress.bytes()
     }
 
     pub(super) fn waits(&self, now_ms: u64) -> bool {
@@ -293,7 +297,19 @@ impl Row {
     }
 
     pub(super) fn bury(&mut self, place: usize, cause: Cause) {
-        self.dead.push(Job { wait: None, death: Some(Death { at: self.at, cause }), ..self.jobs.remove(place) });
+        // The retention counts from this time, so it must not be too early.
+        let death = Death { at: self.time().latest_ms(), cause };
+        self.dead.push(Job { wait: None, death: Some(death), ..self.jobs.remove(place) });
+    }
+
+    /// Gives the running job its try back, because no worker will report it to a restored cluster. It then runs before
+    /// later jobs, while objects still remember its calls. Returns whether there was one.
+    pub fn release_after_restore(&mut self) -> bool {
+        let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else { return false };
+        job.taken = job.taken.saturating_sub(1);
+        job.wait = None;
+        self.settle();
+        true
     }
 
     /// Sets the fields that follow from the others.

@@ -6,8 +6,9 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
+use super::progress::Progress;
 use super::row::{Body, Cause, Job, Row, Span};
-use super::{GROUP_BYTES_MAX, GROUP_JOBS_MAX, JOB_BYTES_MAX};
+use super::{ERROR_BYTES_MAX, GROUP_BYTES_MAX, GROUP_JOBS_MAX, JOB_BYTES_MAX};
 use crate::mutant::Mutant;
 use ringfort_base::checksum;
 use ringfort_base::id::OpId;
@@ -15,7 +16,7 @@ use ringfort_base::id::OpId;
 /// A back-off doubles up to this length.
 const BACKOFF_MS_MAX: u64 = 3_600_000;
 const RELEASE_PAUSE_MS: u64 = 1_000;
-/// The jobs that one reserve adds to a group; see [`Step::PutByJob`]. It also adds [`JOB_BYTES_MAX`].
+/// The jobs that one reserve adds to a group; see [`Reserve`]. It also adds [`JOB_BYTES_MAX`].
 const RESERVE_JOBS: usize = 32;
 /// With all dead jobs that still wait for the archive. Such a row fits into a value.
 const ROW_JOBS_MAX: usize = 576;
@@ -49,11 +50,10 @@ pub enum Step {
     Order(Order, Which),
     /// Only lets time pass.
     Advance,
-    /// A put from within this job of the app. It may use a reserve of a full group, and a second one in its own group,
-    /// because the group could otherwise wait for that job. If the job is dead, the put may reuse its name.
+    /// A put from within this job of the app. If that job is dead, the put may reuse its name.
     ///
     /// Release 0.4.0 refuses a hand-over of this step and the following ones, and the sender then proposes it itself.
-    PutByJob(NewJob, Tag),
+    PutByJob(NewJob, Tag, Reserve),
     /// A take that uses no try, for a worker that outlives its jobs' crashes. It reports those with [`Report::Charge`].
     Lease {
         lease_ms: u64,
@@ -62,6 +62,16 @@ pub enum Step {
     Evict(Vec<Tag>),
     /// Retries a dead job from the archive, given as JSON.
     Revive(String),
+}
+
+/// How far a put may exceed the limit of its group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reserve {
+    None,
+    /// For a job that has begun to add to this group. If it ran again, it would repeat those puts.
+    Single,
+    /// For a job whose own group is at least as full. Of groups that wait for each other, the fullest thus always moves.
+    Double,
 }
 
 /// What a worker says about its job.
@@ -89,6 +99,8 @@ pub enum Report {
         reason: String,
         delay_ms: u64,
     },
+    /// For the job's next run. The lease goes on.
+    Save(Progress),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,19 +152,24 @@ pub enum Reply {
     /// The name belongs to a job with another body.
     NameReused,
     Unreadable,
+    /// Like [`Self::Taken`], for a job with saved progress.
+    Resumed(Taken, Progress),
 }
 
 impl Step {
     #[must_use]
     pub fn new_job(&self) -> Option<&NewJob> {
-        if let Self::Put(new) | Self::PutByJob(new, _) = self { Some(new) } else { None }
+        if let Self::Put(new) | Self::PutByJob(new, ..) = self { Some(new) } else { None }
     }
 }
 
 impl Reply {
     #[must_use]
     pub fn is_a_change(&self) -> bool {
-        matches!(self, Self::Put(_) | Self::Taken(_) | Self::Noted | Self::Ordered { jobs: 1.., .. })
+        matches!(
+            self,
+            Self::Put(_) | Self::Taken(_) | Self::Resumed(..) | Self::Noted | Self::Ordered { jobs: 1.., .. }
+        )
     }
 }
 
@@ -168,8 +185,8 @@ impl Row {
     /// Takes a step at the row's time, after [`Self::advance`]. `tag` names the job or the take that it makes.
     pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
         let reply = match step {
-            Step::Put(new) => self.put(new, tag, None),
-            Step::PutByJob(new, by) => self.put(new, tag, Some(*by)),
+            Step::Put(new) => self.put(new, tag, None, Reserve::None),
+            Step::PutByJob(new, by, reserve) => self.put(new, tag, Some(*by), *reserve),
             Step::Take { lease_ms } => self.take(*lease_ms, tag, 1),
             Step::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
             Step::Evict(copied) => {
@@ -193,7 +210,22 @@ impl Row {
         self.jobs.iter().chain(&self.dead).map(Job::bytes).sum()
     }
 
-    fn group_has_room(&self, job: &Job, reserves: usize) -> bool {
+    /// How full the group is, by jobs or by bytes. [`GROUP_BYTES_MAX`] is its limit.
+    #[must_use]
+    pub fn fill(&self) -> usize {
+        self.jobs.iter().map(Job::bytes).sum::<usize>().max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
+    }
+
+    /// Whether a put could be waiting for room here. Escapes can double the size of a job.
+    #[must_use]
+    pub fn may_refuse_puts(&self) -> bool {
+        let largest_job = 2 * (JOB_BYTES_MAX + ERROR_BYTES_MAX);
+        self.jobs.len() >= GROUP_JOBS_MAX
+            || self.jobs.iter().map(Job::bytes).sum::<usize>() + largest_job > GROUP_BYTES_MAX
+    }
+
+    fn group_has_room(&self, job: &Job, reserve: Reserve) -> bool {
+        let reserves = reserve as usize;
         let bytes: usize = self.jobs.iter().chain([job]).map(Job::bytes).sum();
         self.jobs.len() < GROUP_JOBS_MAX + reserves * RESERVE_JOBS
             && bytes <= GROUP_BYTES_MAX + reserves * JOB_BYTES_MAX
@@ -208,7 +240,7 @@ impl Row {
         self.jobs.iter().chain(&self.dead).map(|job| job.place.saturating_add(1)).max().unwrap_or(0)
     }
 
-    fn put(&mut self, new: &NewJob, id: Tag, by: Option<Tag>) -> Reply {
+    fn put(&mut self, new: &NewJob, id: Tag, by: Option<Tag>, reserve: Reserve) -> Reply {
         let once = new.name.map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
         let other_dead = self.dead.iter().filter(|job| Some(job.id) != by);
         if let Some(known) = self.jobs.iter().chain(other_dead).find(|job| once.is_some() && job.once == once) {
@@ -231,12 +263,12 @@ impl Row {
             failed: false,
             error: None,
             death: None,
+            progress: Progress::default(),
             content_type: new.content_type.clone(),
             body: new.body.clone(),
         };
 
-        let reserves = by.map_or(0, |by| 1 + usize::from(self.jobs.first().is_some_and(|first| first.id == by)));
-        let fits = self.group_has_room(&job, reserves) || job.cause_of_death(self.time()).is_some();
+        let fits = self.group_has_room(&job, reserve) || job.cause_of_death(self.time()).is_some();
         if !fits || !self.row_has_room(&job) {
             return Reply::Full;
         }
@@ -257,7 +289,8 @@ impl Row {
         job.take = Some(take);
         job.failed = false;
         job.wait = Some(Span::new(from_ms, lease_ms));
-        Reply::Taken(Taken {
+
+        let taken = Taken {
             job: job.id,
             take,
             nth_try,
@@ -266,14 +299,15 @@ impl Row {
             expires_ms: job.expires_ms(),
             content_type: job.content_type.clone(),
             body: job.body.clone(),
-        })
+        };
+        if job.progress.is_empty() { Reply::Taken(taken) } else { Reply::Resumed(taken, job.progress.clone()) }
     }
 
     /// A receipt outlives its lease until the next take, because late work is still work.
     fn report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
         let from_ms = self.time().latest_ms();
-        // Errors must not grow the row without bound while its dead jobs wait for the archive.
-        let keeps_errors = self.dead.is_empty() || self.bytes() <= ROW_BYTES_MAX;
+        // Reports must not grow the row without bound while its dead jobs wait for the archive.
+        let may_grow = self.dead.is_empty() || self.bytes() <= ROW_BYTES_MAX;
 
         let mut all = self.jobs.iter_mut().chain(&mut self.dead).enumerate();
         let Some((place, job)) = all.find(|(_, job)| job.id == id) else {
@@ -281,7 +315,9 @@ impl Row {
         };
         match report {
             _ if job.take != Some(take) && !Mutant::CountAStaleReceipt.is_on() => return Reply::Stale,
-            Report::Fail { .. } | Report::Charge { .. } | Report::Defer { .. } if job.failed => return Reply::Nothing,
+            Report::Fail { .. } | Report::Charge { .. } | Report::Defer { .. } | Report::Release if job.failed => {
+                return Reply::Nothing;
+            }
             _ if job.failed => return Reply::Stale,
             Report::Done => [&mut self.jobs, &mut self.dead].into_iter().for_each(|it| it.retain(|job| job.id != id)),
             Report::Extend { lease_ms } => {
@@ -292,7 +328,7 @@ impl Row {
                 let doubled_ms = job.backoff.saturating_mul(2_u64.saturating_pow(job.taken.saturating_sub(1)));
                 let backoff_ms = doubled_ms.min(BACKOFF_MS_MAX).max(job.backoff);
                 job.failed = true;
-                job.error = keeps_errors.then(|| error.clone());
+                job.error = may_grow.then(|| error.clone());
                 job.wait = job.wait.map(|_| Span::new(from_ms, delay_ms.unwrap_or(backoff_ms)));
                 if job.death.is_none() && (!retry || job.taken >= job.tries) {
                     self.bury(place, Cause::Failed);
@@ -306,6 +342,8 @@ impl Row {
                 let report = Report::Fail { error: reason.clone(), delay_ms: Some(*delay_ms), retry: true };
                 return self.report(id, take, &report);
             }
+            Report::Save(_) if !may_grow => return Reply::Full,
+            Report::Save(progress) => job.progress.clone_from(progress),
             Report::Release if job.death.is_some() => return Reply::Stale,
             Report::Release => {
                 job.failed = true;
@@ -337,7 +375,7 @@ impl Row {
     fn revive(&mut self, job: Job) -> bool {
         let [is_alive, is_dead] = [&self.jobs, &self.dead].map(|list| list.iter().any(|it| it.id == job.id));
         if !is_alive {
-            if !self.group_has_room(&job, 0) || !(is_dead || self.row_has_room(&job)) {
+            if !self.group_has_room(&job, Reserve::None) || !(is_dead || self.row_has_room(&job)) {
                 return false;
             }
             let (place, put) = (self.next_place(), self.time().latest_ms());

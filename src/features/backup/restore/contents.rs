@@ -79,7 +79,8 @@ impl Contents {
         let raise = |head: &BucketHead| {
             // In other buckets a floor would only keep the clock from ordering concurrent writes.
             let has_sink = self.access.sinks.values().any(|sink| sink.buckets.contains(&head.name));
-            let is_needed = options.wants(&head.name) && (has_sink || head.definition.kind == Kind::Strong);
+            let is_restored = options.wants(&head.name) && !options.without.contains(&head.name);
+            let is_needed = is_restored && (has_sink || head.definition.kind == Kind::Strong);
             let highest_ms = self.highest_ms.get(&head.name).filter(|ms| is_needed && **ms >= now_ms)?;
             Some(Command::RaiseStamps {
                 bucket: options.name_of(&head.name),

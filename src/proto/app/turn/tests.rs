@@ -3,6 +3,7 @@
 use super::{Change, Json, Refusal, Row, Step, Trigger, Turn};
 use crate::app::row::STUCK;
 use crate::kv::object::Action;
+use crate::queue::id::{JobId, RunningJob, Tag};
 
 fn call(once: Option<u64>) -> Trigger {
     Trigger::Call { method: "m".into(), argument: None, once: once.map(|it| it.to_string()) }
@@ -50,7 +51,8 @@ fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_af
     let mut stored = None;
     let mut runs = |once, now_ms| turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
     assert!((0..100).all(|once| runs(once, 0)) && !runs(0, 0));
-    assert!(runs(100, 600_000) && !runs(85, 600_000) && runs(84, 600_000));
+    assert!((1..=5).all(|step| runs(99 + step, step * 120_000)));
+    assert!(!runs(89, 600_000) && runs(88, 600_000));
     for (now_ms, is_kept) in [(86_999_999, true), (87_000_000, false)] {
         assert_eq!(turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms), (false, None));
         assert_eq!(stored.is_some(), is_kept);
@@ -79,4 +81,69 @@ fn a_retry_that_a_wrong_clock_has_put_off_runs_at_the_next_look() {
         [1 << 40, 5, 6].map(|now_ms| turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0),
         [true, true, false]
     );
+}
+
+fn enqueueing(group: &str, text: &str) -> Change {
+    let put = format!(r#"{{"bucket":"q","key":"random","value":{{"text":"{text}"}},"job":{{"group":"{group}"}}}}"#);
+    serde_json::from_str(&format!(r#"{{"state":1,"wake_at":5,"alarms":[],"out":[{put}],"result":null}}"#)).unwrap()
+}
+
+#[test]
+fn a_long_outage_makes_an_object_forget_no_recent_call() {
+    let mut stored = None;
+    let change = || Change { state: serde_json::from_str("1").ok(), ..Change::default() };
+    let mut runs = |once, now_ms| turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
+    assert!(runs(0, 0) && (1..50).all(|once| runs(once, 1 << 40)));
+    assert!(!runs(0, 1 << 40));
+}
+
+#[test]
+fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
+    let refusal = |waiting_bytes, group, job: Option<&str>| {
+        let row = Row { out: enqueueing("full", &"x".repeat(waiting_bytes)).out, ..Row::default() };
+        let job = job.map(|key| RunningJob { queue: None, id: JobId { job: Tag(1), key: key.to_owned() } });
+        let mut turn = Turn::new(call(None), 1).within(job);
+        turn.read(Some((&row.encode().unwrap(), String::new())), 0);
+        assert!(matches!(turn.delivered(Err(String::new()), 0), Step::Run { .. }));
+
+        turn.ran(Ok(enqueueing(group, "new")), 0);
+        assert_eq!(turn.row().out[0].text().len(), waiting_bytes);
+        turn.take_answer().and_then(Result::err)
+    };
+    assert_eq!([refusal(1, "other", None), refusal(1, "full", Some("full"))], [None, None]);
+    assert!(matches!(refusal(1, "full", None), Some(Refusal::Undelivered(_))));
+    assert_eq!([refusal(1, "full", Some("other")), refusal(300 << 10, "full", Some("full"))], [None, None]);
+    assert!(matches!(refusal(300 << 10, "full", Some("other")), Some(Refusal::Undelivered(_))));
+    assert!(matches!(refusal(600 << 10, "full", Some("full")), Some(Refusal::Threw(_))));
+}
+
+#[test]
+fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
+    let fire = |seed: Tag, text, now_ms| {
+        let stored = format!(r#"{{"due":5,"format":1,"state":1,"wake_at":5,"seed":"{}"}}"#, String::from(seed));
+        let mut turn = Turn::new(Trigger::Timer, 1);
+        turn.read(Some((stored.as_bytes(), String::new())), now_ms);
+        turn.ran(Ok(enqueueing("g", text)), now_ms);
+        (turn.row().out[0].key.clone(), turn.row().seed.unwrap())
+    };
+    let (name, next_seed) = fire(Tag(1), "invoice", 5);
+    assert_eq!(fire(Tag(1), "invoice", 9999), (name.clone(), next_seed));
+    assert_ne!(fire(Tag(1), "another", 5).0, name);
+    assert_ne!(fire(next_seed, "invoice", 5).0, name);
+}
+
+#[test]
+fn an_old_backlog_is_tried_twice_a_minute() {
+    let failure = Some(super::TimerFailure { at: 0, tries: 100, error: String::new() });
+    let mut row = Row { out: enqueueing("full", "job").out, failure, ..Row::default() };
+    row.settle(0);
+    assert_eq!(row.due, Some(30_000));
+}
+
+#[test]
+fn a_slow_clock_makes_a_removed_object_forget_no_call() {
+    let mut stored = None;
+    turn(&mut stored, call(Some(0)), Ok(Change { doubt_ms: 1 << 40, ..Change::default() }), 0);
+    turn(&mut stored, Trigger::Timer, Ok(Change::default()), 1 << 40);
+    assert!(!turn(&mut stored, call(Some(0)), Ok(Change::default()), 1 << 40).0);
 }

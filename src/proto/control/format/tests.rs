@@ -178,3 +178,22 @@ fn a_broken_end_of_the_state_is_an_error_and_never_an_unused_part() {
     assert_eq!(std::mem::replace(&mut unknown[tag], 99), 1);
     assert!(!reads(&unknown));
 }
+
+#[test]
+fn level_three_has_these_bytes() {
+    use crate::app::AppCommand::{AddOutputs, Hold};
+
+    let raise = Command::RaiseStamps { bucket: "b".to_owned(), floor_ms: 300 };
+    let commands = [Command::App(Hold(true)), Command::App(AddOutputs(["b".to_owned()].into())), raise];
+    assert!(commands.iter().all(|command| command.level() == Level::THREE));
+    let (of_commands, of_sections) = include_str!("golden_level_3.hex").trim().rsplit_once('\n').unwrap();
+    assert_eq!(commands.map(|it| codec::hex(&it.to_bytes())).join("\n"), of_commands);
+
+    let mut state = State::default();
+    state.sections.app_site.is_held = true;
+    state.sections.app_site.outputs.insert("b".to_owned());
+    state.sections.stamp_floors.insert(BucketId(7), crate::kv::object::Stamp(300));
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}

@@ -191,7 +191,7 @@ impl State {
         };
         let has_advanced = row.advance_to(time);
         let (name, digest) = step.new_job().map_or((None, 0), |new| (new.name, new.name.map_or(0, |_| new.digest())));
-        if let Step::PutByJob(_, by) = step
+        if let Step::PutByJob(_, by, _) = step
             && row.jobs.iter().all(|job| job.id != *by)
         {
             // A duplicate of the dead job would be dropped together with it.

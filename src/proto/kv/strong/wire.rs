@@ -77,7 +77,12 @@ mod tests {
         for (counter, action) in (1..).zip([put("a"), Action::Delete, put("b")]) {
             let version = Ballot { stamp: Stamp(9), dot: Dot { counter, ..Ballot::ZERO.dot } };
             let write = Operation::Write { action, condition: Condition::None, name: None };
-            cell.state.apply(&write, version, keeping, Surroundings { sink: Some(SinkId(1)), time_ms: 0 });
+            cell.state.apply(
+                &write,
+                version,
+                keeping,
+                Surroundings { sink: Some(SinkId(1)), time: Default::default() },
+            );
             let object = cell.clone().into_object();
             assert_eq!(Cell::of(Some(&object)), cell);
             assert!(object.live(0).eq(&cell.state.value));

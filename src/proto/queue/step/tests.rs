@@ -1,6 +1,8 @@
 //! Limits, clocks and the stored format. The simulator checks the order of steps against a model.
 
 use super::*;
+use crate::cluster::time::ClusterTime;
+use crate::queue::archive;
 use crate::queue::id::{JobId, Receipt};
 use crate::queue::row::Head;
 use crate::queue::{DEAD_MAX, ERROR_BYTES_MAX, JOB_BYTES_MAX};
@@ -71,12 +73,17 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
     for (byte, bytes) in [(b'"', JOB_BYTES_MAX), (0, JOB_BYTES_MAX), (b'a', 1000), (b'a', 0)] {
         let put = Step::Put(job(&vec![byte; bytes]));
         let mut row = Row::default();
+        let mut archived = 0;
         for now_ms in 0..40 {
             assert_eq!(at(&mut row, now_ms, &put), Reply::Put(Tag(now_ms)));
             fail_next(&mut row, now_ms, &"\0".repeat(ERROR_BYTES_MAX), false);
+            let overflow: Vec<_> = row.overflow().iter().map(Job::fingerprint).collect();
+            assert_eq!(row.due.is_some(), !overflow.is_empty());
+            archived += overflow.len();
+            at(&mut row, now_ms, &Step::Evict(overflow));
         }
         assert!((1..=DEAD_MAX).contains(&row.dead.len()));
-        assert_eq!(row.dead.len() + row.displaced as usize, 40);
+        assert_eq!(row.dead.len() + archived, 40);
         assert!((40..=40 + GROUP_JOBS_MAX as u64).any(|now_ms| at(&mut row, now_ms, &put) == Reply::Full));
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX * 3 / 4);
         let left = row.dead.len();
@@ -120,6 +127,108 @@ fn a_release_gives_the_try_back_once() {
     at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
     at(&mut row, 2, &TAKE);
     let release = Step::Report { job: Tag(1), take: Tag(2), report: Report::Release };
-    assert_eq!([3, 4].map(|now_ms| at(&mut row, now_ms, &release)), [Reply::Noted, Reply::Stale]);
+    assert_eq!([3, 4].map(|now_ms| at(&mut row, now_ms, &release)), [Reply::Noted, Reply::Nothing]);
     assert!(matches!(at(&mut row, 2000, &TAKE), Reply::Taken(Taken { nth_try: 1, .. })));
+}
+
+#[test]
+fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
+    for bytes in [8 << 10, JOB_BYTES_MAX] {
+        let put = Step::Put(NewJob { ttl_ms: Some(YEAR), ..job(&vec![b'a'; bytes]) });
+        let mut row = Row::default();
+        let mut puts = 0;
+        while row.apply(&put, Tag(puts)) != Reply::Full || !row.jobs.is_empty() {
+            if row.jobs.last().is_some_and(|last| last.id == Tag(puts)) {
+                puts += 1;
+            } else {
+                fail_next(&mut row, 1, &"\0".repeat(ERROR_BYTES_MAX), false);
+            }
+        }
+        assert_eq!(row.dead.len() as u64, puts);
+        assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX);
+    }
+}
+
+#[test]
+fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
+    let mut row = Row::default();
+    at(&mut row, 1, &Step::Put(job(b"")));
+    fail_next(&mut row, 2, "", false);
+    let copy = archive::row_of(row.dead[0].clone()).dead.remove(0);
+    assert_eq!(archive::key_of(&JobId { job: copy.id, key: "a/b".into() }), "~dead/a/b/0000000000000001");
+
+    for now_ms in [3, 4] {
+        at(&mut row, now_ms, &Step::Revive(copy.to_json()));
+        assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
+    }
+    fail_next(&mut row, 5, "", false);
+    assert_eq!(at(&mut row, 6, &Step::Evict(vec![copy.fingerprint()])), Reply::Ordered { jobs: 0, left: 0 });
+}
+
+#[test]
+fn each_reserve_makes_a_full_group_longer() {
+    let mut row = Row::default();
+    let sizes = [Reserve::None, Reserve::Single, Reserve::Double].map(|reserve| {
+        while at(&mut row, 1, &Step::PutByJob(job(b""), Tag(2), reserve)) != Reply::Full {}
+        row.jobs.len()
+    });
+    assert_eq!(sizes, [256, 288, 320]);
+}
+
+#[test]
+fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
+    let mut row = Row::default();
+    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    for now_ms in [1000, 2000] {
+        assert!(matches!(at(&mut row, now_ms, &Step::Lease { lease_ms: 100 }), Reply::Taken(Taken { nth_try: 1, .. })));
+    }
+
+    let charge = Step::Report { job: Tag(1), take: Tag(2000), report: Report::Charge { error: String::new() } };
+    assert_eq!([2001, 2002].map(|now_ms| at(&mut row, now_ms, &charge)), [Reply::Noted, Reply::Nothing]);
+    assert_eq!(row.dead[0].taken, 1);
+}
+
+#[test]
+fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
+    let mut fresh = Row::default();
+    at(&mut fresh, YEAR, &Step::Put(NewJob { ttl_ms: Some(60_000), tries: 1, ..job(b"") }));
+
+    // The wrong clock is a year behind, and then a year ahead. By the second the job has expired, so it must not start.
+    for (now_ms, starts) in [(0, true), (YEAR, false)] {
+        let mut row = fresh.clone();
+        row.advance_to(ClusterTime { now_ms, doubt_ms: YEAR });
+        assert_eq!(matches!(row.apply(&TAKE, Tag(1)), Reply::Taken(_)), starts);
+        row.advance_to(ClusterTime::agreed(YEAR + 50));
+        assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
+    }
+}
+
+#[test]
+fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
+    let mut row = Row::default();
+    at(&mut row, YEAR, &Step::Put(job(b"")));
+    row.advance_to(ClusterTime { now_ms: 0, doubt_ms: YEAR });
+    row.apply(&TAKE, Tag(1));
+
+    let report = Report::Fail { error: String::new(), delay_ms: None, retry: false };
+    row.apply(&Step::Report { job: Tag(YEAR), take: Tag(1), report }, Tag(2));
+    assert_eq!(row.died, Some(YEAR));
+}
+
+#[test]
+fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
+    let mut progress = Progress::default();
+    progress.add(Tag(7), "42");
+    progress.add(Tag(8), &"x".repeat(32 << 10));
+
+    let mut row = Row::default();
+    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    at(&mut row, 2, &TAKE);
+    at(&mut row, 3, &Step::Report { job: Tag(1), take: Tag(2), report: Report::Save(progress.clone()) });
+    let stored = String::from_utf8(row.encode().unwrap()).unwrap();
+    assert!(stored.contains(r#""progress":{"0000000000000007":"42"}"#), "{stored}");
+
+    let mut row = Row::decode(stored.as_bytes()).unwrap();
+    assert_eq!(at(&mut row, YEAR, &Step::Order(Order::Retry, Which::All)), Reply::Ordered { jobs: 1, left: 0 });
+    assert!(matches!(at(&mut row, YEAR, &TAKE), Reply::Resumed(_, saved) if saved == progress));
 }

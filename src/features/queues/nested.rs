@@ -1,0 +1,158 @@
+//! Requests from within a running job. A full group must neither wait for itself, nor make that job repeat its puts for ever.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::Semaphore;
+
+use super::orders::row_of;
+use super::{Queue, Queues, unreadable};
+use ringfort_base::{checksum, time};
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::queue::NO_GROUP;
+use ringfort_proto::queue::id::{RunningJob, Tag};
+use ringfort_proto::queue::progress::Progress;
+use ringfort_proto::queue::row::Row;
+use ringfort_proto::queue::step::{NewJob, Reply, Reserve, Step};
+use ringfort_runtime::error::NodeError;
+
+/// How long a put waits after the reserve is used up.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+const CALLS_AT_ONCE: usize = 32;
+
+/// One run of a job of the app.
+pub struct JobRun {
+    pub job: RunningJob,
+    /// For its calls of objects. Unlimited, they could overload an object in every run.
+    calls: Semaphore,
+    /// A hash of each group to which it has added a job.
+    extended: Mutex<BTreeSet<Tag>>,
+    /// Of its earlier runs.
+    saved: Progress,
+    progress: Mutex<Progress>,
+    has_cancelled: AtomicBool,
+}
+
+impl JobRun {
+    #[must_use]
+    pub fn new(job: RunningJob, saved: Progress) -> Self {
+        Self {
+            job,
+            calls: Semaphore::new(CALLS_AT_ONCE),
+            extended: Mutex::default(),
+            progress: Mutex::new(saved.clone()),
+            saved,
+            has_cancelled: false.into(),
+        }
+    }
+
+    /// `None` if this run has added nothing.
+    pub fn unsaved_progress(&self) -> Option<Progress> {
+        Some(self.progress.lock().clone()).filter(|progress| *progress != self.saved)
+    }
+
+    /// A cancel frees a `once` key, so later puts of this run must reach their group.
+    pub fn note_cancel(&self) {
+        self.has_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    /// Calls an object, unless an earlier run has done so. `once` is the class, id, method and key.
+    pub async fn call(
+        &self,
+        once: Option<[String; 4]>,
+        call: impl Future<Output = Result<String, NodeError>>,
+    ) -> Result<String, NodeError> {
+        let request = once.map(|once| hash_of(&once));
+        if let Some(result) = request.and_then(|request| self.saved.result_of(request)) {
+            return Ok(result.to_owned());
+        }
+
+        let _permit = self.calls.acquire().await;
+        let result = call.await?;
+        if let Some(request) = request {
+            self.progress.lock().add(request, &result);
+        }
+        Ok(result)
+    }
+}
+
+fn hash_of(request: &impl Serialize) -> Tag {
+    Tag(checksum::sha256_u64(&[&serde_json::to_vec(request).unwrap_or_default()]))
+}
+
+impl Queues {
+    /// Whether a put may be waiting for this job to end. For a worker outside the app, that is assumed of any group.
+    pub async fn may_hold_up_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
+        Ok(self.group_of(job).await?.map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
+    }
+
+    async fn group_of(&self, job: &RunningJob) -> Result<Option<Row>, NodeError> {
+        let Some((queue, group)) = job.queue.as_deref().zip(job.id.group()) else { return Ok(None) };
+        self.read_row(&self.named(queue).await?.key(group)?).await.map(Some)
+    }
+
+    async fn read_row(&self, key: &IndexKey) -> Result<Row, NodeError> {
+        row_of(self.keys.strong().read(key).await?.as_ref())
+    }
+
+    pub(super) async fn put_within(
+        &self,
+        run: &JobRun,
+        queue: &Queue,
+        group: &str,
+        job: NewJob,
+    ) -> Result<Reply, NodeError> {
+        let request = job.name.map(|name| hash_of(&(&queue.name, group, name.0, &job.body)));
+        if let Some(id) = request.and_then(|request| run.saved.result_of(request))
+            && !run.has_cancelled.load(Ordering::Relaxed)
+        {
+            return id.try_into().map(Reply::Duplicate).map_err(|_no_id| unreadable());
+        }
+
+        let key = queue.key(group)?;
+        let hash = hash_of(&(&queue.name, group));
+        let began = time::mono();
+        let mut reserve = Reserve::None;
+
+        let reply = loop {
+            match self.step(&key, Step::PutByJob(job.clone(), run.job.id.job, reserve)).await {
+                Err(NodeError::GroupFull) if reserve == Reserve::None => {
+                    reserve = self.reserve_for(run, &key, hash).await?
+                }
+                // Not a passing refusal, which would give the job its try back for ever.
+                Err(NodeError::GroupFull)
+                    if began.elapsed() > ROOM_TIMEOUT || run.job.holds_up(&queue.name, Some(group)) =>
+                {
+                    return Err(Reason::Full
+                        .because("this job puts more jobs into a group than its reserve holds")
+                        .into());
+                }
+                Err(NodeError::GroupFull) => tokio::time::sleep(RETRY_AFTER).await,
+                reply => break reply?,
+            }
+        };
+
+        if reply.is_a_change() && !group.starts_with(NO_GROUP) {
+            run.extended.lock().insert(hash);
+        }
+        if let (Some(request), Reply::Put(id) | Reply::Duplicate(id)) = (request, &reply) {
+            run.progress.lock().add(request, &String::from(*id));
+        }
+        Ok(reply)
+    }
+
+    /// Fails with [`NodeError::GroupFull`] if the job can simply run later.
+    async fn reserve_for(&self, run: &JobRun, key: &IndexKey, hash: Tag) -> Result<Reserve, NodeError> {
+        if let Some(own) = self.group_of(&run.job).await?
+            && own.fill() >= self.read_row(key).await?.fill()
+        {
+            return Ok(Reserve::Double);
+        }
+        if run.extended.lock().contains(&hash) { Ok(Reserve::Single) } else { Err(NodeError::GroupFull) }
+    }
+}

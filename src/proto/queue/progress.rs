@@ -1,0 +1,40 @@
+//! The results of a job's completed requests with a `once` key. Objects and groups forget such keys after minutes, while a
+//! job can wait for days between two runs.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::id::Tag;
+use super::row::escaped_bytes;
+
+const BYTES_MAX: usize = 32 << 10;
+/// The hash and the punctuation of one entry, as JSON.
+const ENTRY_BYTES: usize = 22;
+
+/// By a hash of the request. Storing it needs format level 3.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress(BTreeMap<Tag, String>);
+
+impl Progress {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[must_use]
+    pub fn result_of(&self, request: Tag) -> Option<&str> {
+        self.0.get(&request).map(String::as_str)
+    }
+
+    /// Does nothing if the result does not fit.
+    pub fn add(&mut self, request: Tag, result: &str) {
+        if self.bytes() + ENTRY_BYTES + escaped_bytes(result) <= BYTES_MAX {
+            self.0.insert(request, result.to_owned());
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0.values().map(|result| ENTRY_BYTES + escaped_bytes(result)).sum()
+    }
+}
