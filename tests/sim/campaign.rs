@@ -317,12 +317,13 @@ pub const FILE_MUTANTS: [Mutant; 3] =
     [Mutant::SweepReadsTheRowFirst, Mutant::CommitADroppedUpload, Mutant::DeleteAfterAnUnknownCommit];
 
 /// Those that only a world with objects can catch, each with the promise that it breaks.
-pub const OBJECT_MUTANTS: [(Mutant, Promise); 5] = [
+pub const OBJECT_MUTANTS: [(Mutant, Promise); 6] = [
     (Mutant::CommitWithoutTheETag, Promise::Linearizable),
     (Mutant::AnswerBeforeTheCommit, Promise::Linearizable),
     (Mutant::ForgetAOnceKey, Promise::Linearizable),
     (Mutant::ClearPutsEarly, Promise::Delivered),
     (Mutant::LoseAFailedTimer, Promise::Woken),
+    (Mutant::BacklogRefusesEveryCall, Promise::Delivered),
 ];
 
 /// Those that only a world with a queue can catch.

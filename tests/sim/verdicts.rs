@@ -119,6 +119,7 @@ fn every_mutant_is_caught() {
         | Mutant::ForgetAOnceKey
         | Mutant::ClearPutsEarly
         | Mutant::LoseAFailedTimer
+        | Mutant::BacklogRefusesEveryCall
         | Mutant::TakeFromTheOwnCopy
         | Mutant::CountAStaleReceipt
         | Mutant::SkipTheFirstJob
@@ -354,7 +355,15 @@ fn calls_of_objects_have_one_order_and_no_put_or_timer_is_lost() {
     let campaign = Campaign::like(&Plan { objects: true, ..Plan::default() }, 40);
     assert!(campaign.violation.is_none() && campaign.accepted == 40, "{}", campaign.in_words());
     let counts = campaign.objects;
-    let all = [counts.calls, counts.conflicts, counts.repeats, counts.wakes, counts.late_puts];
+    let all = [
+        counts.calls,
+        counts.conflicts,
+        counts.repeats,
+        counts.wakes,
+        counts.late_puts,
+        counts.jobs,
+        counts.with_backlog,
+    ];
     assert!(all.iter().all(|count| *count >= 10), "{counts:?}");
 }
 

@@ -1,5 +1,8 @@
 //! Rival turns of objects. Each actor drives a [`Turn`] as a node does, one request at a time, and may die between any two.
-//! No actor queues behind another, so all is left to the ETag. Rows are real strong keys; puts go to a set.
+//! No actor queues behind another, so all is left to the ETag. Rows are real strong keys. Values go to a set, and
+//! [`jobs`] to a queue.
+
+mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +17,8 @@ use ringfort_proto::due::{self, Cursor};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
 use ringfort_proto::kv::strong::proposer::End;
+use ringfort_proto::queue::id::Tag;
+use ringfort_proto::queue::step::{Reply, Taken};
 
 const OBJECTS: usize = 3;
 /// So that timers back off, and sweeps come, within a run.
@@ -28,6 +33,9 @@ pub struct ObjectCounts {
     pub wakes: u64,
     /// Deliveries that a timer made for a turn that had died.
     pub late_puts: u64,
+    pub jobs: u64,
+    /// Methods that ran while their object had a backlog.
+    pub with_backlog: u64,
 }
 
 impl ObjectCounts {
@@ -37,6 +45,8 @@ impl ObjectCounts {
         self.repeats += more.repeats;
         self.wakes += more.wakes;
         self.late_puts += more.late_puts;
+        self.jobs += more.jobs;
+        self.with_backlog += more.with_backlog;
     }
 }
 
@@ -55,6 +65,11 @@ struct Actor {
     /// A write of an earlier try may have taken effect, and one of this try.
     was_doubtful: bool,
     is_doubtful: bool,
+    has_written: bool,
+    /// The job that makes this call.
+    job: Option<Taken>,
+    /// How many puts the present delivery has completed.
+    arrived: usize,
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +79,7 @@ pub struct Objects {
     /// Puts whose state was seen in a row. Each run of a method has a put of its own.
     committed: BTreeSet<u128>,
     delivered: BTreeSet<u128>,
+    jobs: jobs::Jobs,
     pub counts: ObjectCounts,
 }
 
@@ -76,10 +92,25 @@ fn row_of(cell: Option<&Object>) -> Row {
     body.map(|(_, body)| Row::decode(&body.0).unwrap_or_else(|| unreachable!("no row"))).unwrap_or_default()
 }
 
+fn number_of(put: &Put) -> u128 {
+    put.text().parse().unwrap_or_else(|error| unreachable!("{error}"))
+}
+
 impl Actor {
     fn new(key: usize, trigger: Trigger, call: Option<history::Step>) -> Self {
         let turn = Turn::new(trigger.clone(), 1);
-        Self { key, trigger, turn, next: Some(Step::Read), call, was_doubtful: false, is_doubtful: false }
+        Self {
+            key,
+            trigger,
+            turn,
+            next: Some(Step::Read),
+            call,
+            was_doubtful: false,
+            is_doubtful: false,
+            has_written: false,
+            job: None,
+            arrived: 0,
+        }
     }
 
     fn may_repeat(&self) -> bool {
@@ -89,6 +120,11 @@ impl Actor {
 
 impl World {
     pub(super) fn object_turn(&mut self, client: usize) {
+        if !self.objects.actors.contains_key(&client) && self.act_as_worker(client) {
+            self.disturbed_at = self.disturbed_at.max(self.io.queue.now().min(4 * ROUGH));
+            return;
+        }
+
         let Some(mut actor) = self.objects.actors.remove(&client).or_else(|| self.next_actor()) else {
             return self.done(client);
         };
@@ -109,7 +145,11 @@ impl World {
                     actor.is_doubtful = true;
                     break self.send_strong(client, actor.key, Operation::Write { action, condition, name: None });
                 }
-                Some(Step::Deliver) => actor.next = Some(actor.turn.delivered(self.deliver(&actor), now_ms)),
+                Some(Step::Deliver) => {
+                    let Some(outcome) = self.deliver(client, &mut actor) else { break };
+                    actor.turn.delivered_some(&(0..std::mem::take(&mut actor.arrived)).collect());
+                    actor.next = Some(actor.turn.delivered(outcome, now_ms));
+                }
                 Some(Step::Run { wake_at }) => {
                     actor.next = Some(actor.turn.ran(self.method(&actor, wake_at, now_ms), now_ms))
                 }
@@ -139,6 +179,10 @@ impl World {
         }
         // The last object is quiet, so that only a timer finds what a turn has left.
         let key = [0, 0, 0, 0, 1, 1, 1, 2][self.io.rng.below(8) as usize];
+        Some(self.new_call(key))
+    }
+
+    fn new_call(&mut self, key: usize) -> Actor {
         self.next_op += 1;
         let is_once = self.io.rng.chance(400_000);
         let writes = match self.io.rng.below(10) {
@@ -148,11 +192,7 @@ impl World {
         };
         let trigger =
             Trigger::Call { method: String::new(), argument: None, once: is_once.then(|| self.next_op.to_string()) };
-        Some(Actor::new(
-            key,
-            trigger,
-            Some(history::Step { began: self.io.queue.now(), ended: None, expects: None, writes }),
-        ))
+        Actor::new(key, trigger, Some(history::Step { began: self.io.queue.now(), ended: None, expects: None, writes }))
     }
 
     /// One node searches its own disk.
@@ -179,9 +219,10 @@ impl World {
         if self.goes_wrong(100_000) {
             return Err(String::new());
         }
+        self.objects.counts.with_backlog += u64::from(!actor.turn.row().out.is_empty());
         let old = state_of(actor.turn.row());
         let result = serde_json::value::to_raw_value(&old.map(|it| it.0)).unwrap_or_default();
-        let mut change = Change { wake_at, result, ..Change::default() };
+        let mut change = Change { wake_at, result, seed: Some(Tag(self.io.rng.below(u64::MAX))), ..Change::default() };
         let value = match actor.call.map(|call| call.writes) {
             Some(None) => return Ok(Change { state: actor.turn.row().state.clone(), ..change }),
             Some(Some(new)) => new.map(|op| op.0),
@@ -198,8 +239,8 @@ impl World {
         change.out.extend(put.map(|it| Put {
             bucket: String::new(),
             key: it.to_string(),
-            value: Value::Json(Json::default()),
-            job: None,
+            value: Value::Text(it.to_string()),
+            job: self.io.rng.chance(500_000).then(jobs::options),
         }));
         if self.goes_wrong(300_000) {
             change.wake_at = Some((now_ms + self.io.rng.below(8000)).saturating_sub(2000));
@@ -208,16 +249,31 @@ impl World {
         Ok(Change { state: new.and_then(|new| serde_json::value::to_raw_value(&new).ok()), ..change })
     }
 
-    fn deliver(&mut self, actor: &Actor) -> Result<(), String> {
-        if self.goes_wrong(150_000) {
-            return Err(String::new());
+    /// `None` while a job is on its way to the queue.
+    fn deliver(&mut self, client: usize, actor: &mut Actor) -> Option<Result<(), String>> {
+        while let Some(put) = actor.turn.row().out.get(actor.arrived) {
+            if self.goes_wrong(150_000) || (put.job.is_some() && !self.objects.jobs.has_room_for(number_of(put))) {
+                return Some(Err(String::new()));
+            }
+            self.objects.counts.late_puts += u64::from(actor.trigger == Trigger::Timer && !actor.is_doubtful);
+            if put.job.is_some() {
+                self.send_job(client, actor.key, put);
+                return None;
+            }
+
+            self.objects.delivered.insert(number_of(put));
+            if self.goes_wrong(50_000) {
+                return Some(Err(String::new()));
+            }
+            actor.arrived += 1;
         }
-        self.objects.counts.late_puts += u64::from(actor.trigger == Trigger::Timer && !actor.is_doubtful);
-        self.objects.delivered.extend(actor.turn.row().out.iter().filter_map(|put| put.key.parse::<u128>().ok()));
-        if self.goes_wrong(50_000) { Err(String::new()) } else { Ok(()) }
+        Some(Ok(()))
     }
 
     fn hear_answer(&mut self, actor: &mut Actor, answer: Result<Json, Refusal>) {
+        if let Some(job) = actor.job.take() {
+            self.objects.jobs.end(&job, answer.is_ok());
+        }
         let Some(call) = actor.call.take() else { return };
         let steps = self.io.strong.steps.entry(actor.key).or_default();
         let Ok(found) = answer else { return steps.extend(actor.was_doubtful.then_some(call)) };
@@ -240,10 +296,11 @@ impl World {
     }
 
     pub(super) fn object_end(&mut self, client: usize, end: End) {
-        let Some(mut actor) = self.objects.actors.remove(&client) else { return };
+        let Some(mut actor) = self.objects.actors.remove(&client) else { return self.worker_end(client, end) };
         let now_ms = self.object_time_ms();
         let is_chosen = matches!(end, End::Done(Outcome::Found(_) | Outcome::Written { .. }));
-        actor.is_doubtful &= is_chosen || end == End::Unknown;
+        actor.is_doubtful &= is_chosen || end == End::Unknown || actor.has_written;
+        actor.has_written |= matches!(end, End::Done(Outcome::Written { .. }));
         actor.next = match end {
             End::Done(Outcome::Found(value)) => {
                 let found = value.as_ref().and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
@@ -253,6 +310,13 @@ impl World {
             End::Done(Outcome::Refused(..)) => {
                 self.objects.counts.conflicts += 1;
                 Some(actor.turn.conflicted())
+            }
+            End::Done(Outcome::Stepped { reply, .. }) if matches!(*reply, Reply::Put(_) | Reply::Duplicate(_)) => {
+                let put = number_of(&actor.turn.row().out[actor.arrived]);
+                self.objects.delivered.insert(put);
+                self.objects.jobs.note_acked(put);
+                actor.arrived += 1;
+                Some(Step::Deliver)
             }
             End::Done(_) | End::Failed | End::Unknown => None,
         };
@@ -273,6 +337,8 @@ impl World {
         if let Some(put) = committed.symmetric_difference(delivered).next() {
             return Err(Violation(Promise::Delivered, format!("put {put} is committed or delivered, but not both")));
         }
+        self.objects.jobs.check()?;
+
         let view = self.io.log.last();
         for key in 0..OBJECTS {
             for owner in view.layout.assignment(self.io.partition_of[key]).write_owners(view.buckets[0].numbers) {

@@ -120,6 +120,7 @@ impl World {
             0 => return None,
             1..3 if nth_try < 5 => Report::Fail { error: String::new(), delay_ms: None, retry: true },
             3 => Report::Extend { lease_ms: None },
+            4 if key >= MORTAL => Report::Release,
             _ => Report::Done,
         };
         self.queues.worked.extend((report == Report::Done).then_some(job));
