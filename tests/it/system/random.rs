@@ -1,13 +1,24 @@
-//! One short seed of the random test in `random/`. `tests/run --random` runs it for long.
+//! One short seed of each mode of the random test in `random/`. `tests/run --random` and `--overlap` run them for long.
 
 use std::process::Command;
 
 use crate::support::{BINARY, ended};
 
-#[test]
-fn a_short_run_of_random_steps_has_no_violation() {
+fn run_short(mode: &[&str]) {
     let mut command = Command::new("python3");
-    command.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/random"), "--binary", BINARY, "--short"]);
+    command.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/random")]);
+    command.args(mode).args(["--binary", BINARY, "--short"]);
+
     let run = ended(command);
     assert!(run.code == 0 && run.out.contains("end all checks"), "{}\n{}", run.out, run.err);
+}
+
+#[test]
+fn a_short_run_of_random_steps_has_no_violation() {
+    run_short(&[]);
+}
+
+#[test]
+fn a_short_run_of_overlapping_steps_loses_no_work() {
+    run_short(&["--overlap"]);
 }

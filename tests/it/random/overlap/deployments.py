@@ -48,9 +48,7 @@ class Deployments:
         source = Path(self.cluster.directory, f"app-{version.name}")
         source.mkdir()
 
-        # The manual asks to keep a queue after its last use.
-        queues = sorted({one.receipts for one in [version, *self.versions] if one.receipts})
-        manifest = MANIFEST % version._asdict() + "".join(f"queues.{queue} = {{}}\n" for queue in queues)
+        manifest = MANIFEST % version._asdict() + (f"queues.{version.receipts} = {{}}\n" if version.receipts else "")
         (source / "app.toml").write_text(manifest)
 
         code = Path(__file__).with_name("app.js").read_text()
