@@ -32,12 +32,15 @@ mod access {
 
 /// The vendor's app: handlers, objects, jobs and deployments.
 mod apps {
+    mod durability;
     mod faults;
+    mod full_groups;
     mod handlers;
     mod jobs;
     mod objects;
     mod packages;
     mod queues;
+    mod tries;
     mod upgrades;
 }
 
@@ -208,6 +211,7 @@ mod presence {
 /// Job queues.
 mod queues {
     mod api;
+    mod archive;
     mod clusters;
     mod faults;
 }

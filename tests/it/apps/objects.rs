@@ -103,7 +103,7 @@ async fn a_failing_timer_and_an_undelivered_put_raise_an_alarm_and_survive_a_res
     assert_eq!(call(&owner, "DELETE", "/v1/buckets/out", &[], "").await.status, 204);
     run(&owner, "timer", "arm", -5_000_000).await;
     assert_eq!(run(&owner, "put", "emit", 1).await, Value::Null);
-    assert_eq!(run(&owner, "put", "add", ()).await["code"], "object_unavailable");
+    assert_eq!(run(&owner, "put", "emit", 1).await["code"], "object_unavailable");
     until(&owner, "/v1/alarms", "of class `Counter` keeps failing", true).await;
     assert!(view(&owner, "timer").await["next_try"].is_string() && view(&owner, "put").await["undelivered_puts"] == 1);
 

@@ -5,22 +5,13 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::api::ask;
-use crate::support::apps::{Vendor, apply};
-use crate::support::cluster::Cluster;
+use crate::support::apps::{Vendor, apply, start_app};
+use crate::support::cluster::{Cluster, free_ports};
 use crate::support::http::get;
 use crate::support::manual::code_blocks;
 use crate::support::objects::until;
 use crate::support::queues::{MANUAL, put, report, take};
-use crate::support::{Node, Reply, call, eventually};
-
-async fn start(setup: &str, code: &str) -> (Vendor, Node, Client) {
-    let vendor = Vendor::new();
-    let node = vendor.site("data").await;
-    let owner = node.owner();
-    vendor.write("app.js", code);
-    apply(&owner, vendor.pack_setup("1", setup)).await;
-    (vendor, node, owner)
-}
+use crate::support::{Reply, call, eventually};
 
 async fn send(owner: &Client, argument: Value) -> Reply {
     let document = json!({ "class": "Invoice", "id": "12", "method": "send", "argument": argument });
@@ -31,7 +22,8 @@ async fn send(owner: &Client, argument: Value) -> Reply {
 async fn the_example_of_the_manual_runs_and_the_state_reaches_a_sink() {
     let block = |language| code_blocks(MANUAL, language)[0];
     let setup = "sinks.office = { buckets = ['invoices'], to = 'pull' }\n".to_owned() + block("toml");
-    let (_vendor, _node, owner) = start(&setup, &format!("{}export default {{ fetch() {{}} }};", block("js"))).await;
+    let (_vendor, _node, owner) =
+        start_app(&setup, &format!("{}export default {{ fetch() {{}} }};", block("js"))).await;
     assert_eq!(send(&owner, json!(77)).await.status, 200);
     until(&owner, "/v1/kv/reminded/12", r#"{"try":1}"#, true).await;
     let batch = call(&owner, "POST", "/v1/sinks/office/next?wait=30s", &[], "").await.json();
@@ -51,7 +43,7 @@ async fn jobs_commit_with_the_state_in_order_and_failures_keep_their_errors() {
           return new Response();
         } };";
     let setup = "objects.Invoice.bucket = 'invoices'\nqueues.q = {}\nqueues.own = { to = 'app:work', timeout = '3s' }";
-    let (_vendor, _node, owner) = start(setup, code).await;
+    let (_vendor, _node, owner) = start_app(setup, code).await;
     for wrong in [json!({ "tries": 0 }), json!({ "group": null }), json!({ "dely": "1s" }), json!({ "ttl": 5 })] {
         assert_eq!(send(&owner, json!([{}, wrong])).await.status, 500);
     }
@@ -75,12 +67,12 @@ async fn a_full_group_holds_back_only_its_own_job() {
     let code =
         "export const Invoice = { send(me, groups) { for (const group of groups) me.enqueue('q', 1, { group }); } };
         export default { fetch() {} };";
-    let (_vendor, _node, owner) = start("objects.Invoice.bucket = 'invoices'\nqueues.q = {}", code).await;
+    let (_vendor, _node, owner) = start_app("objects.Invoice.bucket = 'invoices'\nqueues.q = {}", code).await;
     for _ in 0..4 {
         put(&owner, "group=full", "x".repeat(64 << 10)).await;
     }
     assert_eq!(send(&owner, json!(["full", "free"])).await.status, 200);
-    let refused = send(&owner, json!([])).await;
+    let refused = send(&owner, json!(["full"])).await;
     assert_eq!(get(&owner, "/v1/kv/invoices/12").await.json()["out"].as_array().unwrap().len(), 1);
     assert!(refused.text().contains("queue `q`"), "{refused:?}");
     ask(&owner, "POST", "queue/q/cancel", json!({ "group": "full" })).await;
@@ -96,7 +88,7 @@ async fn a_job_that_waits_for_a_busy_process_does_not_start_after_its_ttl() {
           for (const end = Date.now() + 2500; Date.now() < end; );
         }
         export default { fetch() {} };";
-    let (_vendor, _node, owner) = start("queues.q = { to = 'app:work' }", code).await;
+    let (_vendor, _node, owner) = start_app("queues.q = { to = 'app:work' }", code).await;
     put(&owner, "", "busy").await;
     // Once the busy job is done, the process has also dealt with the other.
     until(&owner, "/v1/queue/q/dead", "urgent", true).await;
@@ -114,7 +106,7 @@ async fn dead_jobs_reach_their_export_and_stay_only_if_it_fails() {
           if (group === 'bad') throw new Error('not now');
         }
         export default { fetch() {} };";
-    let (vendor, _node, owner) = start("buckets.told = {}\nqueues.q = { dead = 'app:giveUp' }", code).await;
+    let (vendor, _node, owner) = start_app("buckets.told = {}\nqueues.q = { dead = 'app:giveUp' }", code).await;
     put(&owner, "group=failing&tries=1", "1").await;
     report(&owner, "fail", &take(&owner, "").await, json!({ "error": "jammed" })).await;
     until(&owner, "/v1/kv/told/failing", "failed", true).await;
@@ -139,7 +131,7 @@ async fn a_slow_dead_job_holds_up_no_other_group_and_a_dropped_one_reaches_nobod
           await ctx.put('told', `${value}-ended`, 1);
         }
         export default { fetch() {} };";
-    let (vendor, _node, owner) = start("queues.q = {}", code).await;
+    let (vendor, _node, owner) = start_app("queues.q = {}", code).await;
     let bury = async |group: &str, value: &'static str| {
         put(&owner, &format!("group={group}&tries=1"), value).await;
         report(&owner, "fail", &take(&owner, "").await, json!({})).await;
@@ -162,7 +154,7 @@ async fn a_slow_dead_job_holds_up_no_other_group_and_a_dropped_one_reaches_nobod
 #[tokio::test]
 async fn an_export_that_fails_every_job_raises_an_alarm_until_one_succeeds() {
     let code = "export const work = ({ value }) => new Response('', { status: Number(value) }); export default { fetch() {} };";
-    let (_vendor, _node, owner) = start("queues.q.to = 'app:work'", code).await;
+    let (_vendor, _node, owner) = start_app("queues.q.to = 'app:work'", code).await;
     for _ in 0..10 {
         put(&owner, "backoff=1h", "503").await;
     }
@@ -175,7 +167,8 @@ async fn an_export_that_fails_every_job_raises_an_alarm_until_one_succeeds() {
 #[tokio::test]
 async fn the_status_names_jobs_that_fail_for_a_server_and_no_report_blames_the_app() {
     let code = "export const work = (_job, ctx) => ctx.fetch('erp', '/'); export default { fetch() {} };";
-    let (_vendor, _node, owner) = start("queues.q.to = 'app:work'\nservers.erp.about = 'Has no address'", code).await;
+    let (_vendor, _node, owner) = start_app("queues.q.to = 'app:work'\nservers.erp.about = 'Is down'", code).await;
+    ask(&owner, "PUT", "app/servers/erp", json!({ "url": format!("http://127.0.0.1:{}", free_ports(1)) })).await;
     for _ in 0..10 {
         put(&owner, "backoff=1h", "1").await;
     }
@@ -183,7 +176,7 @@ async fn the_status_names_jobs_that_fail_for_a_server_and_no_report_blames_the_a
     let reason = "work could not reach its data or a server (503); see `ringfort app logs`";
     let status = get(&owner, "/v1/app").await.json();
     assert_eq!(status["machines"][0]["causes"], json!([{ "count": 10, "reason": reason }]));
-    assert!(get(&owner, "/v1/app/logs").await.text().contains("server `erp` has no address"));
+    assert!(get(&owner, "/v1/app/logs").await.text().contains("server_unavailable"));
     assert!(!get(&owner, "/v1/crashes").await.text().contains("work"));
 }
 
@@ -191,7 +184,8 @@ async fn the_status_names_jobs_that_fail_for_a_server_and_no_report_blames_the_a
 async fn the_status_names_jobs_that_take_too_long() {
     let code =
         "export async function work(_job, ctx) { for (;;) await ctx.get('b', 'k'); } export default { fetch() {} };";
-    let (_vendor, _node, owner) = start("buckets.b = {}\nqueues.q = { to = 'app:work', timeout = '1s' }", code).await;
+    let (_vendor, _node, owner) =
+        start_app("buckets.b = {}\nqueues.q = { to = 'app:work', timeout = '1s' }", code).await;
     put(&owner, "tries=1", "1").await;
     until(&owner, "/v1/queue/q/dead", "took longer", true).await;
     let machine = async || get(&owner, "/v1/app").await.json()["machines"][0].clone();
@@ -206,7 +200,7 @@ async fn a_job_with_half_an_emoji_reaches_its_export_as_json() {
         export const work = ({ value }, ctx) => ctx.put('seen', typeof value, [value.name?.length ?? value]);
         export default { fetch() {} };";
     let setup = "buckets.seen = {}\nobjects.Invoice.bucket = 'invoices'\nqueues.q.to = 'app:work'";
-    let (_vendor, _node, owner) = start(setup, code).await;
+    let (_vendor, _node, owner) = start_app(setup, code).await;
     assert_eq!(send(&owner, Value::Null).await.status, 200);
     until(&owner, "/v1/kv/seen/object", "[1]", true).await;
     call(&owner, "POST", "/v1/queue/q", &[("content-type", "application/json")], "{broken").await;
@@ -239,7 +233,8 @@ async fn the_id_of_any_job_is_a_once_key() {
     let code = "export const Invoice = { send: (me) => void (me.state = 'sent') };
         export const work = ({ id }, ctx) => ctx.call('Invoice', '12', 'send', null, { once: id });
         export default { fetch() {} };";
-    let (_vendor, _node, owner) = start("objects.Invoice.bucket = 'invoices'\nqueues.q.to = 'app:work'", code).await;
+    let (_vendor, _node, owner) =
+        start_app("objects.Invoice.bucket = 'invoices'\nqueues.q.to = 'app:work'", code).await;
     put(&owner, &format!("group={}", "g".repeat(256)), "1").await;
     until(&owner, "/v1/kv/invoices/12", "sent", true).await;
 }

@@ -108,6 +108,12 @@ async fn leads_the_next_generation(cluster: &Cluster) {
 async fn give_up_data(cluster: &Cluster) {
     let read = call(&cluster.client(2), "GET", "/v1/kv/t/k0", &[], "").await;
     assert_eq!(read.problem(), (503, "no_quorum".to_owned()));
+    // The lost nodes are no members any more, and still have their names.
+    let mut remove = support::cli::command(cluster.dir.path(), &["remove", "n1"]);
+    remove.env("RINGFORT_DATA", cluster.data(2));
+    let refused = support::ended(remove);
+    assert!(!refused.err.contains("there is no node"), "{refused:?}");
+
     eventually("a plan without the lost", async || {
         let staged = call(&cluster.owner(2), "POST", "/v1/plan", &[], "{}").await;
         let number = staged.json()["plan"]["version"].as_u64()?.to_string();

@@ -1,7 +1,7 @@
 //! Packs, signs and deploys apps as a vendor does.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ringfort::cli::client::{Client, Target};
 use ringfort_features::fleets::jwt::Factory;
@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::http::get;
+use crate::support::queues::until_alarm;
 use crate::support::{Ended, Node, call, client, eventually, fleets, ringfort_in};
 
 /// Runs what a request names, from `apps/js/probe.js`.
@@ -97,6 +98,27 @@ pub async fn apply(admin: &Client, package: Vec<u8>) -> Value {
     let reply = call(admin, "PUT", "/v1/app", &[], package).await;
     assert_eq!(reply.status, 200, "{}", reply.text());
     reply.json()
+}
+
+/// A lone node that runs this code as version 1.
+pub async fn start_app(setup: &str, code: &str) -> (Vendor, Node, Client) {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    let owner = node.owner();
+    vendor.write("app.js", code);
+    apply(&owner, vendor.pack_setup("1", setup)).await;
+    (vendor, node, owner)
+}
+
+/// Raises the reserve of a node above any disk, or resets it.
+pub async fn set_disk_full(owner: &Client, data: &Path, is_full: bool) {
+    const RESERVE: &str = "disk_reserve = \"900000GiB\"\n";
+    let file = data.join("ringfort.toml");
+    let others = fs::read_to_string(&file).unwrap_or_default().replace(RESERVE, "");
+    fs::write(file, if is_full { others + RESERVE } else { others }).unwrap();
+
+    assert_eq!(call(owner, "POST", "/v1/config/reload", &[], "").await.status, 200);
+    until_alarm(owner, r#""code":"disk_full""#, is_full).await;
 }
 
 /// Lets the probe call a method of `ctx`.

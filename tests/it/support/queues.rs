@@ -30,3 +30,13 @@ pub async fn until_alarm(client: &Client, code: &str, is_raised: bool) {
     let look = async || (get(client, "status").await["alarms"].to_string().contains(code) == is_raised).then_some(());
     eventually(code, look).await;
 }
+
+/// Waits until all jobs are done. None may die.
+pub async fn until_drained(client: &Client) {
+    eventually("an empty queue", async || {
+        let counts = get(client, "queue/q").await;
+        assert_eq!(counts["dead"], 0, "{}", get(client, "queue/q/dead").await);
+        ["ready", "running", "delayed"].iter().all(|state| counts[state] == 0).then_some(())
+    })
+    .await;
+}
