@@ -152,7 +152,9 @@ impl Deployments {
         let previous = state.previous_app()?;
         // Its key may have lost the owner's trust since.
         let earlier = self.host.packages.open_stored(previous.package).await?;
-        if self.host.package().is_some_and(|it| compare_classes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
+        // This node may not run it yet.
+        let current = self.package_in_force(&state).await?;
+        if current.is_some_and(|it| compare_classes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
             return Err(unsuitable(
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));

@@ -23,6 +23,7 @@ use ringfort_features::queues::nested::JobRun;
 use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::PackageId;
 use ringfort_proto::app::call::{ObjectAnswer, ObjectCall, ObjectError};
 use ringfort_proto::app::row::Row;
 use ringfort_proto::app::turn::{Refusal, Trigger};
@@ -217,6 +218,7 @@ impl Objects {
             nodes.push(me);
         }
 
+        let package = self.host.package().map(|package| package.id);
         let mut refusal = ObjectError::NotRunning;
         for node in nodes {
             let answer = if node == me {
@@ -226,11 +228,19 @@ impl Objects {
             };
             match answer {
                 Err(ObjectError::NotRunning) => {}
+                Err(ObjectError::Refused(Refusal::NewerFormat(_))) if Box::pin(self.may_be_outdated(package)).await => {
+                }
                 Err(ObjectError::DiskFull) => refusal = ObjectError::DiskFull,
                 answer => return answer,
             }
         }
         Err(refusal)
+    }
+
+    /// During a deployment, other nodes migrate objects before this one has the new version.
+    async fn may_be_outdated(&self, package: Option<PackageId>) -> bool {
+        self.control.group.catch_up().await.is_err()
+            || self.control.state().sections.app.current().map(|it| it.package) != package
     }
 
     async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectAnswer {
