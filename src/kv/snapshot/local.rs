@@ -75,10 +75,12 @@ impl LocalSnapshots {
     }
 
     async fn expire(self: Arc<Self>, id: u64) {
-        let was_full = self.disk.health().disk_full;
+        let before = self.disk.health();
         while self.all.lock().get(&id).is_some_and(|(_, used)| used.elapsed() < IDLE_MAX) {
             // The replaced tables that it keeps may be what fills the disk, and devices come before a backup.
-            if !was_full && self.disk.health().disk_full {
+            // A release cannot bring back more room than there was.
+            let had_room = !before.disk_full && before.space.is_none_or(|space| space.free >= self.disk.reserve());
+            if had_room && self.disk.health().disk_full {
                 tracing::warn!("the snapshot of a backup is released, because the disk is full");
                 break;
             }
