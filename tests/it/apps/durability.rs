@@ -112,6 +112,10 @@ async fn a_backup_during_a_migration_has_the_package_objects_and_files_of_one_mo
     apply(&owner, vendor.pack_setup("2", &format!("{ACCOUNTS}objects.Account.format = 2"))).await;
     assert_eq!(account(&owner, "a", "add", ()).await.json()["result"], 102);
 
+    // Releasing the snapshot would not meet this reserve. The node considers that every 5 s.
+    set_disk_full(&owner, &vendor.path("data"), true).await;
+    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+
     let node = restored(&vendor.path("new"), "", waiting.bytes().await.unwrap().to_vec()).await;
     assert_eq!(account(&node.owner(), "a", "add", ()).await.json()["result"], 102);
     assert_eq!(call(&node.owner(), "GET", "/v1/files/f/upload", &[], "").await.text(), "invoice");
@@ -275,4 +279,36 @@ async fn a_bucket_that_a_restore_leaves_out_gets_a_warning_and_no_versions_from_
     assert!(report.text().contains("advance their counters"), "{report:?}");
     let audit = get(&owner, "audit").await.to_string();
     assert!(audit.contains("restores a backup") && !audit.contains("raises new versions in `accounts`"), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_lacks_the_migration_neither_fails_its_objects_nor_rolls_it_back() {
+    let (vendor, mut cluster) = start_bank(ACCOUNTS).await;
+    let (behind, ahead) = (cluster.owner(0), cluster.owner(1));
+    vendor.be_trusted_by(&ahead).await;
+    apply(&ahead, vendor.pack_setup("2", ACCOUNTS)).await;
+
+    // The first node refuses the next package, and keeps running this one.
+    kill(&cluster, 0).await;
+    let settings = cluster.data(0).join("ringfort.toml");
+    std::fs::write(&settings, std::fs::read_to_string(&settings).unwrap() + "app_unsigned = false\n").unwrap();
+    cluster.start_again(0);
+    cluster.ready(0).await;
+    timing::until("the app", async || account(&behind, "a", "add", ()).await.status == 200).await;
+    vendor.pack_setup("3", &format!("{ACCOUNTS}objects.Account.format = 2"));
+    let unsigned = vendor.pack_with(&["--unsigned"]);
+
+    // Awake, it would veto the deployment.
+    cluster.signal(0, Signal::STOP);
+    until(&ahead, "/v1/members", r#""down""#, true).await;
+    timing::until("a leader", async || call(&ahead, "PUT", "/v1/app", &[], unsigned.clone()).await.status == 200).await;
+    cluster.signal(0, Signal::CONT);
+    until(&behind, "/v1/app", r#""problem":""#, true).await;
+
+    for id in 0..20 {
+        let add = json!({ "class": "Account", "id": id.to_string(), "method": "add" });
+        assert_eq!(ask(&ahead, "POST", "app/call", add.clone()).await.json()["result"], 101);
+        assert_eq!(ask(&behind, "POST", "app/call", add).await.json()["result"], 102);
+    }
+    assert_eq!(ask(&behind, "POST", "app/rollback", Value::Null).await.status, 422);
 }
