@@ -75,7 +75,7 @@ async fn a_backup_during_payments_restores_the_exact_total() {
     };
     let files = tokio::select! {
         files = save => files,
-        _ = join_all((0..COUNT).map(|from| pay(from))) => unreachable!(),
+        _ = join_all((0..COUNT).map(pay)) => unreachable!(),
     };
     drop(cluster);
 

@@ -166,7 +166,7 @@ async fn a_rollback_of_a_method_that_a_running_job_needs_costs_no_try() {
     let setup = format!("{SETUP}\nobjects.A.bucket = 'a'");
     let (vendor, _node, owner) = start_app(&setup, &format!("{CODE} export const A = {{}};")).await;
     let calling = CODE.replace("ctx.put('marks', value, 1)", "ctx.call('A', 'a', 'added')");
-    vendor.write("app.js", &format!("{calling} export const A = {{ added() {{}} }};"));
+    vendor.write("app.js", format!("{calling} export const A = {{ added() {{}} }};"));
     apply(&owner, vendor.pack_setup("2", &setup)).await;
     put(&owner, "tries=1", "job").await;
     until(&owner, "/v1/app/logs", "began", true).await;
