@@ -194,7 +194,7 @@ async fn a_machine_that_does_not_run_is_taken_back_by_hand() {
 async fn a_program_below_the_level_of_its_data_stops_with_a_clear_sentence() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = machine(dir.path()).await;
-    assert_eq!(call(&node.owner(), "GET", "/v1/update", &[], "").await.json()["level"], 2);
+    assert_eq!(call(&node.owner(), "GET", "/v1/update", &[], "").await.json()["level"], 3);
     node.stop();
     let mut older = Node::spawn(&node.data, &[], &[("RINGFORT_TEST_RELEASE", "0.2.9")]);
     assert_eq!(older.wait().code(), Some(78));
