@@ -1,0 +1,205 @@
+"""Measures what three nodes cost once they hold many keys. Needs root, and about 30 GB of disk.
+
+  steady   the same load at two sizes: readings, as many expiries, queue jobs, and 1 GB of files at rest
+  outage   a node misses 300,000 writes at the larger size, while its peers restart
+  quiet    two readings a second, with pauses, beside 1 GB of files
+  resize   from three nodes to four and back, then `bucket rm`, under load
+"""
+
+import argparse
+import contextlib
+import itertools
+import os
+import shutil
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from cluster import Client, Cluster, Node, wait_for
+from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
+
+HOUR = 3600
+
+
+def populate(cluster, keys):
+    """Returns the time at which the first readings can be purged."""
+    client = Client(cluster.nodes[0])
+    client.retry("PUT", "/v1/buckets/readings", '{"kind":"lww","ttl":"90d"}')
+    for name, kind in (("jobs", "queue"), ("firmware", "file"), ("settings", "lww")):
+        client.retry("PUT", f"/v1/buckets/{name}", f'{{"kind":"{kind}"}}')
+
+    # The oldest readings expire first, so they lie in the deepest tables. They last for two hours of load.
+    expiring, expiry = min(keys // 3, 2 * HOUR * RATE), time.time() + 6 * HOUR
+    fill(cluster, expiring, lambda number: f"{int(expiry + number / RATE - time.time())}s")
+    for number in range(options.files_mb // 10):
+        client.retry("PUT", f"/v1/files/firmware/{number}.img", os.urandom(10_000_000))
+    fill(cluster, keys - expiring)
+    return expiry + HOUR
+
+
+def prepare(keys):
+    cluster = Cluster(options.binary, options.keep / str(keys), 4096)
+    if cluster.is_new:
+        try:
+            cluster.start()
+            cluster.save(populate(cluster, keys))
+        finally:
+            cluster.stop()
+
+
+@contextlib.contextmanager
+def running(keys):
+    prepare(keys)
+    cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib)
+    try:
+        cluster.start()
+        wait_for("the Merkle trees", lambda: None not in cluster.digests())
+        yield cluster
+    finally:
+        cluster.stop()
+        cluster.save()
+
+
+@contextlib.contextmanager
+def memory_samples(cluster):
+    """The anonymous MiB of each of the first three nodes, every second."""
+    samples, ended = [], threading.Event()
+
+    def sample():
+        while not ended.wait(1):
+            samples.append([node.usage()["anonymous MiB"] for node in cluster.nodes[:3]])
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        yield samples
+    finally:
+        ended.set()
+        thread.join()
+
+
+def report(title, figures):
+    print(f"{title}: " + "; ".join(f"{name} {value:.2f}" for name, value in figures.items()), flush=True)
+
+
+def measure_steady(keys):
+    def totals():
+        figures = cluster.usage()
+        figures["MB scrubbed"] = sum(node.metric("survey_bytes_total") for node in cluster.nodes) / 1e6
+        figures["purged keys"] = cluster.nodes[0].metric("purged_graves_total")
+        return figures
+
+    with running(keys) as cluster, Load(cluster, put_reading, RATE) as puts, Load(cluster, run_job, JOBS_RATE) as jobs:
+        time.sleep(options.warm_up)
+        puts.latencies.clear()
+        before = totals()
+        with memory_samples(cluster) as samples:
+            time.sleep(options.seconds)
+
+        figures = {name: value - before[name] for name, value in totals().items()}
+        figures["anonymous MiB"] = sum(map(sum, samples)) / len(samples)
+        figures |= {"p99 ms": puts.p99_ms(), "failed requests": len(puts.failures + jobs.failures)}
+    report(f"{keys} keys, {options.seconds} s, three nodes", figures)
+    return figures
+
+
+def steady():
+    small, large = map(measure_steady, options.keys)
+    report("large / small", {name: large.get(name, 0) / value for name, value in small.items() if value})
+
+
+def outage():
+    with running(options.keys[1]) as cluster:
+        *peers, absent = cluster.nodes
+        absent.stop()
+        before = cluster.usage()
+        fill(cluster, 300_000)
+        writes = (cluster.usage() - before)["processor s"]
+
+        for node in peers:
+            node.stop()
+        began = time.monotonic()
+        for node in cluster.nodes:
+            node.start()
+        wait_for("equal copies", lambda: len(digests := cluster.digests()) == 1 and None not in digests)
+
+        figures = dict(cluster.usage()) | {"seconds": time.monotonic() - began, "processor s of the writes": writes}
+        report("three starts and the repair", figures | {"ratio": figures["processor s"] / writes})
+
+
+def quiet():
+    with running(0) as cluster:
+        time.sleep(options.warm_up)
+        client, rows = Client(cluster.nodes[0]), readings(cluster)
+        before, began = [node.usage() for node in cluster.nodes], time.monotonic()
+
+        # Readings come too far apart to share a sync, and each pause lets the nodes become idle.
+        for cycle in range(1, 121):
+            for row in itertools.islice(rows, 20):
+                assert put_reading(client, *row), client.last
+                time.sleep(0.15)
+            time.sleep(max(0, began + 10 * cycle - time.monotonic()))
+
+        days = (time.monotonic() - began) / (24 * HOUR)
+        written = {node.name: (node.usage() - it)["MB written"] for node, it in zip(cluster.nodes, before, strict=True)}
+        report("GB written a day", {name: megabytes / 1000 / days for name, megabytes in written.items()})
+
+
+def resize():
+    def put_and_list(client, key, value):
+        requests = [("PUT", f"/v1/kv/settings/{key}", value)] + [("GET", "/v1/kv/settings?limit=1")] * (key[5:7] == "00")
+        return all(client.send(*request) is not None for request in requests)
+
+    def wait_for_stored_keys(most):
+        wait_for("removals", lambda: sum(node.metric("stored_keys") for node in cluster.nodes) <= most())
+
+    def grow():
+        stored = sum(node.metric("stored_keys") for node in cluster.nodes)
+        cluster.nodes.append(Node(cluster, "n4"))
+        cluster.join(cluster.nodes[3])
+        cluster.wait_for_layout(4)
+        wait_for_stored_keys(lambda: stored + 3 * len(load.latencies))
+
+    def shrink():
+        cluster.nodes[0].command("leave", "n4")
+        cluster.wait_for_layout(3)
+        cluster.nodes.pop().stop()
+
+    def remove_bucket():
+        Client(cluster.nodes[0]).retry("DELETE", "/v1/buckets/readings")
+        wait_for_stored_keys(lambda: 3 * (len(load.latencies) + 20 * options.files_mb))
+
+    with running(options.resize_keys) as cluster, Load(cluster, put_and_list, RATE) as load:
+        time.sleep(options.warm_up)
+        before = [node.usage()["anonymous MiB"] for node in cluster.nodes]
+        for step in (grow, shrink, remove_bucket):
+            began = time.monotonic()
+            with memory_samples(cluster) as samples:
+                step()
+            more = max(now - then for sample in samples for now, then in zip(sample, before, strict=True))
+            report(step.__name__, {"seconds": time.monotonic() - began, "more MiB on a node": more})
+        report("all steps", {"requests": len(load.latencies), "failed": len(load.failures), "p99 ms": load.p99_ms()})
+    assert not load.failures, load.failures[:5]
+    shutil.rmtree(cluster.dir)
+
+
+parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+parser.add_argument("binary", type=lambda path: Path(path).resolve())
+parser.add_argument("part", nargs="?", default="steady", choices=["steady", "outage", "quiet", "resize", "fill"])
+parser.add_argument("--keys", type=int, nargs=2, default=[3_000_000, 30_000_000])
+parser.add_argument("--resize-keys", type=int, default=10_000_000)
+parser.add_argument("--files-mb", type=int, default=1000)
+parser.add_argument("--memory-mib", type=int, default=1024, help="the cap of each node, with its page cache")
+parser.add_argument("--warm-up", type=int, default=600, help="seconds")
+parser.add_argument("--seconds", type=int, default=600)
+parser.add_argument("--keep", type=Path, help="keep the data here for later runs; `fill` only creates it")
+options = parser.parse_args()
+
+with tempfile.TemporaryDirectory() as scratch:
+    options.keep = (options.keep or Path(scratch)).resolve()
+    if options.part == "fill":
+        for size in options.keys:
+            prepare(size)
+    else:
+        {"steady": steady, "outage": outage, "quiet": quiet, "resize": resize}[options.part]()
