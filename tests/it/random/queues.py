@@ -176,12 +176,21 @@ def remove(world, site) -> None:
     world.counts["(queues removed)"] += 1
 
 
+def as_restored(saved: dict) -> dict:
+    """A job that was running gets its try back."""
+    queues = copy.deepcopy(saved)
+    for job in queues[NAME]:
+        if job.state == "running":
+            job.state, job.taken = "ready", job.taken - 1
+    return queues
+
+
 def create(world, site) -> None:
     saved = world.notes["backups"].get(site.name)
     if saved and saved.notes["queues"] and world.random.random() < 0.7:
         world.say(f"queue: restore from {saved}")
         saved.restore(world.via(site), "--bucket", NAME, "--as", NAME)
-        site.notes["queues"] = copy.deepcopy(saved.notes["queues"])
+        site.notes["queues"] = as_restored(saved.notes["queues"])
         world.counts["(queues restored alone)"] += 1
     else:
         world.via(site).ask("PUT", f"/v1/buckets/{NAME}", {"kind": "queue"})
@@ -235,9 +244,9 @@ def use_a_queue(world) -> None:
 
 @AFTER_RESTORE.append
 def jobs_are_back(world, restored, site, saved) -> None:
-    """With their receipts, and also those that were done after the backup."""
+    """Also those that were done after the backup."""
     if saved["queues"]:
-        restored.notes["queues"] = copy.deepcopy(saved["queues"])
+        restored.notes["queues"] = as_restored(saved["queues"])
         world.counts["(restores with a queue)"] += 1
         check(world, restored)
         make_moves(world, restored)
