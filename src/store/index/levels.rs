@@ -18,6 +18,9 @@ const LAST: u8 = 6;
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's own number of tables at which level 0 is compacted.
 const FLUSHED_TABLES_MAX: usize = 4;
+/// Level 0 is merged with itself until it has one part in so many of a merge with the next level, or this size.
+const FLUSHED_SHARE_MIN: u64 = 8;
+const FLUSHED_BYTES_ENOUGH: u64 = TABLE_BYTES / 2;
 /// The largest input of a merge that we choose. Flushes wait for it.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// No old version of a key is needed: every read takes the newest, and a scan holds its own tables.
@@ -80,15 +83,26 @@ impl Levels {
     /// Runs the engine's next ordinary compaction, or a smaller one if the disk has no room for it.
     pub(super) fn compact(&self) -> Result<Outcome> {
         let strategy = Leveled::default();
+        let flushed = self.level(0);
         let bytes = match self.preview(&strategy) {
             Choice::DoNothing => return Ok(Outcome::NothingToDo),
             Choice::Move(_) | Choice::Drop(_) => 0,
             Choice::Merge(input) => {
-                bytes_of(self.tables().iter().filter(|table| input.table_ids.contains(&table.id())))
+                let is_input = |table: &Table| input.table_ids.contains(&table.id());
+                let bytes = bytes_of(self.tables().iter().filter(|table| is_input(table)));
+
+                // Even a tiny table spans all partitions, so it would rewrite the whole next level.
+                let is_small = bytes_of(&flushed) < FLUSHED_BYTES_ENOUGH.min(bytes / FLUSHED_SHARE_MIN);
+                if is_small
+                    && flushed.iter().any(is_input)
+                    && self.if_room(bytes_of(&flushed), || self.run(PullDown(0, 0)))? == Outcome::Done
+                {
+                    return Ok(Outcome::Done);
+                }
+                bytes
             }
         };
         let outcome = self.if_room(bytes, || self.run(strategy))?;
-        let flushed = self.level(0);
         if outcome == Outcome::Done || flushed.len() < FLUSHED_TABLES_MAX {
             return Ok(outcome);
         }

@@ -106,6 +106,25 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
 }
 
 #[test]
+fn small_flushes_are_merged_with_each_other_and_leave_a_large_table_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut rig = Rig::open(dir.path());
+    (0..KEYS).for_each(|key| rig.set(key, 1000));
+    rig.flush_to(6);
+    let large = rig.levels.level(6)[0].id();
+
+    for round in 0..12 {
+        rig.set(round, round % 2);
+        rig.set(KEYS - 1, 1);
+        rig.flush_to(0);
+        while rig.levels.compact().unwrap() == Outcome::Done {}
+        assert!(rig.levels.level(0).len() < 4);
+        rig.check();
+    }
+    assert_eq!(rig.levels.level(6)[0].id(), large);
+}
+
+#[test]
 fn rewrites_go_on_when_interrupted_ones_have_used_up_the_levels() {
     let dir = tempfile::tempdir().unwrap();
     let mut rig = Rig::open(dir.path());
