@@ -19,6 +19,9 @@ const CLOCK_LOOKS_APART: Duration = Duration::from_secs(60);
 /// A machine without a clock battery gets its time from the network within this time of booting. That raises no alarm.
 const CLOCK_SET_AT_START: Duration = Duration::from_secs(180);
 
+/// A clock without a history counts its trusted time from 1970, and gets nowhere near this before it trusts the wall clock.
+const NO_HISTORY_BELOW_MS: u64 = 365 * 86_400_000;
+
 /// Both clocks at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Reading {
@@ -143,6 +146,19 @@ impl Clock {
         Time { wall_ms, jumped_at_ms, certain_ms: wall_ms.saturating_sub(before.max(lately)) }
     }
 
+    /// The time that is certain for values of any age. `None` on a node that has joined and cannot judge its clock yet.
+    #[must_use]
+    pub fn trusted_ms(&self) -> Option<u64> {
+        Some(self.time().certain_ms).filter(|certain_ms| *certain_ms >= NO_HISTORY_BELOW_MS)
+    }
+
+    /// Takes the trusted time of another member, if this node has none. What its own clock shows beyond that counts as a jump.
+    pub fn adopt(&mut self, trusted_ms: u64) {
+        if self.trusted_ms().is_none() {
+            self.ahead_ms = [self.last.wall_ms.saturating_sub(trusted_ms); 2];
+        }
+    }
+
     /// The net recent jump, negative if backwards. `None` if the clock was corrected.
     #[must_use]
     pub fn jumped_ms(&self) -> Option<i64> {
@@ -203,6 +219,16 @@ mod tests {
         fn too_late_ms(&self) -> i64 {
             self.clock.time().certain_ms.checked_signed_diff(self.true_ms).unwrap()
         }
+    }
+
+    #[test]
+    fn a_joining_node_adopts_the_trusted_time_once_and_not_its_own_wrong_one() {
+        let mut clock = Clock::after(0, Reading { boot: 1, steady_ms: DAY, wall_ms: NOON + 60 * DAY });
+        assert_eq!(clock.trusted_ms(), None);
+
+        clock.adopt(NOON);
+        clock.adopt(NOON + DAY);
+        assert_eq!(clock.time().now_ms(NOON - DAY), NOON);
     }
 
     #[test]
