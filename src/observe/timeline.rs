@@ -470,6 +470,8 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::DiskFull
         | Code::IndexFailed
         | Code::CorruptRecord
+        | Code::CopiesDiffer
+        | Code::ScrubFailed
         | Code::DiskForecast
         | Code::SlowDisk
         | Code::IndexSlow
@@ -564,6 +566,8 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::DiskFull
         | Code::IndexFailed
         | Code::CorruptRecord
+        | Code::CopiesDiffer
+        | Code::ScrubFailed
         | Code::DiskForecast
         | Code::SlowDisk
         | Code::IndexSlow

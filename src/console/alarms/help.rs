@@ -19,6 +19,8 @@ pub fn link(code: Code) -> &'static str {
         | Code::SlowDisk
         | Code::FilesGone
         | Code::CorruptRecord
+        | Code::CopiesDiffer
+        | Code::ScrubFailed
         | Code::IndexFailed
         | Code::IndexSlow
         | Code::IndexBehind => "/manual/operation/alarms#disk",

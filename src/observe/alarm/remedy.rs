@@ -47,6 +47,8 @@ fn row(code: Code) -> ((&'static str, &'static str), &'static str, &'static str)
         | Code::DiskForecast
         | Code::SlowDisk
         | Code::CorruptRecord
+        | Code::CopiesDiffer
+        | Code::ScrubFailed
         | Code::IndexFailed
         | Code::IndexSlow
         | Code::IndexBehind

@@ -101,6 +101,10 @@ pub enum Code {
     JobsDead,
     /// Jobs wait, and no worker asks for them.
     QueueUnattended,
+    /// Anti-entropy does not make the copies of a partition equal.
+    CopiesDiffer,
+    /// The scrub cannot read a partition, or has found other data than was written.
+    ScrubFailed,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -110,7 +114,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 58] = [
+pub const CODES: [Code; 60] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -166,6 +170,8 @@ pub const CODES: [Code; 58] = [
     Code::AppBehind,
     Code::JobsDead,
     Code::QueueUnattended,
+    Code::CopiesDiffer,
+    Code::ScrubFailed,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -390,6 +396,13 @@ impl Code {
             Self::AppBehind => warning(52, "app_behind", "has an app whose timers are late"),
             Self::JobsDead => warning(53, "jobs_dead", "has a queue with dead jobs"),
             Self::QueueUnattended => warning(54, "queue_unattended", "has a queue that no worker takes from"),
+            Self::CopiesDiffer => warning(58, "copies_differ", "has data that stays different from its other copies")
+                .causes(&[Self::DiskFull, Self::CorruptRecord]),
+            Self::ScrubFailed => warning(59, "scrub_failed", "has data that failed its daily check").causes(&[
+                Self::CorruptRecord,
+                Self::FilesGone,
+                Self::DiskFull,
+            ]),
             Self::AppAlarm => warning(51, "app_alarm", "has an alarm from its app"),
             Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
