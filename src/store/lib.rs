@@ -8,6 +8,7 @@ pub mod damage;
 pub mod data_dir;
 pub mod disk;
 pub mod documents;
+pub mod hints;
 pub mod identity;
 pub mod index;
 pub mod journal;

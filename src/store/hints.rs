@@ -1,0 +1,111 @@
+//! The files of hints: keys that other nodes have missed, without their values. They are never synced, because anti-entropy
+//! covers a lost hint.
+//!
+//! ```text
+//! NODE-SEGMENT = (length u16 little-endian · index key)…
+//! ```
+//! There is no checksum. A damaged key mostly fails to match its partition, and otherwise costs one needless read.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use ringfort_base::id::NodeId;
+use ringfort_proto::kv::key::IndexKey;
+
+#[derive(Debug)]
+pub struct HintFiles {
+    dir: PathBuf,
+}
+
+/// The bytes that a hint takes in a file.
+#[must_use]
+pub fn bytes_of(key: &IndexKey) -> u64 {
+    2 + key.as_bytes().len() as u64
+}
+
+impl HintFiles {
+    /// The first hint creates the directory.
+    #[must_use]
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir }
+    }
+
+    fn path(&self, node: NodeId, segment: u64) -> PathBuf {
+        self.dir.join(format!("{}-{segment}", node.0))
+    }
+
+    /// The node, number and bytes of each segment.
+    pub fn list(&self) -> io::Result<Vec<(NodeId, u64, u64)>> {
+        let mut segments = Vec::new();
+        if !self.dir.try_exists()? {
+            return Ok(segments);
+        }
+
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            if let Some((node, segment)) = entry.file_name().to_string_lossy().split_once('-')
+                && let (Ok(node), Ok(segment)) = (node.parse(), segment.parse())
+            {
+                segments.push((NodeId(node), segment, entry.metadata()?.len()));
+            }
+        }
+        Ok(segments)
+    }
+
+    pub fn append(&self, node: NodeId, segment: u64, keys: &[IndexKey]) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        for key in keys {
+            bytes.extend(u16::try_from(key.as_bytes().len()).map_err(io::Error::other)?.to_le_bytes());
+            bytes.extend(key.as_bytes());
+        }
+
+        // Never its parents: they are missing only if the node's files were removed.
+        if !self.dir.try_exists()? {
+            fs::create_dir(&self.dir)?;
+        }
+        fs::File::options().create(true).append(true).open(self.path(node, segment))?.write_all(&bytes)
+    }
+
+    /// Skips what a power cut has torn.
+    pub fn read(&self, node: NodeId, segment: u64) -> io::Result<Vec<IndexKey>> {
+        let bytes = fs::read(self.path(node, segment))?;
+        let mut rest = bytes.as_slice();
+        let mut keys = Vec::new();
+        while let Some((length, tail)) = rest.split_first_chunk()
+            && let Some((key, tail)) = tail.split_at_checked(u16::from_le_bytes(*length).into())
+        {
+            keys.extend(IndexKey::parse(key));
+            rest = tail;
+        }
+        Ok(keys)
+    }
+
+    pub fn remove(&self, node: NodeId, segment: u64) -> io::Result<()> {
+        match fs::remove_file(self.path(node, segment)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringfort_base::id::BucketId;
+    use ringfort_proto::kv::key::Key;
+
+    const GOLDEN: &[u8] = b"\x09\x00\x7b\x00\x00\x00\x01EDDF";
+
+    #[test]
+    fn a_file_keeps_its_format_and_a_torn_end_loses_only_that_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = HintFiles::new(dir.path().to_owned());
+        let keys = [IndexKey::new(BucketId(1), &Key::new(b"EDDF".into()).unwrap())];
+        files.append(NodeId(2), 5, &keys).unwrap();
+        assert_eq!(fs::read(dir.path().join("2-5")).unwrap(), GOLDEN);
+
+        fs::write(dir.path().join("2-5"), [GOLDEN, &GOLDEN[..6]].concat()).unwrap();
+        assert_eq!(files.read(NodeId(2), 5).unwrap(), keys);
+    }
+}
