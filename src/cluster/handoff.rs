@@ -2,7 +2,6 @@
 //! partitions that it no longer owns, and delivers hints. One task does this and spawns the long jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -14,8 +13,8 @@ use tokio::task::JoinHandle;
 use crate::durability;
 use crate::durability::Durability;
 use crate::handoff::pull::{Pulling, Transfer, Turns};
-use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, REPORT_AGAIN};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::REPORT_AGAIN;
 use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
@@ -27,6 +26,7 @@ use ringfort_proto::control::{Command, Refused};
 use ringfort_proto::kv::bucket::OutOfRange;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
+use ringfort_runtime::budget::Budget;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::View;
@@ -35,12 +35,12 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
-use ringfort_store::partition::{Decision, StoreError};
 
 mod anew;
 pub mod give;
 pub(crate) mod hinted;
 pub(crate) mod pull;
+mod removal;
 
 /// How often partitions, reports and hints are checked while the control state does not change.
 const RING_TICK: Duration = Duration::from_millis(250);
@@ -106,11 +106,11 @@ struct Mover {
     /// The layout version for which the actor was already renewed. In that version this node mints nothing for the keys
     /// that it drops.
     renewed_for: Arc<Mutex<Option<u64>>>,
-    buckets: Option<BTreeSet<BucketId>>,
 }
 
 /// Moves partitions to and from this node.
 pub struct Handoff {
+    budget: Arc<Budget>,
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     stopping: Stopping,
@@ -128,6 +128,7 @@ pub struct Handoff {
 impl Handoff {
     pub fn new(runtime: &Runtime, keys: Keys, replica: Arc<Replica>, durability: Arc<Durability>) -> Self {
         Self {
+            budget: runtime.budget.clone(),
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             stopping: runtime.stopping.clone(),
@@ -183,11 +184,32 @@ impl Handoff {
         Ok(())
     }
 
+    /// Saves new hints, and drops those for nodes that have left.
+    async fn save_hints(&self) {
+        let saves = self.cluster.hints.has_unsaved() && !self.store.is_short_of_space();
+        let mut gone = self.cluster.hints.nodes();
+        gone.retain(|node| self.cluster.is_serving() && self.control.state().member(*node).is_none());
+        if !saves && gone.is_empty() {
+            return;
+        }
+
+        let cluster = Arc::clone(&self.cluster);
+        let saved = worker::block("saving hints", move || {
+            gone.into_iter().for_each(|node| cluster.hints.forget(node));
+            if saves {
+                cluster.hints.save();
+            }
+            Ok(())
+        });
+        let _else_at_the_next_tick = saved.await;
+    }
+
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         let mut mover = Mover::new();
         loop {
+            self.save_hints().await;
             mover.look(&self).await;
             if self.store.is_burnt()
                 && let Err(error) = self.store.renew().await
@@ -216,7 +238,6 @@ impl Mover {
             forgotten_at: None,
             forgetting: None,
             renewed_for: Arc::default(),
-            buckets: None,
         }
     }
 
@@ -226,7 +247,6 @@ impl Mover {
             tracing::warn!(%error, "this node's part in the ring could not be noted; nothing is said of it");
             return;
         }
-        self.purge(handoff, &view);
         if !handoff.cluster.is_serving() {
             if handoff.durability.is_refilling() && view.state.layout.is_lost(handoff.cluster.who.node) {
                 self.pull(handoff, &view);
@@ -237,16 +257,6 @@ impl Mover {
         self.report(handoff, &view);
         self.forget(handoff, &view).await;
         self.tell(handoff, &view);
-    }
-
-    /// Purges the data of removed buckets. The first call also covers buckets removed while this node was down, and
-    /// removals that a crash interrupted.
-    fn purge(&mut self, handoff: &Handoff, view: &View) {
-        let there: BTreeSet<BucketId> = view.state.buckets.values().map(|bucket| bucket.id).collect();
-        match self.buckets.replace(there.clone()) {
-            Some(before) => before.difference(&there).for_each(|gone| handoff.store.progress().purge(*gone)),
-            None => handoff.store.progress().purge_others(there, BucketId(view.state.next_bucket)),
-        }
     }
 
     /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no longer needed.
@@ -360,9 +370,10 @@ impl Mover {
     fn tell(&mut self, handoff: &Arc<Handoff>, view: &View) {
         self.telling.retain(|_, task| !task.is_finished());
         for other in handoff.cluster.hints.nodes() {
-            if view.state.member(other).is_none() {
-                handoff.cluster.hints.forget(other);
-            } else if !self.telling.contains_key(&other) && !handoff.cluster.is_silent(other) {
+            if view.state.member(other).is_some()
+                && !self.telling.contains_key(&other)
+                && !handoff.cluster.is_silent(other)
+            {
                 self.telling
                     .insert(other, worker::spawn("telling what was missed", hinted::run(handoff.clone(), other)));
             }
@@ -370,19 +381,17 @@ impl Mover {
     }
 }
 
-/// Durably records the adopted layout version and the hint marks, if they changed.
+/// Durably records the adopted layout version, if it changed.
 async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
     let version = view.state.layout.version;
-    let missed = handoff.cluster.hints.marked();
-    let noted = handoff.cluster.marks.read(|marks| marks.adopted >= version && marks.missed == missed);
-    if noted {
+    if handoff.cluster.marks.read(|marks| marks.adopted >= version) {
         return Ok(());
     }
     handoff
         .cluster
         .change_marks(move |marks| {
             marks.adopted = marks.adopted.max(version);
-            marks.missed = missed;
+            marks.missed.clear();
         })
         .await
 }
@@ -397,52 +406,35 @@ async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Op
             if !view.state.layout.may_forget(me, partition, bucket.numbers) {
                 continue;
             }
-            let looker = handoff.clone();
-            let id = bucket.id;
-            let index_keys = worker::block("looking what to give up", move || keys_of(&looker, partition, id)).await?;
-            if index_keys.is_empty() {
+
+            let mut keys = handoff.page_of_keys(partition, bucket.id, None).await?;
+            if keys.is_empty() {
                 continue;
             }
             if *renewed_for.lock() != Some(version) {
                 handoff.store.renew().await?;
                 *renewed_for.lock() = Some(version);
             }
-            tracing::info!(%partition, keys = index_keys.len(), "others own this part now; it is given up here");
-            for key in index_keys {
+            let count = handoff.store.summaries().bucket(partition, bucket.id).map(|totals| totals.keys);
+            tracing::info!(%partition, keys = count, "others own this part now; it is given up here");
+
+            while let Some(last) = keys.last().cloned() {
                 if handoff.control.view().state.layout.version != version {
                     return Ok(());
                 }
-                // This node may own the key again by the time of the update.
-                give_up(handoff, &key, || may_give_up(&handoff.control.view(), me, &key)).await?;
+
+                // This node may own a key again by the time of its update.
+                let control = Arc::clone(&handoff.control);
+                let is_still_unowned = move |key: &IndexKey, _: &_| {
+                    let view = control.view();
+                    view.state.layout.version == version && may_give_up(&view, me, key)
+                };
+                handoff.remove_keys(keys, is_still_unowned).await?;
+                keys = handoff.page_of_keys(partition, bucket.id, Some(last)).await?;
             }
         }
     }
     Ok(())
-}
-
-fn keys_of(handoff: &Handoff, partition: PartitionId, bucket: BucketId) -> Result<Vec<IndexKey>, NodeError> {
-    handoff.keys.wait_for_whole_index()?;
-    let mut keys = Vec::new();
-    handoff.store.scan(partition, bucket, Bound::Unbounded, &mut |key, _| {
-        keys.push(key.clone());
-        ControlFlow::Continue(())
-    })?;
-    Ok(keys)
-}
-
-/// Durably removes a key, if `may` still holds at the time of the update.
-async fn give_up(handoff: &Handoff, key: &IndexKey, may: impl Fn() -> bool) -> Result<(), NodeError> {
-    loop {
-        let given_up = handoff
-            .store
-            .update(key, |held, _| if held.is_some() && may() { Decision::Remove(()) } else { Decision::Leave(()) });
-        match given_up {
-            Ok((Some(pending), ())) => return Ok(pending.durable().await?),
-            Ok((None, ())) => return Ok(()),
-            Err(StoreError::Busy) if !handoff.stopping.has_begun() => tokio::time::sleep(HANDOFF_BUSY_PAUSE).await,
-            Err(error) => return Err(error.into()),
-        }
-    }
 }
 
 /// Whether this node may drop a key, by the current numbers of its bucket. False if the bucket is unknown: the purge of

@@ -48,7 +48,7 @@ pub struct OwnerView {
     pub holds: Option<Held>,
     /// Why `holds` is null.
     pub why: Option<String>,
-    /// Whether this node has an undelivered hint for that owner, for this key or its partition.
+    /// Whether this node may have an undelivered hint of this key for that owner. Hints on disk are not searched.
     pub hint_pending: bool,
 }
 

@@ -1,8 +1,8 @@
-//! Runs anti-entropy on this node. `survey` scans each partition, `compare` repairs differences with other owners, and
+//! Runs anti-entropy on this node. `scrub` checks the disk, `compare` repairs differences with other owners, and
 //! `tombstones` purges. `answer` serves the requests of peers. `view` and `nodes` report progress for this node and for
 //! all. The cores `exchange`, `merkle` and `purge` in `proto::cluster` make the decisions.
 //!
-//! Anti-entropy stores no state, so a start scans everything again. Hints, handoff and read repair act sooner, and
+//! The store keeps the Merkle trees, so equal copies cost no read. Hints, handoff and read repair act sooner, and
 //! anti-entropy finds what they miss.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use crate::handoff::Handoff;
 use crate::repair::compare::Comparing;
 use crate::repair::nodes::Digested;
-use crate::repair::survey::Survey;
+use crate::repair::scrub::Scrubber;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{
     ANSWER_BUDGET, COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, PARTITIONS, REPAIR_OVERLAY_BYTES, ROOTS_EVERY,
@@ -25,25 +24,30 @@ use ringfort_base::limits::{
 use ringfort_base::time;
 use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
-use ringfort_proto::cluster::exchange::{Ended, Ledger, Root};
+use ringfort_proto::cluster::exchange::ledger::Ledger;
+use ringfort_proto::cluster::exchange::{Ended, Root};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_runtime::budget::Budget;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Lane, View, now_ms};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::stopping::Stopping;
-use ringfort_runtime::subsystem::{BundlePart, Subsystem};
-use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
 mod answer;
 mod compare;
+mod health;
 pub mod nodes;
-mod survey;
+pub mod scrub;
 mod tombstones;
 pub mod view;
+
+/// A difference that outlasts its repair may lie in a summary, so after this time the scrub checks the partition.
+const SCRUB_AFTER_MS: u64 = 2 * 60_000;
 
 /// Finds the tombstones of a partition that a second site has yet to get. Blocks.
 pub type FindUnsent = Box<dyn Fn(PartitionId) -> Unsent + Send + Sync>;
@@ -60,8 +64,8 @@ pub struct Counts {
     pub sent: AtomicU64,
     /// Bytes of objects moved in both directions.
     pub bytes: AtomicU64,
-    pub surveyed: AtomicU64,
-    pub surveyed_bytes: AtomicU64,
+    /// Bytes read to find differing keys.
+    pub searched_bytes: AtomicU64,
     pub purged: AtomicU64,
 }
 
@@ -69,15 +73,9 @@ fn count(counter: &AtomicU64, more: usize) {
     counter.fetch_add(more as u64, Ordering::Relaxed);
 }
 
-/// The buckets of a partition that both nodes own, and so should hold identically.
-fn shared_buckets(view: &View, one: NodeId, other: NodeId, partition: PartitionId) -> BTreeSet<BucketId> {
-    let assignment = view.assignment(partition);
-    let shared = view.state.buckets.values().filter(|bucket| assignment.shares(one, other, bucket.numbers));
-    shared.map(|bucket| bucket.id).collect()
-}
-
 /// Compares this node's partitions with their other owners, repairs differences and purges tombstones.
 pub struct Repair {
+    budget: Arc<Budget>,
     clock: Arc<WallClock>,
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -85,8 +83,7 @@ pub struct Repair {
     store: Arc<DiskStore>,
     keys: Keys,
     handoff: Arc<Handoff>,
-    /// The latest survey of each partition. It takes 32 bytes for each bucket that has data there.
-    surveys: Mutex<BTreeMap<PartitionId, Survey>>,
+    pub scrubber: Arc<Scrubber>,
     ledger: Mutex<Ledger>,
     /// The time of the next round, on the steady clock.
     next_round_ms: AtomicU64,
@@ -106,7 +103,8 @@ impl Repair {
             store: runtime.store.clone(),
             keys,
             handoff,
-            surveys: Mutex::default(),
+            budget: runtime.budget.clone(),
+            scrubber: Arc::new(Scrubber::new(runtime)),
             ledger: Mutex::default(),
             next_round_ms: AtomicU64::default(),
             digested: Mutex::default(),
@@ -115,23 +113,41 @@ impl Repair {
         }
     }
 
-    /// The root over the buckets of a partition that `other` also owns. `None` before the first survey, or if this node
-    /// may not be a source of the partition.
-    fn root(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Root> {
-        if !self.handoff.may_give(view, partition) {
-            return None;
-        }
-        let surveys = self.surveys.lock();
-        let survey = surveys.get(&partition)?;
+    /// Tests whether `other` also owns a bucket in this partition. `None` if this node may not be a source of the partition.
+    fn shares(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<impl Fn(BucketId) -> bool> {
         let assignment = view.assignment(partition);
         let me = self.cluster.who.node;
-        let counts = |id: BucketId| view.bucket(id).is_some_and(|known| assignment.shares(me, other, known.numbers));
-        Some(Root { sum: survey.sum_of(counts), settled: survey.as_of >= self.store.changed(partition) })
+        let is_shared = move |id| view.bucket(id).is_some_and(|known| assignment.shares(me, other, known.numbers));
+        self.handoff.may_give(view, partition).then_some(is_shared)
+    }
+
+    /// The root over the shared buckets. `None` also while the partition has no summary.
+    fn root(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Root> {
+        let is_shared = self.shares(view, other, partition)?;
+        let sum = self.store.summaries().read(partition, |summary| summary.totals(is_shared).root)?;
+        Some(Root { sum, settled: self.store.is_settled(partition) })
+    }
+
+    /// Waits until the summaries include all durable writes, so that two owners differ only by writes in flight. `None` if
+    /// the index is behind. A longer wait would make this node look silent to a peer.
+    async fn catch_up(&self) -> Option<()> {
+        let durable = self.store.journal().durable();
+        if self.store.progress().applied() >= durable {
+            return Some(());
+        }
+
+        let store = Arc::clone(&self.store);
+        let wait = move || Ok(store.progress().wait_for(durable, time::mono() + ANSWER_BUDGET / 4));
+        worker::block("waiting for the index", wait).await.ok()?.ok()
     }
 
     /// Compares partitions with their other owners until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut rounds = Rounds { under_way: Vec::new(), turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)) };
+        let mut rounds = Rounds {
+            under_way: Vec::new(),
+            scrubbed: BTreeSet::new(),
+            turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
+        };
         loop {
             self.next_round_ms.store(now_ms() + time::millis(ROOTS_EVERY), Ordering::Relaxed);
             tokio::select! {
@@ -145,42 +161,11 @@ impl Repair {
     }
 }
 
-impl Subsystem for Repair {
-    fn gauges(&self) -> Vec<Gauge> {
-        let gauge = |name, help, counter: &AtomicU64| Gauge { name, help, value: counter.load(Ordering::Relaxed) };
-        let counts = &self.counts;
-        vec![
-            gauge(
-                "ringfort_repair_compared_total",
-                "Partitions compared with another owner, by their roots.",
-                &counts.compared,
-            ),
-            gauge(
-                "ringfort_repair_differing_total",
-                "Keys that differed from another owner's, looked at twice.",
-                &counts.differing,
-            ),
-            gauge("ringfort_repair_brought_total", "Keys that another owner's copy changed here.", &counts.brought),
-            gauge("ringfort_repair_sent_total", "Keys that another owner merged from here.", &counts.sent),
-            gauge(
-                "ringfort_repair_bytes_total",
-                "Bytes of objects moved to repair keys, in both directions.",
-                &counts.bytes,
-            ),
-            gauge("ringfort_survey_partitions_total", "Partitions looked through.", &counts.surveyed),
-            gauge("ringfort_survey_bytes_total", "Bytes of objects read for that.", &counts.surveyed_bytes),
-            gauge("ringfort_purged_graves_total", "Deleted and expired keys that went for good.", &counts.purged),
-        ]
-    }
-
-    fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        Some(BundlePart::new("copies", async { json!(self.convergence()) }))
-    }
-}
-
 struct Rounds {
     under_way: Vec<JoinHandle<()>>,
     turns: Arc<Semaphore>,
+    /// The differing partitions that were handed to the scrub.
+    scrubbed: BTreeSet<PartitionId>,
 }
 
 impl Rounds {
@@ -188,8 +173,10 @@ impl Rounds {
         self.under_way.retain(|comparing| !comparing.is_finished());
         let view = repair.control.view();
         let me = repair.cluster.who.node;
+        let numbers = view.state.numbers();
         let partitions = |other: NodeId| {
-            let both = |partition: &PartitionId| !shared_buckets(&view, me, other, *partition).is_empty();
+            let both =
+                |partition: &PartitionId| numbers.iter().any(|it| view.assignment(*partition).shares(me, other, *it));
             PartitionId::all().filter(both).collect::<BTreeSet<_>>()
         };
         let others = view.state.members.keys().copied().filter(|other| *other != me);
@@ -204,32 +191,44 @@ impl Rounds {
         for (other, roots) in join_all(asked).await {
             self.compare(repair, &view, other, roots);
         }
+
+        let lasting = repair.ledger.lock().differing_for(SCRUB_AFTER_MS, now_ms());
+        let lasting: BTreeSet<_> = lasting.into_iter().map(|(partition, _)| partition).collect();
+        lasting.difference(&self.scrubbed).for_each(|partition| repair.scrubber.request(*partition));
+        self.scrubbed = lasting;
     }
 
-    fn compare(&mut self, repair: &Arc<Repair>, view: &Arc<View>, other: NodeId, roots: Vec<(PartitionId, Root)>) {
-        for (partition, theirs) in roots {
-            let Some(mine) = repair.root(view, other, partition) else { continue };
+    fn compare(
+        &mut self,
+        repair: &Arc<Repair>,
+        view: &Arc<View>,
+        other: NodeId,
+        roots: Vec<(PartitionId, (Root, Root))>,
+    ) {
+        // An older release computes its root by a scan, so that of a busy partition is outdated.
+        let is_current = view.state.understands(other, Level::THREE);
+        let me = repair.cluster.who.node;
+
+        for (partition, roots) in roots.into_iter().filter(|(_, (_, theirs))| is_current || theirs.settled) {
             count(&repair.counts.compared, 1);
-            let full = self.under_way.len() >= COMPARISONS_AT_ONCE;
-            let me = repair.cluster.who.node;
-            let begins = repair.ledger.lock().roots(me, other, partition, (mine, theirs), now_ms());
-            if begins && full {
-                repair.ledger.lock().ended(other, partition, None, now_ms());
-            } else if begins {
+            let Some(mode) = repair.ledger.lock().roots(me, other, partition, roots, now_ms()) else { continue };
+            if self.under_way.len() >= COMPARISONS_AT_ONCE {
+                repair.ledger.lock().ended(other, partition, None, 0, now_ms());
+            } else {
                 let comparing = Comparing::new(repair, view, other, partition, Arc::clone(&self.turns));
-                self.under_way.push(worker::spawn("comparing a partition", comparing.run()));
+                self.under_way.push(worker::spawn("comparing a partition", comparing.run(mode)));
             }
         }
     }
 }
 
-/// Asks a node for its roots of these partitions, and returns those that it has.
+/// Asks a node for its roots of these partitions, and pairs the local ones with those that it has.
 async fn ask_roots(
     repair: &Repair,
     view: &View,
     other: NodeId,
     partitions: BTreeSet<PartitionId>,
-) -> (NodeId, Vec<(PartitionId, Root)>) {
+) -> (NodeId, Vec<(PartitionId, (Root, Root))>) {
     let asked = partitions.iter().map(|partition| (*partition, view.assignment(*partition).epoch)).collect();
     let question = RequestFrame {
         epoch: view.state.layout.version,
@@ -248,12 +247,18 @@ async fn ask_roots(
         }
         Ok(_) | Err(_) => Vec::new(),
     };
-    (other, partitions.into_iter().zip(roots).filter_map(|(partition, root)| Some((partition, root?))).collect())
+    if repair.catch_up().await.is_none() {
+        return (other, Vec::new());
+    }
+
+    let pair =
+        |(partition, theirs): (_, Option<Root>)| Some((partition, (repair.root(view, other, partition)?, theirs?)));
+    (other, partitions.into_iter().zip(roots).filter_map(pair).collect())
 }
 
 /// Records the end of a comparison.
-fn note(repair: &Repair, other: NodeId, partition: PartitionId, ended: Option<Ended>) {
-    repair.ledger.lock().ended(other, partition, ended, now_ms());
+fn note(repair: &Repair, other: NodeId, partition: PartitionId, ended: Option<Ended>, pages: u32) {
+    repair.ledger.lock().ended(other, partition, ended, pages, now_ms());
     let Some(ended) = ended.filter(|ended| ended.differing > 0) else { return };
     count(&repair.counts.differing, ended.differing);
     tracing::info!(

@@ -135,10 +135,7 @@ impl SharedState {
             Id::Values => (None, Some(self.store.index_bytes())),
             Id::Liveness => entries(self.cluster.peer_status().len()),
             Id::News => entries(self.cluster.peer_status().values().filter(|seen| seen.news.is_some()).count()),
-            Id::Hints => {
-                let hints = &self.cluster.hints;
-                entries(hints.nodes().into_iter().map(|node| hints.waiting(node).0).sum())
-            }
+            Id::Hints => entries(self.cluster.hints.loaded()),
             Id::Marks => entries(self.cluster.marks.read(|marks| marks.synced.len())),
             Id::Reaches => entries(self.cluster.memory.read(|known| known.others.len())),
             Id::Surveys => entries(self.repair.surveyed()),

@@ -11,7 +11,7 @@ use crate::coordinator::batcher::Batcher;
 use crate::requests::OpIds;
 use crate::strong::Strong;
 use ringfort_base::checksum::HmacKey;
-use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
@@ -99,11 +99,6 @@ impl Keys {
 
     fn is_strong(&self, key: &IndexKey) -> bool {
         self.view().bucket(key.bucket()).is_some_and(|known| known.kind.is_strong())
-    }
-
-    /// Frees the space of a removed bucket on this node.
-    pub fn purge(&self, bucket: BucketId) {
-        self.0.store.progress().purge(bucket);
     }
 
     /// Encodes a request about a partition, with this view's epoch and the partition's current floor.

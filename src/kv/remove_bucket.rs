@@ -1,4 +1,4 @@
-//! Removes a bucket, and frees its space on this node.
+//! Removes a bucket. Each node then deletes its data in the background (`cluster::handoff::removal`).
 
 use crate::Keys;
 use ringfort_base::time;
@@ -10,10 +10,8 @@ impl Keys {
     /// Removes a bucket and all its data, and cancels an unfinished restore of it.
     pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         match self.0.control.bucket_view(name).await {
-            Ok(bucket) => {
-                let strong = self.0.control.state().strong_fields(bucket.id).map(|(_, strong)| strong.id);
+            Ok(_) => {
                 self.0.control.order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
-                strong.into_iter().chain([bucket.id]).for_each(|id| self.purge(id));
             }
             // The restore has not created it yet.
             Err(NodeError::Restoring { .. }) => {}

@@ -75,6 +75,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::certificate::{Authority, CurrentAuthority};
 use ringfort_runtime::clock::WallClock;
+use ringfort_runtime::cluster::hints::Hints;
 use ringfort_runtime::cluster::{Cluster, Who};
 use ringfort_runtime::connections::ConnectionLimits;
 use ringfort_runtime::control::Control;
@@ -82,6 +83,7 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{Subsystem, Subsystems};
+use ringfort_store::hints::HintFiles;
 use ringfort_store::identity::Identity;
 use ringfort_store::marks::MarksFile;
 use ringfort_store::memory::MemoryFile;
@@ -113,12 +115,14 @@ pub(crate) fn assemble(
     let stopping = Stopping::default();
     let peer_status = watch::Sender::default();
     let control = Arc::new(Control::new(group, departure::remembered(&options.data), peer_status.subscribe()));
+    let hints = Hints::open(HintFiles::new(options.data.join("index/hints")));
     let cluster =
-        Cluster::new(who, control.clone(), stopping.clone(), marks, memory, peer_status).map_err(no_entropy)?;
+        Cluster::new(who, control.clone(), stopping.clone(), marks, hints, memory, peer_status).map_err(no_entropy)?;
     let cluster = Arc::new(cluster);
     let runtime = &Runtime {
         addresses: Arc::default(),
         authority: Arc::new(CurrentAuthority::new(authority)),
+        budget: Arc::default(),
         clock: Arc::new(clock),
         disk: Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve)),
         permits: Arc::new(Permits::new(ConnectionLimits::of_machine(Some(&options.config)))),

@@ -92,6 +92,7 @@ impl Node {
     }
 
     /// Rare requests are boxed: every read and write allocates and moves a future as large as the largest branch.
+    #[expect(clippy::too_many_lines, reason = "a list: one arm for each request")]
     async fn respond(&self, from: NodeId, question: RequestFrame) -> Response {
         if is_about_no_data(&question.request) {
             return Box::pin(self.respond_in_any_state(from, question.request)).await;
@@ -137,8 +138,12 @@ impl Node {
             Request::These { partition, keys } => self.handoff.these(&view, partition, &keys),
             Request::Where { key } => self.replica.show(&view, &key),
             Request::Rows(request) => Box::pin(self.keys.rows(&view, question.epoch, *request)).await,
-            Request::Roots { partitions } => self.repair.tell_roots(&view, from, &partitions),
+            Request::Roots { partitions } => Box::pin(self.repair.tell_roots(&view, from, &partitions)).await,
             Request::Leaves { partition } => Box::pin(self.repair.tell_leaves(&view, from, partition)).await,
+            Request::Trees { partition } => Box::pin(self.repair.handle_trees(&view, from, partition)).await,
+            Request::Range { partition, range } => {
+                Box::pin(self.repair.handle_range(&view, from, partition, *range)).await
+            }
             Request::PageOfLeaves { partition, leaves, after } => {
                 Box::pin(self.repair.tell_page_of_leaves(&view, from, partition, leaves, after)).await
             }
@@ -215,6 +220,7 @@ impl Node {
             Question::Backups => answer(&self.backups.of_this_machine().await),
             Question::Locks => answer(&self.configuration.locks()),
             Question::Outcomes(part) => answer(&self.trends.part(part)),
+            Question::TrustedTime => answer(&self.clock.trusted_ms()),
             Question::Load => answer(&self.trends.own_load()),
             Question::Contacts => answer(&self.contacts.here().await),
             Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,

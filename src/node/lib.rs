@@ -195,6 +195,7 @@ impl Node {
     /// when no request is left.
     pub fn close(&self) {
         self.store.close();
+        self.cluster.hints.close();
         self.control.group.close();
     }
 }

@@ -12,4 +12,5 @@ pub mod merkle;
 pub mod purge;
 pub mod redirect;
 pub mod ring;
+pub mod summary;
 pub mod time;

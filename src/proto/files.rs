@@ -203,6 +203,11 @@ impl Row {
         self.kept.iter().any(|kept| kept.has_expired(now_ms))
     }
 
+    #[must_use]
+    pub fn keeps_uploads(&self) -> bool {
+        !self.kept.is_empty()
+    }
+
     pub fn edited(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
         let mut row = self.clone();
         let kept = |extent, reason| Kept { extent, reason, since_ms: now_ms };

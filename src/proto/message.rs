@@ -12,7 +12,7 @@ use crate::app::call::{ObjectAnswer, ObjectCall};
 use crate::cache::{Ask, Job};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
-use crate::cluster::merkle::Leaves;
+use crate::cluster::merkle::{BucketTree, Leaves, Scope};
 use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::index::{IndexRequest, IndexResponse};
@@ -209,7 +209,7 @@ pub enum Request {
     Leaves {
         partition: PartitionId,
     },
-    /// A page of the fingerprints in some leaves.
+    /// A page of the fingerprints in some leaves. If more follow, its last key is the cursor, and may lie in another leaf.
     PageOfLeaves {
         partition: PartitionId,
         leaves: Leaves,
@@ -277,6 +277,25 @@ pub enum Request {
     Queue(BucketId, QueueRequest),
     /// With the snapshot's id. The receiver must understand format level 3.
     Snapshot(u64, SnapshotRequest),
+    /// The tree of each bucket that both nodes own. The receiver must understand format level 3, as for the next one.
+    Trees {
+        partition: PartitionId,
+    },
+    /// The response is [`Response::Received`] if the receiver has the same sum, and else that of [`Request::PageOfLeaves`].
+    Range {
+        partition: PartitionId,
+        range: Box<RangeSum>,
+    },
+}
+
+/// The sum of the Merkle entries that a scope has in a range of keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeSum {
+    pub scope: Scope,
+    pub after: Option<WireKey>,
+    /// Included. `None` is the end of the partition.
+    pub until: Option<WireKey>,
+    pub sum: u64,
 }
 
 /// The steps of a snapshot, in their order. Variants are appended, never reordered.
@@ -391,6 +410,7 @@ pub enum Response {
     Contexts(Vec<Result<Option<Context>, Why>>),
     Called(Box<ObjectAnswer>),
     Queue(Box<QueueResponse>),
+    Trees(Vec<BucketTree>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -538,6 +558,8 @@ impl RequestFrame {
             | Request::PageOfDigests { partition, .. }
             | Request::These { partition, .. }
             | Request::Leaves { partition }
+            | Request::Trees { partition }
+            | Request::Range { partition, .. }
             | Request::PageOfLeaves { partition, .. }
             | Request::DigestsOf { partition, .. }
             | Request::Tombstones { partition, .. }
@@ -564,52 +586,4 @@ impl RequestFrame {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::{Holding, Request, RequestFrame, Response, ResponseFrame, Sealed, WireKey};
-    use crate::kv::key::{IndexKey, Key};
-    use crate::kv::object::{Object, Stamp};
-    use ringfort_base::id::BucketId;
-
-    #[test]
-    fn a_word_is_read_as_it_was_said_and_no_other_is() {
-        let key = IndexKey::new(BucketId(7), &Key::new(b"k".to_vec()).unwrap());
-        let object = Object::default();
-        let request = Request::Merge { key: WireKey::from(&key), object: Sealed::of(&key, &object), round: 3 };
-        let question = RequestFrame { epoch: 1, view: 2, steady_ms: 3, left_ms: 4, floor: 5, stamp: 6, request };
-        let bytes = question.encode();
-        assert_eq!(RequestFrame::decode(&bytes), Ok(question.clone()));
-        assert_eq!(question.partition(), Some(key.partition()));
-        assert!(ResponseFrame::decode(&bytes).is_err(), "a question is no answer");
-        let Request::Merge { object: sealed, .. } = &question.request else { unreachable!() };
-        assert_eq!(sealed.open(&key), Ok(object));
-        let other = IndexKey::new(BucketId(8), &Key::new(b"k".to_vec()).unwrap());
-        assert!(sealed.open(&other).is_err(), "sealed for its place");
-        let answer = ResponseFrame {
-            view: 1,
-            steady_ms: 2,
-            durable_positions: None,
-            floor: 3,
-            purged: None,
-            stamp: 4,
-            response: Response::Received,
-        };
-        assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
-        let asked = RequestFrame { request: Request::Where { key: WireKey::from(&key) }, ..question };
-        assert_eq!(asked.partition(), Some(key.partition()));
-        assert_eq!(RequestFrame::decode(&asked.encode()), Ok(asked));
-        let told = Response::Where(Holding::Object { digest: 1, size: 2, values: 3 });
-        let answer = ResponseFrame {
-            view: 1,
-            steady_ms: 2,
-            durable_positions: None,
-            floor: 3,
-            purged: Some(Stamp(4)),
-            stamp: 5,
-            response: told,
-        };
-        assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
-        for cut in 0..bytes.len() {
-            assert!(RequestFrame::decode(&bytes[..cut]).is_err());
-        }
-    }
-}
+mod tests;

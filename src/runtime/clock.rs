@@ -8,17 +8,22 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringfort_base::tick;
 
+use crate::cluster::Cluster;
+use crate::cluster::questions::ASK_WITHIN;
 use crate::error::NodeError;
 use crate::stopping::Stopping;
 use crate::{procfs, worker};
 use ringfort_base::{checksum, time};
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
+use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_store as store;
 
 const CLOCK_TICK: Duration = Duration::from_secs(1);
 /// How often the clock state is saved. After a kill, the time since the last save counts as time that the machine was
 /// off.
 const CLOCK_KEPT_EVERY: Duration = Duration::from_secs(3600);
+
+const ADOPT_RETRY: Duration = Duration::from_secs(5);
 
 const KEEPING: &str = "keeping what is known of the clock";
 
@@ -60,6 +65,23 @@ impl WallClock {
     /// The time that decides whether something is old enough to remove.
     pub fn time_to_remove(&self) -> Time {
         self.look().time()
+    }
+
+    /// See [`Clock::trusted_ms`].
+    pub fn trusted_ms(&self) -> Option<u64> {
+        self.look().trusted_ms()
+    }
+
+    /// On a node that has joined, takes the earliest time that another member trusts. Until then the node agrees to no purge
+    /// of a value that is older than itself.
+    pub async fn adopt_trusted_time(self: Arc<Self>, cluster: Arc<Cluster>) {
+        while self.trusted_ms().is_none() {
+            tick::next(ADOPT_RETRY).await;
+            let (times, _) = cluster.ask_all(Question::TrustedTime, ASK_WITHIN, async { None::<u64> }).await;
+            if let Some(trusted_ms) = times.into_iter().flatten().min() {
+                self.known.lock().adopt(trusted_ms);
+            }
+        }
     }
 
     /// The size of a recent jump of this machine's clock.

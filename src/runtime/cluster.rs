@@ -102,6 +102,7 @@ impl Cluster {
         control: Arc<Control>,
         stopping: Stopping,
         marks: MarksFile,
+        hints: Hints,
         memory: MemoryFile,
         peer_status: watch::Sender<Arc<PeerStatuses>>,
     ) -> std::io::Result<Self> {
@@ -112,7 +113,7 @@ impl Cluster {
             stopping,
             wire: OnceLock::new(),
             log_clock: OnceLock::new(),
-            hints: Hints::new(&marks),
+            hints,
             marks,
             marks_turn: tokio::sync::Mutex::default(),
             memory,
@@ -303,8 +304,8 @@ impl Cluster {
 
     /// Records a hint: an owner missed a write, and gets the key when it returns.
     pub fn missed(&self, node: NodeId, key: &IndexKey) {
-        // The task of `Handoff` writes new marks to disk.
-        let _marked_soon = self.hints.miss(node, key);
+        // The task of `Handoff` saves it.
+        self.hints.miss(node, key);
     }
 
     /// Records how far another node reports its journals to be durable, and notifies it if it reported more before.

@@ -17,6 +17,7 @@ use ringfort_store::partition::open::DiskStore;
 
 pub mod addresses;
 pub mod admission;
+pub mod budget;
 pub mod caller;
 pub mod certificate;
 pub mod clock;
@@ -41,6 +42,7 @@ pub mod worker;
 pub struct Runtime {
     pub addresses: Arc<Addresses>,
     pub authority: Arc<CurrentAuthority>,
+    pub budget: Arc<budget::Budget>,
     pub clock: Arc<WallClock>,
     pub cluster: Arc<Cluster>,
     pub configuration: Arc<Configuration>,

@@ -53,7 +53,7 @@ pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 /// [`Index::scan`] over the keys of one moment.
 pub type FrozenScan = Box<dyn Fn(&[u8], &[u8], &mut Visit<'_>) -> Result<(), IndexError> + Send + Sync>;
 
-/// A sorted map on disk. Reads from any thread, writes from one.
+/// A sorted map on disk. Reads from any thread, writes from one at a time.
 pub trait Index: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
     /// Like [`Self::get`], but a large object may share the index's memory.
@@ -66,7 +66,8 @@ pub trait Index: Send + Sync + 'static {
     }
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;
-    /// Like [`Self::apply`], for objects that the index may keep instead of copying them.
+    /// Like [`Self::apply`], for objects that the index may keep instead of copying them. It starts no flush, so the
+    /// caller must call [`Self::seal`] once the index [`Self::is_full`].
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
         self.apply(&Change::all_of(changes))
     }
@@ -76,8 +77,25 @@ pub trait Index: Send + Sync + 'static {
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
     /// The present keys with `pending` applied on top. Its files stay on disk until the result is dropped.
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan;
-    /// Returns when all changes so far are durable in synced tables that the index's manifest lists.
-    fn settle(&self, deadline: Instant) -> Result<(), IndexError>;
+    /// Whether the changes in memory are enough for a flush.
+    fn is_full(&self) -> bool;
+    /// Starts to flush all changes so far.
+    fn seal(&self);
+    /// Returns when all sealed changes are durable in synced tables that the index's manifest lists.
+    fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError>;
+    /// Returns when all changes so far are durable.
+    fn settle(&self, deadline: Instant) -> Result<(), IndexError> {
+        self.seal();
+        self.wait_for_flush(deadline)
+    }
+    /// The number of the newest change that the index holds. Each change gets a higher one.
+    fn last_change(&self) -> Option<u64>;
+    /// Reports the bytes of values that the latest changes have removed. Enough of them make the index reclaim space.
+    fn add_garbage(&self, bytes: u64);
+    /// The garbage that was added since the index last reclaimed space.
+    fn garbage_bytes(&self) -> u64;
+    /// Takes [`Self::garbage_bytes`] of the last run. Without it, a start measures all tables if any has a removal.
+    fn restore_garbage(&self, bytes: u64);
     /// While space is short, the index reclaims even small amounts of it.
     fn set_short_of_space(&self, is_short: bool);
     /// Bytes on disk.

@@ -1,9 +1,5 @@
-//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions and the owners that may
-//! have missed writes. The small file is replaced atomically and durably when the layout changes or an owner falls silent,
-//! not with each write.
-//!
-//! Missed writes are recorded by node and partition, which bounds the file. The exact keys are in memory
-//! (`runtime::cluster::hints`).
+//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions and the purge floors.
+//! The small file is replaced atomically and durably.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -34,7 +30,7 @@ pub struct Marks {
     pub synced: BTreeMap<PartitionId, u64>,
     /// Identifies the last start and always increases: the wall clock's milliseconds, or the previous value plus one.
     pub starts: u64,
-    /// Owners that may have missed this node's writes, with the partitions.
+    /// The hints of releases before 0.5.0, by partition. Anti-entropy covers them.
     pub missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
     /// Floors of partitions (`proto::cluster::purge`) that this node has agreed to.
     pub floors: BTreeMap<PartitionId, u64>,

@@ -19,10 +19,12 @@ use crate::index::salvage::Unreadable;
 use crate::index::{Index, IndexError};
 use crate::journal::writer::{Journal, NotCommitted, NotSubmitted, RecordBytes, Sequence};
 use crate::partition::recent::Recent;
+use crate::partition::summaries::{Before, Summaries};
 use ringfort_base::id::{Incarnation, PartitionId};
 use ringfort_base::limits::{MERGED_BYTES_MAX, OVERLAY_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX};
 use ringfort_base::rng;
 use ringfort_proto::cluster::purge::Floor;
+use ringfort_proto::cluster::summary::Footprint;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Stamp};
@@ -38,7 +40,9 @@ pub mod open;
 mod read;
 mod recent;
 pub mod record;
-mod scan;
+mod removal;
+pub mod scan;
+pub mod summaries;
 #[cfg(test)]
 mod tests;
 
@@ -173,6 +177,8 @@ struct Entry {
     sequence: Sequence,
     /// Sealed, or `None` for a removal.
     object: Option<RecordBytes>,
+    /// Known only if it replaced the version in the index. A version in the overlay may yet be refused or skipped.
+    before: Before,
 }
 
 #[derive(Default)]
@@ -187,16 +193,14 @@ struct Partition {
     floor: Floor,
     /// The highest purged stamp. A write to an absent key gets a higher one.
     purged: Option<Stamp>,
-    /// The sequence of the last record submitted for this partition.
-    changed: Sequence,
-    /// Changes of absent keys in this run.
-    added: u64,
 }
 
 /// State shared by the store and the index follower.
 struct Shared<I> {
     partitions: Vec<Mutex<Partition>>,
     overlay_bytes: AtomicUsize,
+    /// Before the index, whose directory holds its files.
+    summaries: Summaries,
     index: I,
     unreadable: Unreadable,
     damage: Damage,
@@ -215,6 +219,28 @@ impl<I> Shared<I> {
     fn lock(&self, id: PartitionId) -> MutexGuard<'_, Partition> {
         let partition = self.partitions.get(usize::from(id.0)).unwrap_or_else(|| unreachable!("256 partitions"));
         partition.lock()
+    }
+
+    fn forget_recent(&self, partition: PartitionId) {
+        let mut partition = self.lock(partition);
+        partition.applied += 1;
+        partition.recent.clear();
+        partition.overlay.shrink_to_fit();
+    }
+
+    /// What the index holds for a key that is in the overlay, if memory can tell.
+    fn before(&self, key: &IndexKey) -> Before {
+        let partition = self.lock(key.partition());
+        if let Some(Entry { before: known @ Before::Known(_), .. }) =
+            partition.overlay.get(key).and_then(|it| it.first())
+        {
+            return *known;
+        }
+
+        match partition.recent.get(key).map(|sealed| Footprint::of_verified(&sealed)) {
+            Some(Ok(cached)) => Before::Known(Some(cached)),
+            Some(Err(_)) | None => Before::Unknown,
+        }
     }
 }
 
@@ -236,7 +262,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub async fn renew(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64().map(Incarnation).map_err(|_none| StoreError::Busy)?;
         let (ack, acked) = oneshot::channel();
-        self.journal.submit(record::encode_incarnation(incarnation), ack)?;
+        let [first, second] = record::encode_start(incarnation);
+        self.journal.submit_all([(first.into(), ack), (second.into(), oneshot::channel().0)])?;
         Pending::of(acked).durable().await?;
         self.actor.write().incarnation = incarnation;
         self.shared.burnt.store(false, Ordering::Release);
@@ -268,12 +295,19 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Bytes of the index on disk.
     #[must_use]
     pub fn index_bytes(&self) -> u64 {
-        self.shared.index.bytes() + self.shared.fields.bytes()
+        self.shared.index.bytes() + self.shared.fields.bytes() + self.summaries().due().bytes()
+    }
+
+    #[must_use]
+    pub fn is_short_of_space(&self) -> bool {
+        self.shared.is_short_of_space.load(Ordering::Relaxed)
     }
 
     /// Reports to the index whether free space is below the reserve.
     pub fn set_short_of_space(&self, is_short: bool) {
-        self.shared.is_short_of_space.store(is_short, Ordering::Relaxed);
+        if !self.shared.is_short_of_space.swap(is_short, Ordering::Relaxed) && is_short {
+            self.progress.wake();
+        }
         self.shared.index.set_short_of_space(is_short);
         self.shared.fields.set_short_of_space(is_short);
     }
@@ -317,14 +351,14 @@ impl<D: Disk, I: Index> Store<D, I> {
             Decision::Log(entry, Some(object), answer) => (Some(*entry), record::encode(key, &object), answer),
             Decision::Log(entry, None, answer) => {
                 let record = record::encode(&entry.0, &entry.1);
-                return Ok((Some(self.submit(&mut partition, origin, None, &entry.0, record)?), answer));
+                return Ok((Some(self.submit(&mut partition, origin, None, &entry.0, None, record)?), answer));
             }
             Decision::Remove(answer) => {
                 partition.floor.enforce();
                 (None, record::encode_removal(key).into(), answer)
             }
         };
-        Ok((Some(self.submit(&mut partition, origin, entry, key, record)?), answer))
+        Ok((Some(self.submit(&mut partition, origin, entry, key, Some(old.as_ref()), record)?), answer))
     }
 
     /// Locks a key's partition, and reads the newest object.
@@ -335,14 +369,13 @@ impl<D: Disk, I: Index> Store<D, I> {
     ) -> Result<(MutexGuard<'_, Partition>, Option<Object>), StoreError> {
         // This also refuses to confirm existing data, which the caller would count as a replica.
         self.check_open()?;
-        let mut partition = self.shared.lock(key.partition());
+        let partition = self.shared.lock(key.partition());
         let old = self.newest_in(&partition, key)?;
         if let Origin::Elsewhere(floor) = origin
             && partition.floor.refuses(floor, old.is_some())
         {
             return Err(StoreError::BelowFloor);
         }
-        partition.added += u64::from(old.is_none());
         Ok((partition, old))
     }
 
@@ -353,13 +386,15 @@ impl<D: Disk, I: Index> Store<D, I> {
         if self.overlay_bytes() > OVERLAY_BYTES_MAX { Err(StoreError::Busy) } else { Ok(()) }
     }
 
-    /// Queues a record, preceded by its change log entry if it has one. Queues both or neither.
+    /// Queues a record, preceded by its change log entry if it has one. Queues both or neither. `old` is the newest object
+    /// of the key, if the caller has looked it up.
     fn submit(
         &self,
         partition: &mut Partition,
         origin: Origin,
         entry: Option<(IndexKey, Arc<Object>)>,
         key: &IndexKey,
+        old: Option<Option<&Object>>,
         record: RecordBytes,
     ) -> Result<Pending, StoreError> {
         let object = record::object_in(&record);
@@ -375,34 +410,49 @@ impl<D: Disk, I: Index> Store<D, I> {
             let (first_ack, first_acked) = oneshot::channel();
             (bytes, pending.entry) = (bytes + first.len(), Some(first_acked));
             let last = self.journal.submit_all([(first, first_ack), (record, ack)])?;
-            partition.overlay.entry(key).or_default().push(Entry { sequence: last - 1, object });
+            partition.overlay.entry(key).or_default().push(Entry {
+                sequence: last - 1,
+                object,
+                before: Before::Unknown,
+            });
             last
         } else {
             self.journal.submit(record, ack)?
         };
         partition.minted += 1;
-        partition.changed = sequence;
         self.shared.overlay_bytes.fetch_add(bytes, Ordering::Relaxed);
-        partition.overlay.entry(key.clone()).or_default().push(Entry { sequence, object });
+
+        let entries = partition.overlay.entry(key.clone()).or_default();
+        let before = match old {
+            Some(old) if entries.is_empty() => Before::Known(old.map(Footprint::of)),
+            Some(_) | None => Before::Unknown,
+        };
+        entries.push(Entry { sequence, object, before });
         Ok(pending)
     }
 
     /// Removes a change log entry that no sink needs. If a merge brings it back, it is removed again.
     pub fn remove_entry(&self, key: &IndexKey) -> Result<Pending, StoreError> {
-        self.submit(&mut self.shared.lock(key.partition()), Origin::Here, None, key, record::encode_removal(key).into())
+        self.submit(
+            &mut self.shared.lock(key.partition()),
+            Origin::Here,
+            None,
+            key,
+            None,
+            record::encode_removal(key).into(),
+        )
     }
 
-    /// The sequence of a partition's last change in this run. A scan that began after it is current until this value
-    /// rises.
     #[must_use]
-    pub fn changed(&self, partition: PartitionId) -> Sequence {
-        self.shared.lock(partition).changed
+    pub fn summaries(&self) -> &Summaries {
+        &self.shared.summaries
     }
 
-    /// About how many keys a partition has gained in this run.
+    /// Whether a partition's summary includes all its writes, and none is recent enough to be in flight to other owners.
     #[must_use]
-    pub fn added(&self, partition: PartitionId) -> u64 {
-        self.shared.lock(partition).added
+    pub fn is_settled(&self, partition: PartitionId) -> bool {
+        let is_applied = self.shared.lock(partition).overlay.is_empty();
+        is_applied && self.summaries().is_quiet(partition)
     }
 
     #[must_use]

@@ -97,6 +97,7 @@ mod clients {
 /// Membership, replication and repair.
 mod cluster {
     mod addresses;
+    mod aged;
     mod availability;
     mod bad_peers;
     mod control;

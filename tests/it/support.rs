@@ -12,6 +12,7 @@ pub mod cgroups;
 pub mod cli;
 pub mod cluster;
 pub mod console;
+pub mod copies;
 pub mod crash_reports;
 pub mod damage;
 pub mod data_pages;

@@ -8,7 +8,7 @@ use crate::limits::MERGED_BYTES_MAX;
 /// request.
 pub const ANSWER_BUDGET: Duration = Duration::from_secs(2);
 /// Hints delivered to one node at a time, beside the requests of devices.
-pub const HINTS_AT_ONCE: usize = 32;
+pub const HINTS_AT_ONCE: usize = 128;
 /// Objects or digests in one page of a handoff: 40 bytes and a key each.
 pub const HANDOFF_PAGE_OBJECTS: usize = 500;
 /// Partitions that a node merges at a time, so that it has capacity left for other work.

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-/// How often a node checks for partitions that need a scan.
-pub const SURVEY_TICK: Duration = Duration::from_millis(500);
-/// How long a partition must be without writes before it is scanned. A scan during writes would be wasted.
-pub const SURVEY_QUIET: Duration = Duration::from_secs(1);
-/// Bytes of objects read per second by scans. 100 MB take four seconds, and a disk can do far more.
-pub const SURVEY_BYTES_PER_SECOND: u64 = 32 * 1024 * 1024;
+/// How long a partition must be without writes before a differing root counts as a fault.
+pub const SETTLED_AFTER: Duration = Duration::from_secs(1);
+/// About how fast a search for differing keys reads small values, within the background budget. Only for estimates.
+pub const SEARCH_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 
 /// How often two owners compare the roots of what both own: 256 of them are 4 KiB.
 pub const ROOTS_EVERY: Duration = Duration::from_secs(5);

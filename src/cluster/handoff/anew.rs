@@ -1,15 +1,11 @@
 //! Prepares a partition for its refill after a loss. Its remaining keys may have been deleted and purged elsewhere.
 
-use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::handoff::{Handoff, give_up};
-use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_proto::kv::key::IndexKey;
+use crate::handoff::Handoff;
+use ringfort_base::id::PartitionId;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker;
 
 /// If a source's floor shows a purge that this node missed, durably drops the local keys of the partition, once. It
 /// keeps buckets whose acked writes may exist only here. So if one owner can ack alone, a deleted value may come back,
@@ -28,34 +24,25 @@ pub(super) async fn begin(
     }
     let assignment = view.assignment(partition);
     let me = handoff.cluster.who.node;
-    let buckets = view.state.buckets.values().filter(|bucket| assignment.is_elsewhere(me, bucket.numbers));
-    let looker = handoff.clone();
-    let buckets = buckets.map(|bucket| bucket.id).collect();
-    let held = worker::block("looking what may be deleted", move || keys_in(&looker, partition, &buckets)).await?;
-    if !held.is_empty() {
-        tracing::info!(%partition, keys = held.len(), "others have purged since what was deleted; all is brought anew");
+    let mut dropped = 0;
+    for bucket in view.state.buckets.values() {
+        if !assignment.is_elsewhere(me, bucket.numbers) {
+            continue;
+        }
+
+        let mut keys = handoff.page_of_keys(partition, bucket.id, None).await?;
+        while let Some(last) = keys.last().cloned() {
+            dropped += handoff.remove_keys(keys, |_, _| true).await?;
+            keys = handoff.page_of_keys(partition, bucket.id, Some(last)).await?;
+        }
     }
-    for key in held {
-        give_up(handoff, &key, || true).await?;
+    if dropped > 0 {
+        tracing::info!(%partition, keys = dropped, "others have purged since what was deleted; all is brought anew");
     }
+
     handoff.store.raise_floor(partition, floor);
     let noted = handoff.cluster.change_marks(move |marks| {
         marks.floors.insert(partition, floor);
     });
     noted.await
-}
-
-/// The keys of these buckets in a partition, including damaged ones.
-fn keys_in(
-    handoff: &Handoff,
-    partition: PartitionId,
-    buckets: &BTreeSet<BucketId>,
-) -> Result<Vec<IndexKey>, NodeError> {
-    handoff.keys.wait_for_whole_index()?;
-    let mut keys = Vec::new();
-    handoff.store.scan_raw(partition, &mut |key, _| {
-        keys.extend(IndexKey::parse(key).filter(|key| buckets.contains(&key.bucket())));
-        ControlFlow::Continue(())
-    })?;
-    Ok(keys)
 }

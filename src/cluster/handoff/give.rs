@@ -19,13 +19,15 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
 /// Object bytes per page. With its overhead, a page fits in one frame.
-const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
+pub(super) const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
+/// Object bytes that a page of digests reads.
+const DIGESTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The range to scan: these buckets of a partition, after this key.
-pub(crate) struct Walk {
-    pub partition: PartitionId,
-    pub buckets: BTreeSet<BucketId>,
-    pub after: Option<IndexKey>,
+struct Walk {
+    partition: PartitionId,
+    buckets: BTreeSet<BucketId>,
+    after: Option<IndexKey>,
 }
 
 impl Handoff {
@@ -82,10 +84,12 @@ impl Handoff {
 
     fn digests(&self, walk: &Walk) -> Result<Response, NodeError> {
         let mut digests = Vec::new();
+        let mut bytes = 0;
         let more = walk.visit(&self.store, &mut |key, object| {
-            if digests.len() >= HANDOFF_PAGE_OBJECTS {
+            if digests.len() >= HANDOFF_PAGE_OBJECTS || bytes >= DIGESTED_BYTES_MAX {
                 return ControlFlow::Break(());
             }
+            bytes += object.bytes_about();
             digests.push((WireKey::from(key), object.fingerprint()));
             ControlFlow::Continue(())
         })?;
@@ -116,7 +120,7 @@ impl Handoff {
 
 impl Walk {
     /// Visits the objects in order. Returns true if `visit` broke, which means that more remain.
-    pub(crate) fn visit(
+    fn visit(
         &self,
         store: &DiskStore,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,

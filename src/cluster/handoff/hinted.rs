@@ -1,190 +1,151 @@
-//! Hinted handoff sends a returning owner the keys that it missed. If a hint names only a partition, the two nodes
-//! compare that partition.
+//! Hinted handoff sends a returning owner the keys that it missed.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::handoff::Handoff;
+use crate::handoff::give::HANDOFF_PAGE_BYTES;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{ANSWER_BUDGET, HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
+use ringfort_base::limits::{ANSWER_BUDGET, HINTS_AT_ONCE};
 use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, Why, WireKey};
-use ringfort_runtime::cluster::hints::Due;
-use ringfort_runtime::cluster::view::Lane;
+use ringfort_proto::message::{Merge, Merged, Request, Response, Why, WireKey};
+use ringfort_runtime::cluster::view::{Lane, View};
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
 /// The wait after a partial delivery. An immediate retry would hardly succeed.
-const AGAIN: Duration = Duration::from_secs(5);
+const AGAIN: Duration = Duration::from_secs(2);
 
-/// Ordered from best to worst, so that `max` combines results.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Delivery {
-    All,
-    /// The node answers but did not accept everything. Other keys may still succeed.
-    Some,
-    /// The node does not answer.
-    Silent,
+/// The outcome of sending the first keys of a list.
+pub(crate) struct Sent {
+    /// For each, whether the receiver needs nothing more of it from this node.
+    pub delivered: Vec<bool>,
+    pub bytes: u64,
 }
 
-/// Delivers a node's hints until none is left or the node stops answering. Rejected hints are queued again at the end,
-/// so they do not block the others.
+/// The objects of one request.
+#[derive(Default)]
+struct Batch {
+    /// [`Sent::delivered`], if the receiver accepts all.
+    delivered: Vec<bool>,
+    merges: Vec<Merge>,
+    /// For each merge, its position in `delivered` and its partition.
+    places: Vec<(usize, PartitionId)>,
+    bytes: usize,
+}
+
+/// Delivers a node's hints until none is left, or until some fail.
 pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
+    let load = || {
+        let cluster = Arc::clone(&handoff.cluster);
+        worker::block("loading hints", move || Ok(cluster.hints.load(to)))
+    };
+
+    while let Ok(Some(count)) = load().await {
+        if !deliver(&handoff, to, count).await {
+            return tokio::time::sleep(AGAIN).await;
+        }
+    }
+}
+
+/// Tries each loaded hint once. Returns whether all were delivered.
+async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut left: usize) -> bool {
     let hints = &handoff.cluster.hints;
-    let mut left = Vec::new();
-    let mut told = Delivery::All;
-    while told != Delivery::Silent
-        && let Some(due) = hints.take(to, HINTS_AT_ONCE)
-    {
-        told = match due {
-            Due::Keys(_, keys) => {
-                let (told, not_taken) = tell_keys(&handoff, to, keys).await;
-                left.extend(not_taken.into_iter().map(Left::Key));
-                told
-            }
-            Due::Whole(partition) => {
-                let told = compare(&handoff, to, partition).await;
-                if told != Delivery::All {
-                    left.push(Left::Whole(partition));
-                }
-                told
-            }
-        };
-    }
-    let waits = !left.is_empty();
-    for left in left {
-        match left {
-            Left::Key(key) => handoff.cluster.missed(to, &key),
-            Left::Whole(partition) => hints.miss_all(to, partition),
+    let mut is_complete = true;
+
+    while left > 0 {
+        let keys = hints.next(to, left.min(HINTS_AT_ONCE));
+        let Ok(Sent { delivered, .. }) = handoff.send_keys(to, keys).await else { return false };
+        hints.delivered(to, &delivered);
+        if !delivered.contains(&true) {
+            return false;
         }
+        is_complete &= !delivered.contains(&false);
+        left -= delivered.len();
     }
-    let _marked_later = hints.settle(to);
-    if waits && told != Delivery::Silent {
-        tokio::time::sleep(AGAIN).await;
-    }
+    is_complete
 }
 
-/// A hint that was not delivered.
-enum Left {
-    Key(IndexKey),
-    Whole(PartitionId),
-}
-
-/// Also returns the keys that were not delivered.
-async fn tell_keys(handoff: &Handoff, to: NodeId, keys: Vec<IndexKey>) -> (Delivery, Vec<IndexKey>) {
-    let told = join_all(keys.iter().map(|key| send_key(handoff, to, key))).await;
-    let worst = told.iter().map(|(told, _)| *told).max().unwrap_or(Delivery::All);
-    let left = keys.into_iter().zip(told).filter(|(_, (told, _))| *told != Delivery::All).map(|(key, _)| key).collect();
-    (worst, left)
-}
-
-/// Has a node merge the durable version of a key. Also returns the bytes sent.
-pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, key: &IndexKey) -> (Delivery, u64) {
-    let view = handoff.control.view();
-    let Some(known) = view.bucket(key.bucket()) else { return (Delivery::All, 0) };
-    if !view.assignment(key.partition()).is_owner(to, known.numbers) {
-        return (Delivery::All, 0);
-    }
-    let store = &handoff.store;
-    let floor = handoff.store.floor(key.partition());
-    // There is nothing to send for a key that is damaged or was dropped here.
-    let Ok(Some(object)) = store.read(key) else {
-        let is_on_its_way = store.newest(key).is_ok_and(|newest| newest.is_some());
-        return (if is_on_its_way { Delivery::Some } else { Delivery::All }, 0);
-    };
-    // The missed write may not be durable here yet.
-    let all_of_it = store.newest(key).is_ok_and(|newest| newest.as_ref() == Some(&object));
-    let sealed = Sealed::of(key, &object);
-    let bytes = sealed.len() as u64;
-    let request = Request::Merge { key: WireKey::from(key), object: sealed, round: 0 };
-    let body = handoff.cluster.question_at(&view, key.partition(), floor, time::millis(ANSWER_BUDGET), request);
-    let told = match handoff.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await {
-        Ok(ResponseFrame { response: Response::Held { .. }, .. }) if all_of_it => Delivery::All,
-        Ok(ResponseFrame { response: Response::Refused(Why::BelowFloor), floor, .. }) => {
-            store.raise_floor(key.partition(), floor);
-            Delivery::Some
-        }
-        Ok(_) => Delivery::Some,
-        Err(_) => Delivery::Silent,
-    };
-    (told, bytes)
-}
-
-/// Sends a node every key of a partition that differs.
-async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> Delivery {
-    let Some(theirs) = digests_of(handoff, to, partition).await else { return Delivery::Silent };
-    let mut after = None;
-    let mut told = Delivery::All;
-    loop {
-        let reader = handoff.clone();
-        let from = after.clone();
-        let page = worker::block("comparing a partition", move || {
-            reader.keys.wait_for_whole_index()?;
-            let mut page = Vec::new();
-            reader.store.scan_partition(partition, from.as_ref(), &mut |key, object| {
-                page.push((key.clone(), object.fingerprint()));
-                if page.len() < HANDOFF_PAGE_OBJECTS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
-            Ok(page)
+impl Handoff {
+    /// Has a node merge the durable versions of as many of these keys as fit into one request.
+    pub(crate) async fn send_keys(self: &Arc<Self>, to: NodeId, keys: Vec<IndexKey>) -> Result<Sent, NodeError> {
+        let view = self.control.view();
+        let read = worker::block("reading missed keys", {
+            let this = Arc::clone(self);
+            let view = Arc::clone(&view);
+            move || Ok(this.read_batch(&view, to, &keys))
         });
-        let Ok(page) = page.await else { return Delivery::Some };
-        let Some((last, _)) = page.last().cloned() else { return told };
-        let differing: Vec<IndexKey> =
-            page.into_iter().filter(|(key, mine)| theirs.get(key) != Some(mine)).map(|(key, _)| key).collect();
-        for some in differing.chunks(HINTS_AT_ONCE) {
-            told = told.max(tell_keys(handoff, to, some.to_vec()).await.0);
-            if told == Delivery::Silent {
-                return told;
+        let Batch { mut delivered, merges, places, bytes } = read.await?;
+
+        let mut outcomes = self.request_merges(&view, to, merges).await.into_iter();
+        for (at, partition) in places {
+            let outcome = outcomes.next();
+            if let Some(Merged::BelowFloor(floor)) = outcome {
+                self.store.raise_floor(partition, floor);
+            }
+            if let Some(is_delivered) = delivered.get_mut(at) {
+                *is_delivered &= matches!(outcome, Some(Merged::Held(_)));
             }
         }
-        after = Some(last);
+        Ok(Sent { delivered, bytes: bytes as u64 })
     }
-}
 
-/// A node's digests of a partition. Empty if it refuses, so that every key is sent. `None` if it gives no usable
-/// answer.
-async fn digests_of(handoff: &Handoff, to: NodeId, partition: PartitionId) -> Option<BTreeMap<IndexKey, u64>> {
-    let mut all = BTreeMap::new();
-    let mut after = None;
-    loop {
-        let request = Request::PageOfDigests { partition, after: after.as_ref().map(WireKey::from) };
-        let body = handoff.keys.question(&handoff.control.view(), partition, time::millis(ANSWER_BUDGET), request);
-        match handoff.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.ok()?.response {
-            Response::Digests { digests, more } => {
-                after = digests.last().and_then(|(key, _)| key.get());
-                all.extend(digests.into_iter().filter_map(|(key, digest)| Some((key.get()?, digest))));
-                if !more || after.is_none() {
-                    return Some(all);
-                }
+    fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> Batch {
+        let mut batch = Batch::default();
+        for key in keys {
+            let assignment = view.assignment(key.partition());
+            if !view.bucket(key.bucket()).is_some_and(|known| assignment.is_owner(to, known.numbers)) {
+                batch.delivered.push(true);
+                continue;
             }
-            Response::Refused(_) => return Some(BTreeMap::new()),
-            Response::Held { .. }
-            | Response::Digest(_)
-            | Response::Object(_)
-            | Response::Received
-            | Response::Objects { .. }
-            | Response::Where(_)
-            | Response::Rows { .. }
-            | Response::Roots(_)
-            | Response::Leaves(_)
-            | Response::Remembered(_)
-            | Response::Agreed(_)
-            | Response::Removed
-            | Response::Diagnosis(_)
-            | Response::Merged(_)
-            | Response::Changes(_)
-            | Response::Lease(_)
-            | Response::Sink(_)
-            | Response::Votes(_)
-            | Response::Decided(_)
-            | Response::Contexts(_)
-            | Response::Called(_)
-            | Response::Queue(_)
-            | Response::Index(_)
-            | Response::Task(_) => return None,
+
+            // Both before the read. The missed write may not be durable here yet.
+            let floor = self.store.floor(key.partition());
+            let is_durable = self.store.is_durable(key);
+
+            // There is nothing to send for a key that is damaged or was dropped here.
+            if let Ok(Some(object)) = self.store.read_sealed(key) {
+                if !batch.merges.is_empty() && batch.bytes + object.len() > HANDOFF_PAGE_BYTES {
+                    break;
+                }
+                batch.bytes += object.len();
+                batch.places.push((batch.delivered.len(), key.partition()));
+                batch.merges.push(Merge { key: WireKey::from(key), object, epoch: assignment.epoch, floor });
+            }
+            batch.delivered.push(is_durable);
+        }
+        batch
+    }
+
+    /// The outcomes in order, or none if the node does not respond.
+    async fn request_merges(&self, view: &View, to: NodeId, merges: Vec<Merge>) -> Vec<Merged> {
+        if merges.is_empty() {
+            return Vec::new();
+        }
+
+        // Each merge carries its own epoch and floor.
+        let body =
+            self.keys.question(view, PartitionId(0), time::millis(ANSWER_BUDGET), Request::Merges(merges.clone()));
+        match self.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.map(|frame| frame.response) {
+            Ok(Response::Merged(outcomes)) if outcomes.len() == merges.len() => outcomes,
+            // Release 0.1.0 takes only single merges.
+            Ok(Response::Refused(_)) => {
+                join_all(merges.into_iter().map(|merge| self.request_merge(view, to, merge))).await
+            }
+            Ok(_) | Err(_) => Vec::new(),
+        }
+    }
+
+    async fn request_merge(&self, view: &View, to: NodeId, Merge { key, object, floor, .. }: Merge) -> Merged {
+        let Some(partition) = key.get().map(|key| key.partition()) else { return Merged::Refused };
+        let request = Request::Merge { key, object, round: 0 };
+        let body = self.cluster.question_at(view, partition, floor, time::millis(ANSWER_BUDGET), request);
+        match self.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.map(|frame| (frame.response, frame.floor)) {
+            Ok((Response::Held { top, .. }, _)) => Merged::Held(top),
+            Ok((Response::Refused(Why::BelowFloor), floor)) => Merged::BelowFloor(floor),
+            Ok(_) | Err(_) => Merged::Refused,
         }
     }
 }

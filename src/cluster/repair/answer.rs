@@ -2,25 +2,57 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::handoff::give::Walk;
-use crate::repair::{Repair, shared_buckets};
+use crate::repair::{Repair, count};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, PARTITIONS};
+use ringfort_base::time;
 use ringfort_proto::cluster::exchange::Root;
-use ringfort_proto::cluster::merkle::{Leaves, Tree};
+use ringfort_proto::cluster::merkle::{self, BucketTree, Leaves, Scope, Tree};
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::message::{Response, Why, WireKey};
+use ringfort_proto::message::{RangeSum, Response, Why, WireKey};
+use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker;
 
-/// A page of fingerprints, with its last key if more may follow.
-pub(super) type Page = (Vec<(IndexKey, u64)>, Option<IndexKey>);
+/// A page ends after it has visited so many bytes, about 20,000 small keys, or after this time on a slow disk.
+const VISITED_BYTES_MAX: usize = 4 * 1024 * 1024;
+const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
+
+/// A range of a partition's keys, within a scope.
+pub(super) struct Search {
+    pub partition: PartitionId,
+    pub scope: Scope,
+    pub after: Option<IndexKey>,
+    /// Included. `None` is the end of the partition.
+    pub until: Option<IndexKey>,
+}
+
+/// The start of a [`Search`].
+#[derive(Clone, Default)]
+pub(super) struct Page {
+    pub digests: Vec<(IndexKey, u64)>,
+    /// The last visited key with its fingerprint, if the page ends before the range does.
+    pub cursor: Option<(IndexKey, u64)>,
+}
+
+impl Page {
+    pub fn sum(&self) -> u64 {
+        self.digests.iter().fold(0, |sum, (key, digest)| sum.wrapping_add(merkle::entry(key.as_bytes(), *digest)))
+    }
+
+    /// The cursor travels as the last digest, which is where all releases go on.
+    fn into_response(self) -> Response {
+        let outside = self.cursor.as_ref().filter(|cursor| self.digests.last() != Some(*cursor));
+        let digests = self.digests.iter().chain(outside).map(|(key, digest)| (WireKey::from(key), *digest)).collect();
+        Response::Digests { digests, more: self.cursor.is_some() }
+    }
+}
 
 impl Repair {
-    pub fn tell_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
-        if partitions.len() > PARTITIONS {
+    pub async fn tell_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
+        if partitions.len() > PARTITIONS || self.catch_up().await.is_none() {
             return Response::Refused(Why::NotYet);
         }
         let root = |(partition, epoch): &(PartitionId, u64)| -> Option<Root> {
@@ -29,9 +61,28 @@ impl Repair {
         Response::Roots(partitions.iter().map(root).collect())
     }
 
-    pub async fn tell_leaves(self: &Arc<Self>, view: &View, to: NodeId, partition: PartitionId) -> Response {
-        match self.tree_of(view, to, partition).await {
-            Some(tree) => Response::Leaves(tree.leaves().to_vec()),
+    pub async fn handle_trees(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
+        self.trees(view, to, partition).await.map_or(Response::Refused(Why::NotYet), Response::Trees)
+    }
+
+    pub async fn handle_range(
+        self: &Arc<Self>,
+        view: &View,
+        to: NodeId,
+        partition: PartitionId,
+        range: RangeSum,
+    ) -> Response {
+        match self.page_for_peer(view, to, partition, range.scope, [range.after, range.until]).await {
+            Some(page) if page.cursor.is_none() && page.sum() == range.sum => Response::Received,
+            Some(page) => page.into_response(),
+            None => Response::Refused(Why::NotYet),
+        }
+    }
+
+    /// For releases before 0.5.0, as is the next method.
+    pub async fn tell_leaves(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
+        match self.trees(view, to, partition).await {
+            Some(trees) => Response::Leaves(Tree::sum_of(&trees).into()),
             None => Response::Refused(Why::NotYet),
         }
     }
@@ -44,18 +95,8 @@ impl Repair {
         leaves: Leaves,
         after: Option<WireKey>,
     ) -> Response {
-        let after = match after.as_ref().map(WireKey::get) {
-            Some(None) => return Response::Refused(Why::NotYet),
-            Some(Some(after)) => Some(after),
-            None => None,
-        };
-        match self.page_of_leaves(view, to, partition, leaves, after, None).await {
-            Some((digests, last)) => {
-                let digests = digests.iter().map(|(key, digest)| (WireKey::from(key), *digest)).collect();
-                Response::Digests { digests, more: last.is_some() }
-            }
-            None => Response::Refused(Why::NotYet),
-        }
+        let page = self.page_for_peer(view, to, partition, in_all_buckets(view, leaves), [after, None]).await;
+        page.map_or(Response::Refused(Why::NotYet), Page::into_response)
     }
 
     /// The fingerprints of the newest versions of these keys. A version that is not durable yet can only make the
@@ -73,58 +114,86 @@ impl Repair {
         Response::Digests { digests, more: false }
     }
 
-    fn walk(&self, view: &View, other: NodeId, partition: PartitionId, after: Option<IndexKey>) -> Option<Walk> {
-        let buckets = shared_buckets(view, self.cluster.who.node, other, partition);
-        self.handoff.may_give(view, partition).then_some(Walk { partition, buckets, after })
+    /// The current trees of the buckets that both nodes own.
+    pub(super) async fn trees(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Vec<BucketTree>> {
+        self.catch_up().await?;
+        let is_shared = self.shares(view, other, partition)?;
+        self.store.summaries().read(partition, |summary| summary.trees(is_shared))
     }
 
-    /// The current tree over the buckets of a partition that both nodes own. `None` if it cannot be read, or if this
-    /// node may not be a source of the partition.
-    pub(super) async fn tree_of(self: &Arc<Self>, view: &View, other: NodeId, partition: PartitionId) -> Option<Tree> {
-        let walk = self.walk(view, other, partition, None)?;
-        let this = self.clone();
-        let tree = worker::block("making a partition's tree", move || {
-            this.keys.wait_for_whole_index()?;
-            let mut tree = Tree::default();
-            walk.visit(&this.store, &mut |key, object| {
-                tree.add(key.as_bytes(), object.fingerprint());
-                ControlFlow::Continue(())
-            })?;
-            Ok(tree)
-        });
-        tree.await.ok()
-    }
-
-    /// The fingerprints in `leaves` after the key `after`: up to `until` if that is given, otherwise one page.
-    pub(super) async fn page_of_leaves(
-        self: &Arc<Self>,
+    /// Limits a scope to the buckets that both nodes own. `None` if the partition cannot be compared.
+    pub(super) fn shared_scope(
+        &self,
         view: &View,
         other: NodeId,
         partition: PartitionId,
-        leaves: Leaves,
-        after: Option<IndexKey>,
-        until: Option<Option<IndexKey>>,
-    ) -> Option<Page> {
-        let walk = self.walk(view, other, partition, after)?;
-        let this = self.clone();
-        let page = worker::block("reading a page of a partition's leaves", move || -> Result<Page, NodeError> {
-            this.keys.wait_for_whole_index()?;
-            let mut digests: Vec<(IndexKey, u64)> = Vec::new();
-            let mut last = None;
-            walk.visit(&this.store, &mut |key, object| {
-                let is_behind = until.as_ref().is_some_and(|end| end.as_ref().is_some_and(|end| key > end));
-                let is_full = until.is_none() && digests.len() >= HANDOFF_PAGE_OBJECTS;
-                if is_behind || is_full {
-                    last = digests.last().map(|(key, _)| key.clone());
-                    return ControlFlow::Break(());
-                }
-                if leaves.has(key.as_bytes()) {
-                    digests.push((key.clone(), object.fingerprint()));
-                }
-                ControlFlow::Continue(())
-            })?;
-            Ok((digests, last))
-        });
-        page.await.ok()
+        mut scope: Scope,
+    ) -> Option<Scope> {
+        let is_shared = self.shares(view, other, partition)?;
+        scope.buckets.retain(|bucket| is_shared(*bucket));
+        self.store.summaries().read(partition, |_| scope)
     }
+
+    async fn page_for_peer(
+        self: &Arc<Self>,
+        view: &View,
+        to: NodeId,
+        partition: PartitionId,
+        scope: Scope,
+        bounds: [Option<WireKey>; 2],
+    ) -> Option<Page> {
+        let [after, until] = bounds.map(|bound| bound.map_or(Some(None), |key| key.get().map(Some)));
+        let search =
+            Search { partition, scope: self.shared_scope(view, to, partition, scope)?, after: after?, until: until? };
+
+        self.catch_up().await?;
+        let this = Arc::clone(self);
+        self.budget
+            .run_now(Priority::Urgent, "searching for differing keys", move || this.read_page(&search))
+            .await
+            .ok()
+    }
+
+    /// Blocks.
+    pub(super) fn read_page(&self, search: &Search) -> Result<Page, NodeError> {
+        let began = time::mono();
+        let until = search.until.as_ref().map(IndexKey::as_bytes);
+        let mut page = Page::default();
+        let mut bytes = 0;
+        let mut has_ended = false;
+
+        for bucket in &search.scope.buckets {
+            let scanned = self.store.scan_keys(search.partition, *bucket, search.after.as_ref(), &mut |stored| {
+                has_ended = until.is_some_and(|until| stored.key > until);
+                if has_ended {
+                    return Ok(ControlFlow::Break(()));
+                }
+
+                bytes += stored.key.len() + stored.sealed.len();
+                if search.scope.leaves.has(stored.key) {
+                    page.digests.push((IndexKey::of_record(stored.key), stored.fingerprint()?));
+                }
+
+                has_ended = page.digests.len() >= HANDOFF_PAGE_OBJECTS
+                    || bytes >= VISITED_BYTES_MAX
+                    || began.elapsed() >= PAGE_TIME_MAX;
+                if has_ended && until != Some(stored.key) {
+                    page.cursor = Some((IndexKey::of_record(stored.key), stored.fingerprint()?));
+                }
+                Ok(if has_ended { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            });
+            scanned.inspect_err(|_| self.scrubber.request(search.partition))?;
+            if has_ended {
+                break;
+            }
+        }
+
+        count(&self.counts.searched_bytes, bytes);
+        Ok(page)
+    }
+}
+
+/// Releases before 0.5.0 have one tree for all buckets.
+pub(super) fn in_all_buckets(view: &View, leaves: Leaves) -> Scope {
+    Scope { buckets: view.state.buckets.values().map(|bucket| bucket.id).collect(), leaves }
 }

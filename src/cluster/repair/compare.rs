@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
 
-use crate::handoff::hinted::{Delivery, send_key};
 use crate::handoff::pull::Transfer;
+use crate::repair::answer::{Page, Search, in_all_buckets};
 use crate::repair::{Repair, count, note};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
-use ringfort_proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Pair};
-use ringfort_proto::cluster::merkle::{Leaves, Tree};
+use ringfort_proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Mode, Pair};
+use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope, Tree};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::message::{Request, Response, WireKey};
+use ringfort_proto::message::{RangeSum, Request, Response, WireKey};
+use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, now_ms};
-use ringfort_runtime::join::join_all;
 
 /// Attempts per request, so that one lost message does not restart a comparison.
 const TRIES: usize = 3;
@@ -42,8 +43,8 @@ impl Comparing {
         Self { repair: repair.clone(), view: Arc::clone(view), other, partition, turns }
     }
 
-    pub(super) async fn run(self) {
-        let mut core = Compare::begin(now_ms());
+    pub(super) async fn run(self, mode: Mode) {
+        let mut core = Compare::begin(mode, now_ms());
         while !core.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = core.poll_effect() {
                 // Take a turn per step, so that a waiting comparison blocks no other. The semaphore is never closed.
@@ -55,7 +56,7 @@ impl Comparing {
                 core.handle_timeout(now_ms());
             }
         }
-        note(&self.repair, self.other, self.partition, core.outcome());
+        note(&self.repair, self.other, self.partition, core.outcome(), core.pages());
     }
 
     async fn perform(&self, core: &mut Compare<IndexKey>, effect: Effect<IndexKey>) {
@@ -64,7 +65,7 @@ impl Comparing {
                 Some(leaves) => core.leaves(question, leaves, now_ms()),
                 None => core.refused(question),
             },
-            Effect::AskDigests { question, leaves, after } => match self.digests(leaves, after).await {
+            Effect::AskDigests { question, scope, after } => match self.digests(scope, after).await {
                 Some((mine, theirs, last)) => core.digests(question, mine, theirs, last, now_ms()),
                 None => core.refused(question),
             },
@@ -97,37 +98,71 @@ impl Comparing {
         None
     }
 
-    async fn differing_leaves(&self) -> Option<Leaves> {
-        let Response::Leaves(theirs) = self.ask(Request::Leaves { partition: self.partition }).await? else {
-            return None;
-        };
-        let mine = self.repair.tree_of(&self.view, self.other, self.partition).await?;
-        Some(mine.differing(&Tree::of(&theirs)?))
+    fn has_bucket_trees(&self) -> bool {
+        self.view.state.understands(self.other, Level::THREE)
+    }
+
+    async fn differing_leaves(&self) -> Option<Difference> {
+        let partition = self.partition;
+        let mine = self.repair.trees(&self.view, self.other, partition);
+
+        if self.has_bucket_trees() {
+            let Response::Trees(theirs) = self.ask(Request::Trees { partition }).await? else { return None };
+            Some(Difference::between(&mine.await?, &theirs))
+        } else {
+            let Response::Leaves(theirs) = self.ask(Request::Leaves { partition }).await? else { return None };
+            Some(Tree::sum_of(&mine.await?).difference(&Tree::of(&theirs)?))
+        }
     }
 
     /// Both nodes' fingerprints of the same range, and its last key if more may follow.
     async fn digests(
         &self,
-        leaves: Leaves,
+        scope: Scope,
         after: Option<IndexKey>,
     ) -> Option<(Vec<(IndexKey, u64)>, Vec<(IndexKey, u64)>, Option<IndexKey>)> {
         let partition = self.partition;
-        let request = Request::PageOfLeaves { partition, leaves, after: after.as_ref().map(WireKey::from) };
-        let Response::Digests { digests, more } = self.ask(request).await? else { return None };
-        let theirs = self.read(digests)?;
+        let leaves = scope.leaves;
+        let scope = if self.has_bucket_trees() { scope } else { in_all_buckets(&self.view, leaves) };
+        let scope = self.repair.shared_scope(&self.view, self.other, partition, scope)?;
+        self.repair.ledger.lock().searching(self.other, partition, now_ms());
+
+        let search = Search { partition, scope: scope.clone(), after: after.clone(), until: None };
+        let repair = Arc::clone(&self.repair);
+        let read = move || repair.keys.wait_for_whole_index().and_then(|()| repair.read_page(&search));
+        let mut mine = self.repair.budget.run(Priority::Urgent, "searching for differing keys", read).await.ok()?;
+
+        let from = after.as_ref().map(WireKey::from);
+        let request = if self.has_bucket_trees() {
+            let until = mine.cursor.as_ref().map(|(key, _)| WireKey::from(key));
+            Request::Range { partition, range: Box::new(RangeSum { scope, after: from, until, sum: mine.sum() }) }
+        } else {
+            Request::PageOfLeaves { partition, leaves, after: from }
+        };
+        let response = self.ask(request).await?;
+        let mut theirs =
+            if response == Response::Received { mine.clone() } else { self.page_of(response, leaves, after)? };
+
+        // Either side may have reached its limit first.
+        let last = mine.cursor.into_iter().chain(theirs.cursor).map(|(key, _)| key).min();
+        for digests in [&mut mine.digests, &mut theirs.digests] {
+            digests.retain(|(key, _)| last.as_ref().is_none_or(|last| key <= last));
+        }
+        Some((mine.digests, theirs.digests, last))
+    }
+
+    fn page_of(&self, response: Response, leaves: Leaves, after: Option<IndexKey>) -> Option<Page> {
+        let Response::Digests { digests, more } = response else { return None };
+        let mut digests = self.read(digests)?;
+
         // The keys must ascend from `after`, or paging might never end.
-        let first = after.iter().chain(theirs.iter().map(|(key, _)| key));
-        if !first.clone().zip(first.skip(1)).all(|(one, next)| one < next) {
+        if !after.iter().chain(digests.iter().map(|(key, _)| key)).is_sorted_by(|one, next| one < next) {
             return None;
         }
-        let last = match (more, theirs.last()) {
-            (true, None) => return None,
-            (true, Some((last, _))) => Some(last.clone()),
-            (false, _) => None,
-        };
-        let mine =
-            self.repair.page_of_leaves(&self.view, self.other, partition, leaves, after, Some(last.clone())).await?;
-        Some((mine.0, theirs, last))
+
+        let cursor = if more { Some(digests.last()?.clone()) } else { None };
+        digests.retain(|(key, _)| leaves.has(key.as_bytes()));
+        Some(Page { digests, cursor })
     }
 
     fn read(&self, digests: Vec<(WireKey, u64)>) -> Option<Vec<(IndexKey, u64)>> {
@@ -176,14 +211,15 @@ impl Comparing {
         let counts = &self.repair.counts;
         let here = |key: &IndexKey| repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
         let differing: Vec<_> = keys.iter().filter(|(key, theirs)| here(key) != *theirs).map(|(key, _)| key).collect();
-        for some in differing.chunks(HINTS_AT_ONCE) {
-            for (told, bytes) in join_all(some.iter().map(|key| send_key(&repair.handoff, self.other, key))).await {
-                if told != Delivery::All {
-                    return None;
-                }
-                count(&counts.sent, 1);
-                counts.bytes.fetch_add(bytes, Ordering::Relaxed);
-            }
+
+        let mut done = 0;
+        while done < differing.len() {
+            let next = differing.iter().skip(done).take(HINTS_AT_ONCE).copied().cloned().collect();
+            let sent =
+                repair.handoff.send_keys(self.other, next).await.ok().filter(|it| !it.delivered.contains(&false))?;
+            count(&counts.sent, sent.delivered.len());
+            counts.bytes.fetch_add(sent.bytes, Ordering::Relaxed);
+            done += sent.delivered.len();
         }
         Some(differing.len())
     }

@@ -49,7 +49,7 @@ pub struct NodeConvergence {
     pub differing: Option<u32>,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Its partitions that were written to since their last scan.
+    /// Its partitions that were written to in the last second, or have no Merkle tree yet.
     pub unsettled: Option<u32>,
     /// Its estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
@@ -129,8 +129,8 @@ impl Repair {
         if differing.iter().any(|(_, other, _)| !live.contains(other)) {
             return None;
         }
-        let surveys = self.surveys.lock();
-        let bytes_of = |partition: &PartitionId| surveys.get(partition).map_or(0, |survey| survey.bytes);
+        let view = self.control.view();
+        let bytes_of = |partition: &PartitionId| self.totals(&view, *partition).map_or(0, |totals| totals.bytes);
         let partitions: BTreeSet<PartitionId> = differing.iter().map(|(partition, ..)| *partition).collect();
         let backlog = Backlog {
             pairs: differing.len(),

@@ -2,7 +2,6 @@
 //! purge. No fallback is needed, because all members must be up anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,25 +9,23 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ringfort_base::tick;
 
-use crate::handoff::give::Walk;
 use crate::repair::{Repair, count};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
 use ringfort_base::time;
 use ringfort_kv::mint::memory;
 use ringfort_proto::cluster::purge;
+use ringfort_proto::cluster::purge::sweep::{self, DueRow, Sweep};
 use ringfort_proto::cluster::purge::{Effect, Purge};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::message::{Request, Response, Why, WireKey};
+use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::{Lane, View, Waiting, now_ms};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker;
-use ringfort_store::partition::{Decision, StoreError};
 
 const PURGE_TICK: Duration = Duration::from_secs(1);
-/// The wait after a purge of a partition, including one that failed because a member is down or an owner is behind.
-const PURGE_AGAIN: Duration = Duration::from_secs(10);
+/// On a slow disk a member checks only as many tombstones as it can in this time. The others stay for the next sweep.
+const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::ANSWER_MS / 2);
 /// Tombstones per purge request: 512 KiB with the longest keys.
 const TOMBSTONES_AT_ONCE: usize = 500;
 /// A busy node pauses this long after a purge of very few tombstones, and not at all after a full batch.
@@ -62,6 +59,16 @@ fn pause_after(batch: usize) -> Duration {
 /// Keys with the fingerprints of their objects.
 type Tombstones = Vec<(IndexKey, u64)>;
 
+/// One page of the due index.
+#[derive(Default)]
+struct DuePage {
+    rows: Vec<DueRow>,
+    next: Option<DueRow>,
+    /// Those that this node could purge, and the highest stamp among them.
+    tombstones: Tombstones,
+    highest: Option<Stamp>,
+}
+
 enum PurgeAnswer {
     Agreed(NodeId, Vec<bool>),
     Removed(NodeId),
@@ -72,34 +79,85 @@ enum PurgeAnswer {
 impl Repair {
     /// Purges tombstones until the node stops.
     pub async fn run_purges(self: Arc<Self>) {
-        let mut not_before: BTreeMap<PartitionId, u64> = BTreeMap::new();
+        tokio::select! {
+            () = self.stopping.begun() => {}
+            () = Box::pin(self.keep_purging()) => {}
+        }
+    }
+
+    async fn keep_purging(self: &Arc<Self>) {
+        let lanes = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
+        let mut sweeps: Vec<Sweep> = PartitionId::all().flat_map(lanes).collect();
         let mut load = Load::default();
+
         loop {
-            tokio::select! {
-                () = self.stopping.begun() => return,
-                () = tick::next(PURGE_TICK) => {}
-            }
             load.note(self.store.journal().durable(), now_ms());
-            for partition in PartitionId::all() {
-                let now = now_ms();
-                if self.stopping.has_begun() {
-                    return;
+            let view = self.control.view();
+            let wall_ms = time::wall_ms();
+            let steady_ms = now_ms();
+
+            // Each lane gets one page in turn, so a backlog in one delays no other.
+            let mut has_worked = false;
+            for sweep in &mut sweeps {
+                sweep.include(self.store.summaries().due().take_earliest(sweep.partition, sweep.lane));
+                if self.store.is_short_of_space() {
+                    sweep.hurry(steady_ms);
                 }
-                if not_before.get(&partition).is_none_or(|at| *at <= now) && self.has_tombstones(partition, now) {
-                    let batch = self.purge(partition).await;
-                    not_before.insert(partition, now_ms() + time::millis(PURGE_AGAIN));
-                    load.note(self.store.journal().durable(), now_ms());
-                    if let Some(batch) = batch.filter(|_| load.is_high) {
-                        tokio::time::sleep(pause_after(batch)).await;
-                    }
+                if !sweep.is_due(wall_ms, steady_ms) || !self.leads_purges(&view, sweep.partition) {
+                    continue;
                 }
+
+                has_worked = true;
+                let Some(batch) = self.sweep_page(sweep).await else {
+                    sweep.page_failed(now_ms());
+                    continue;
+                };
+                load.note(self.store.journal().durable(), now_ms());
+                if batch > 0 && load.is_high {
+                    tokio::time::sleep(pause_after(batch)).await;
+                }
+            }
+
+            if !has_worked {
+                tick::next(PURGE_TICK).await;
             }
         }
     }
 
-    fn has_tombstones(&self, partition: PartitionId, now: u64) -> bool {
-        let surveys = self.surveys.lock();
-        surveys.get(&partition).and_then(|survey| survey.tombstones_from_ms).is_some_and(|from| from <= now)
+    /// Whether this node may start a purge now: it is the first owner, and all members are up. Just after a start, no
+    /// tombstone counts as due.
+    fn leads_purges(&self, view: &View, partition: PartitionId) -> bool {
+        view.assignment(partition).now.owners.first() == Some(&self.cluster.who.node)
+            && !memory().just_begun
+            && self.is_at_rest(view, partition)
+            && self.other_members(view).is_subset(&self.cluster.live())
+    }
+
+    fn other_members(&self, view: &View) -> BTreeSet<NodeId> {
+        let members = view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some());
+        members.filter(|node| *node != self.cluster.who.node).collect()
+    }
+
+    /// Purges the next page of a sweep. Returns the number of proposed tombstones, or `None` if the page failed.
+    async fn sweep_page(self: &Arc<Self>, sweep: &mut Sweep) -> Option<usize> {
+        let partition = sweep.partition;
+        let view = Some(self.control.view()).filter(|view| self.leads_purges(view, partition))?;
+
+        let from = sweep.begin_page(now_ms());
+        let this = Arc::clone(self);
+        let page = self.budget.run(Priority::Urgent, "looking for tombstones", move || this.read_due(&from)).await;
+        let DuePage { mut rows, next, tombstones, highest } =
+            page.inspect_err(|error| tracing::debug!(%partition, %error, "the due index cannot be read now")).ok()?;
+
+        let batch = tombstones.len();
+        let visited = rows.len();
+        if batch > 0 {
+            let purged = self.purge(&view, partition, tombstones, highest).await?;
+            rows.retain(|row| !purged.contains(&row.key));
+        }
+
+        sweep.page_done(visited, &rows, next, time::wall_ms(), now_ms());
+        Some(batch)
     }
 
     /// Whether a partition may be purged: it has no transition, all owners are synced, and this node has durably
@@ -111,91 +169,56 @@ impl Repair {
         self.cluster.is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
     }
 
-    /// Purges one batch of tombstones, if this node is the first owner and all members are up. Returns its size.
-    async fn purge(self: &Arc<Self>, partition: PartitionId) -> Option<usize> {
-        let view = self.control.view();
-        let me = self.cluster.who.node;
-        let members: BTreeSet<NodeId> =
-            view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some()).collect();
-        let live = self.cluster.live();
-        // Just after a start, no tombstone counts as due.
-        let begins = view.assignment(partition).now.owners.first() == Some(&me) && !memory().just_begun;
-        if !begins || !self.is_at_rest(&view, partition) || !members.iter().all(|node| live.contains(node)) {
-            return None;
-        }
-        let (tombstones, highest) = self.tombstones(&view, partition).await.ok()?;
-        let batch = tombstones.len();
-        if tombstones.is_empty() {
-            // The next scan may be minutes away. It finds the tombstones that are not due yet.
-            let changed = self.store.changed(partition);
-            if let Some(outdated) = self.surveys.lock().get_mut(&partition).filter(|survey| survey.as_of < changed) {
-                outdated.tombstones_from_ms = None;
-            }
-            return Some(0);
-        }
-        let others = members.into_iter().filter(|node| *node != me).collect();
-        let floor = self.store.floor(partition).saturating_add(1);
-        let mut core = Purge::begin(others, floor, tombstones, now_ms());
-        let mut waits: FuturesUnordered<Waiting<PurgeAnswer>> = FuturesUnordered::new();
-        while !core.has_ended() {
-            if let Some(effect) = core.poll_effect() {
-                if let Effect::Raise { floor } = effect {
-                    match self.agree(partition, floor, highest).await {
-                        true => core.raised(now_ms()),
-                        false => core.refused(),
-                    }
-                } else {
-                    self.perform(&view, partition, effect, &mut waits).await;
-                }
-                continue;
-            }
-            let rest = Duration::from_millis(core.poll_timeout().saturating_sub(now_ms()));
-            tokio::select! {
-                Some(heard) = waits.next(), if !waits.is_empty() => match heard {
-                    PurgeAnswer::Agreed(from, agreed) => core.agreed(from, &agreed, now_ms()),
-                    PurgeAnswer::Removed(from) => core.removed(from),
-                    PurgeAnswer::Refused => core.refused(),
-                    PurgeAnswer::Silent => {}
-                },
-                () = tokio::time::sleep(rest) => core.handle_timeout(now_ms()),
-            }
-        }
-        Some(batch)
-    }
-
-    async fn perform(
+    /// Runs one purge. Returns the keys that all members agreed to, or `None` if a member failed.
+    async fn purge(
         self: &Arc<Self>,
         view: &View,
         partition: PartitionId,
-        effect: Effect<IndexKey>,
-        waits: &mut FuturesUnordered<Waiting<PurgeAnswer>>,
-    ) {
+        tombstones: Tombstones,
+        highest: Option<Stamp>,
+    ) -> Option<BTreeSet<IndexKey>> {
+        let floor = self.store.floor(partition).saturating_add(1);
+        let mut core = Purge::begin(self.other_members(view), floor, tombstones, now_ms());
+        let mut waits: FuturesUnordered<Waiting<PurgeAnswer>> = FuturesUnordered::new();
+        let mut purged = None;
         let named =
             |tombstones: Tombstones| tombstones.iter().map(|(key, print)| (WireKey::from(key), *print)).collect();
-        match effect {
-            Effect::Ask { to, floor, tombstones } => {
-                waits.push(self.ask_about(
-                    view,
-                    partition,
-                    to,
-                    Request::Tombstones { partition, floor, tombstones: named(tombstones) },
-                ));
-            }
-            Effect::Raise { .. } => {}
-            Effect::Remove { tombstones } => {
-                if let Err(error) = self.remove_tombstones(&tombstones).await {
-                    tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time");
+
+        while !core.has_ended() {
+            match core.poll_effect() {
+                Some(Effect::Ask { to, floor, tombstones }) => {
+                    let request = Request::Tombstones { partition, floor, tombstones: named(tombstones) };
+                    waits.push(self.ask_about(view, partition, to, request));
+                }
+                Some(Effect::Raise { floor }) => match self.agree(partition, floor, highest).await {
+                    true => core.raised(now_ms()),
+                    false => core.refused(),
+                },
+                Some(Effect::Remove { tombstones }) => match self.remove_tombstones(&tombstones).await {
+                    Ok(()) => purged = Some(tombstones.into_iter().map(|(key, _)| key).collect()),
+                    Err(error) => {
+                        tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time")
+                    }
+                },
+                Some(Effect::Tell { to, floor, tombstones }) => {
+                    let request = Request::Purge { partition, floor, tombstones: named(tombstones) };
+                    waits.push(self.ask_about(view, partition, to, request));
+                }
+                None => {
+                    let rest = Duration::from_millis(core.poll_timeout().saturating_sub(now_ms()));
+                    tokio::select! {
+                        Some(heard) = waits.next(), if !waits.is_empty() => match heard {
+                            PurgeAnswer::Agreed(from, agreed) => core.agreed(from, &agreed, now_ms()),
+                            PurgeAnswer::Removed(from) => core.removed(from),
+                            PurgeAnswer::Refused => core.refused(),
+                            PurgeAnswer::Silent => {}
+                        },
+                        () = tokio::time::sleep(rest) => core.handle_timeout(now_ms()),
+                    }
                 }
             }
-            Effect::Tell { to, floor, tombstones } => {
-                waits.push(self.ask_about(
-                    view,
-                    partition,
-                    to,
-                    Request::Purge { partition, floor, tombstones: named(tombstones) },
-                ));
-            }
         }
+        purged.or_else(|| core.keeps_all().then(BTreeSet::new))
     }
 
     fn ask_about(
@@ -235,6 +258,7 @@ impl Repair {
                 | Response::Contexts(_)
                 | Response::Called(_)
                 | Response::Queue(_)
+                | Response::Trees(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
                     // The next attempt needs a higher floor than any failed one.
@@ -245,40 +269,40 @@ impl Repair {
         })
     }
 
-    /// A batch of the tombstones that this node could purge, and the highest stamp among them.
-    async fn tombstones(
-        self: &Arc<Self>,
-        view: &View,
-        partition: PartitionId,
-    ) -> Result<(Tombstones, Option<Stamp>), NodeError> {
-        let assignment = view.assignment(partition);
-        let me = self.cluster.who.node;
-        let this = self.clone();
-        let mine = view.state.buckets.values().filter(|bucket| assignment.is_owner(me, bucket.numbers));
-        let walk = Walk { partition, buckets: mine.map(|bucket| bucket.id).collect(), after: None };
-        worker::block("looking for tombstones", move || {
-            this.keys.wait_for_whole_index()?;
-            let mut tombstones = Vec::new();
-            let mut highest = None;
-            let time = this.clock.time_to_remove();
-            let unsent = (this.unsent)(partition);
-            let view = this.control.view();
-            walk.visit(&this.store, &mut |key, object| {
-                let is_needed = || unsent.contains(key) || view.tombstone_kept_ms(key, &object, time) > 0;
-                if purge::may_go(&object, memory(), time) && !is_needed() {
-                    tombstones.push((key.clone(), object.fingerprint()));
-                    highest = highest.max(object.top().map(|(stamp, _)| stamp));
-                }
-                if tombstones.len() < TOMBSTONES_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
-            if !tombstones.is_empty() {
-                // Once more: a tombstone may have come during the walk.
-                let unsent = (this.unsent)(partition);
-                tombstones.retain(|(key, _)| !unsent.contains(key));
+    /// Blocks.
+    fn read_due(&self, from: &DueRow) -> Result<DuePage, NodeError> {
+        self.keys.wait_for_whole_index()?;
+        let began = time::mono();
+        let view = self.control.view();
+        let time = self.clock.time_to_remove();
+        let until_second = from.lane.due_until(time::wall_ms());
+
+        let mut page = DuePage::default();
+        for row in self.store.due_rows(from, until_second, TOMBSTONES_AT_ONCE)? {
+            let is_slow = !page.rows.is_empty() && began.elapsed() >= CHECK_TIME_MAX / 2;
+            if row.second > until_second || page.rows.len() >= TOMBSTONES_AT_ONCE || is_slow {
+                page.next = Some(row);
+                break;
             }
-            Ok((tombstones, highest))
-        })
-        .await
+
+            // A damaged object raises its own alarm, and stays.
+            if let Ok(Some(object)) = self.store.due_object(&row)
+                && view.bucket(row.key.bucket()).is_some()
+                && purge::may_go(&object, memory(), time)
+                && view.tombstone_kept_ms(&row.key, &object, time) == 0
+            {
+                page.tombstones.push((row.key.clone(), object.fingerprint()));
+                page.highest = page.highest.max(object.top().map(|(stamp, _)| stamp));
+            }
+            page.rows.push(row);
+        }
+
+        if !page.tombstones.is_empty() {
+            // Afterwards, so that it has the entry of every tombstone that was seen.
+            let unsent = (self.unsent)(from.key.partition());
+            page.tombstones.retain(|(key, _)| !unsent.contains(key));
+        }
+        Ok(page)
     }
 
     /// Durably raises the floor.
@@ -319,11 +343,15 @@ impl Repair {
             owned.push((key, print, known.is_some_and(|known| assignment.is_owner(me, known.numbers))));
         }
         let this = self.clone();
-        let looked = worker::block("looking at tombstones", move || {
-            let agrees = |(key, print, owned): &(IndexKey, u64, bool)| this.agrees(key, *print, *owned);
-            let stamps = owned.iter().filter_map(|(key, ..)| this.store.newest(key).ok()??.top());
-            let highest = stamps.map(|(stamp, _)| stamp).max();
-            let agreed: Vec<bool> = owned.iter().map(agrees).collect();
+        let looked = self.budget.run_now(Priority::Urgent, "looking at tombstones", move || {
+            let began = time::mono();
+            let mut highest = None;
+            let mut agreed = Vec::with_capacity(owned.len());
+            for (key, print, is_owned) in owned.iter().take_while(|_| began.elapsed() < CHECK_TIME_MAX) {
+                agreed.push(this.agrees(key, *print, *is_owned, &mut highest));
+            }
+            agreed.resize(owned.len(), false);
+
             // Afterwards, so that it has the entry of every tombstone that was seen.
             let unsent = (this.unsent)(partition);
             Ok((owned.iter().zip(agreed).map(|((key, ..), agrees)| agrees && !unsent.contains(key)).collect(), highest))
@@ -337,10 +365,12 @@ impl Repair {
     }
 
     /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node agrees if it holds
-    /// nothing.
-    fn agrees(&self, key: &IndexKey, print: u64, owned: bool) -> bool {
+    /// nothing. Raises `highest` to the stamp of what it holds.
+    fn agrees(&self, key: &IndexKey, print: u64, owned: bool, highest: &mut Option<Stamp>) -> bool {
         let store = &self.store;
         let Ok(newest) = store.newest(key) else { return false };
+        *highest = newest.as_ref().and_then(|object| object.top()).map(|(stamp, _)| stamp).max(*highest);
+
         match newest {
             Some(object) if owned => {
                 store.holds(key, print) && purge::may_go(&object, memory(), self.clock.time_to_remove())
@@ -364,32 +394,11 @@ impl Repair {
     }
 
     /// Durably removes the tombstones that are unchanged.
-    async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), StoreError> {
-        let mut pendings = Vec::new();
-        for (key, print) in tombstones {
-            pendings.extend(self.remove_one(key, *print).await?);
-        }
-        count(&self.counts.purged, pendings.len());
-        for pending in pendings {
-            pending.durable().await?;
-        }
+    async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), NodeError> {
+        let agreed: BTreeMap<IndexKey, u64> = tombstones.iter().cloned().collect();
+        let keys = agreed.keys().cloned().collect();
+        let removed = self.handoff.remove_keys(keys, move |key, held| agreed.get(key) == Some(&held.fingerprint()));
+        count(&self.counts.purged, removed.await?);
         Ok(())
-    }
-
-    async fn remove_one(
-        &self,
-        key: &IndexKey,
-        print: u64,
-    ) -> Result<Option<ringfort_store::partition::Pending>, StoreError> {
-        loop {
-            let removed = self.store.update(key, |held, _| {
-                let is_it = held.is_some_and(|held| held.fingerprint() == print);
-                if is_it { Decision::Remove(()) } else { Decision::Leave(()) }
-            });
-            match removed {
-                Err(StoreError::Busy) if !self.stopping.has_begun() => tokio::time::sleep(HANDOFF_BUSY_PAUSE).await,
-                removed => return Ok(removed?.0),
-            }
-        }
     }
 }

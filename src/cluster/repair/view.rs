@@ -8,22 +8,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::repair::Repair;
 use crate::repair::nodes::{NodeConvergence, in_hex};
+use crate::repair::scrub::ScrubProgress;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::PARTITIONS;
+use ringfort_proto::cluster::summary::Totals;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
-use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::cluster::view::{View, now_ms};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Convergence {
     /// The reporting node.
     pub node: NodeId,
-    /// A digest of all the data that it owns; null until all its partitions are scanned.
+    /// A digest of all the data that it owns; null until all its partitions have a Merkle tree.
     pub digest: Option<String>,
     /// Pairs of a partition and another owner that differ.
     pub differing: usize,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Its partitions that were written to since their last scan.
+    /// Its partitions that were written to in the last second, or have no Merkle tree yet.
     pub unsettled: usize,
     /// Estimated seconds until its differences are repaired; null if there are none, or if a differing owner is down.
     pub heals_s: Option<u64>,
@@ -32,6 +35,8 @@ pub struct Convergence {
     /// Each node's own report.
     pub nodes: Vec<NodeConvergence>,
     pub done: Done,
+    #[serde(default)]
+    pub scrub: ScrubProgress,
     /// The partitions that it owns.
     pub partitions: Vec<PartitionConvergence>,
 }
@@ -58,7 +63,7 @@ pub struct PartitionConvergence {
     pub id: PartitionId,
     /// In order of preference. A bucket uses the first `n`.
     pub owners: Vec<NodeId>,
-    /// A digest of this node's copy; null before the first scan.
+    /// A digest of this node's copy; null while it has no Merkle tree.
     pub root: Option<String>,
     pub settled: bool,
     /// Includes deleted keys while their tombstones are kept.
@@ -95,6 +100,7 @@ impl Repair {
             heals_s: self.heals_s(),
             healed_s: healed_ms.map(|ms| ms.div_ceil(1000)),
             nodes: self.nodes_compared(self.digests_of(&partitions)),
+            scrub: self.scrubber.progress(),
             done: Done {
                 compared: read(&counts.compared),
                 differing: read(&counts.differing),
@@ -106,38 +112,51 @@ impl Repair {
         }
     }
 
-    /// Bytes that this node owns, as of the last scans. `None` until all its partitions are scanned. The size of the
-    /// index is no substitute: it takes 64 MiB even when nearly empty.
+    /// The sums over the existing buckets. `None` while this node's copy is incomplete or has no summary.
+    pub(super) fn totals(&self, view: &View, partition: PartitionId) -> Option<Totals> {
+        let totals = self.store.summaries().read(partition, |it| it.totals(|bucket| view.bucket(bucket).is_some()));
+        totals.filter(|_| self.is_complete(view, partition))
+    }
+
+    fn is_complete(&self, view: &View, partition: PartitionId) -> bool {
+        self.cluster.is_serving() && self.handoff.may_give(view, partition)
+    }
+
+    /// Bytes that this node owns. `None` until all its partitions have a summary. The size of the index is no substitute,
+    /// because it includes garbage.
     pub fn surveyed_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let me = self.cluster.who.node;
-        let surveys = self.surveys.lock();
         let mut mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
-        mine.try_fold(0, |bytes, (id, _)| Some(bytes + surveys.get(&id)?.bytes))
+        mine.try_fold(0, |bytes, (id, _)| Some(bytes + self.totals(&view, id)?.bytes))
     }
 
-    /// The size of each bucket in these partitions as of the last scans, and how many of the partitions have a scan.
+    /// The size of each bucket in these partitions, and how many of the partitions have a summary.
     pub fn sizes_here(&self, partitions: Partitions) -> (BTreeMap<BucketId, BucketSize>, usize) {
+        let view = self.control.view();
         let mut sizes = BTreeMap::<BucketId, BucketSize>::new();
         let mut counted = 0;
-        let surveys = self.surveys.lock();
-        for survey in partitions.iter().filter_map(|partition| surveys.get(&partition)) {
-            counted += 1;
-            survey.sizes().for_each(|(bucket, size)| sizes.entry(bucket).or_default().add(size));
+        for partition in partitions.iter().filter(|partition| self.is_complete(&view, *partition)) {
+            self.store.summaries().read(partition, |summary| {
+                counted += 1;
+                summary.buckets().for_each(|(bucket, totals)| sizes.entry(bucket).or_default().add(totals.size));
+            });
         }
+
+        sizes.retain(|bucket, _| view.bucket(*bucket).is_some());
         (sizes, counted)
     }
 
-    /// How many partitions have a scan.
+    /// How many partitions have a summary.
     pub fn surveyed(&self) -> usize {
-        self.surveys.lock().len()
+        PARTITIONS - self.store.summaries().missing().len()
     }
 
     pub(super) fn digest_of_all(&self, partitions: &[PartitionConvergence]) -> Option<u64> {
-        let surveys = self.surveys.lock();
+        let view = self.control.view();
         partitions
             .iter()
-            .try_fold(0_u64, |sum, partition| Some(sum.wrapping_add(surveys.get(&partition.id)?.sum_of(|_| true))))
+            .try_fold(0_u64, |sum, partition| Some(sum.wrapping_add(self.totals(&view, partition.id)?.root)))
     }
 
     pub(super) fn partitions_compared(&self) -> Vec<PartitionConvergence> {
@@ -148,16 +167,15 @@ impl Repair {
             self.ledger.lock().copies().map(|(partition, other, at)| (partition, other, *at)).collect();
         let seconds = |ms: Option<u64>| ms.map(|ms| now.saturating_sub(ms) / 1000);
         let mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
-        let surveys = self.surveys.lock();
         mine.map(|(id, assignment)| {
-            let survey = surveys.get(&id);
+            let totals = self.totals(&view, id);
             let others = copies.iter().filter(|(partition, ..)| *partition == id);
             PartitionConvergence {
                 id,
                 owners: assignment.now.owners.clone(),
-                root: survey.map(|survey| in_hex(survey.sum_of(|_| true))),
-                settled: survey.is_some_and(|survey| survey.as_of >= self.store.changed(id)),
-                keys: survey.map_or(0, |survey| survey.keys),
+                root: totals.map(|totals| in_hex(totals.root)),
+                settled: totals.is_some() && self.store.is_settled(id),
+                keys: totals.map_or(0, |totals| totals.keys),
                 others: others
                     .map(|(_, node, at)| OtherOwner {
                         node: *node,

@@ -119,9 +119,8 @@ impl Claim {
         let Self { backups, caller, .. } = self;
         for name in &self.leftovers {
             self.check(Some(name)).await?;
-            if let Ok(partial) = backups.control.bucket_here(name) {
+            if backups.control.bucket_here(name).is_ok() {
                 backups.control.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
-                backups.keys.purge(partial.id);
             }
         }
         let mut buckets = Vec::new();

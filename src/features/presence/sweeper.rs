@@ -47,7 +47,6 @@ impl Presence {
         // The bucket's presence may have begun again already.
         self.buckets.lock().retain(|_, other| other.rows != tracked.rows);
         self.watches.announce_reset(tracked.bucket);
-        self.keys.purge(tracked.rows);
     }
 
     fn failed(&self, error: &NodeError) {

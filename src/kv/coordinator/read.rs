@@ -301,6 +301,7 @@ impl Run {
                 | Response::Contexts(_)
                 | Response::Called(_)
                 | Response::Queue(_)
+                | Response::Trees(_)
                 | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };

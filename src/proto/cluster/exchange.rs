@@ -1,4 +1,4 @@
-//! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`Ledger`] decides whom to
+//! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`ledger`] decides whom to
 //! compare with and when. [`Compare`] runs one comparison. The driver sets the pace and accesses the data.
 //!
 //! The owners first compare Merkle roots, of many partitions in one request. They then compare the leaves under
@@ -14,10 +14,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::merkle::Leaves;
+use crate::cluster::merkle::{Difference, Scope};
 use ringfort_base::id::{NodeId, PartitionId};
 
 pub mod heals;
+pub mod ledger;
 
 #[cfg(test)]
 mod tests;
@@ -27,9 +28,10 @@ mod tests;
 pub const LOOK_AGAIN_MS: u64 = 2_000;
 /// How long the other owner may take for one answer.
 pub const ANSWER_MS: u64 = 2_000;
-/// The interval between comparisons of a partition under constant writes. Its roots come from different moments, so
-/// they differ even if nothing is wrong.
-pub const BUSY_ROOT_MS: u64 = 10_000;
+/// The pause between two samples of the leaves.
+pub const SAMPLE_AGAIN_MS: u64 = 1_000;
+/// A search samples the leaves again after so many pages, because hints may have closed the difference.
+const PAGES_PER_SAMPLE: u32 = 4;
 /// Differing keys that are repaired before the search continues. They are held in memory meanwhile.
 pub const SUSPECTS_MAX: usize = 2_000;
 
@@ -45,95 +47,19 @@ pub fn asks(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
     pub sum: u64,
-    /// Nothing was written since it was computed.
+    /// Nothing was written lately, so no write should be in flight.
     pub settled: bool,
 }
 
-/// The state of one partition with respect to one other owner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CopyState {
-    /// When the roots last matched.
-    pub same_ms: Option<u64>,
-    /// Since when two settled roots have differed.
-    pub differs_since_ms: Option<u64>,
-    /// When the last comparison ended.
-    compared_ms: Option<u64>,
-    /// If a root was outdated at the last complete comparison: this node's root, and the other's if only that one was.
-    compared_sums: Option<(u64, Option<u64>)>,
-    comparing: bool,
-}
-
-/// The [`CopyState`] of every partition and other owner.
-#[derive(Debug, Default)]
-pub struct Ledger {
-    pairs: BTreeMap<(PartitionId, NodeId), CopyState>,
-    healed_ms: Option<u64>,
-}
-
-impl Ledger {
-    /// Records two roots. Returns whether to start a comparison, which then counts as started.
-    pub fn roots(
-        &mut self,
-        me: NodeId,
-        other: NodeId,
-        partition: PartitionId,
-        (mine, theirs): (Root, Root),
-        now_ms: u64,
-    ) -> bool {
-        let copy = self.pairs.entry((partition, other)).or_default();
-        if mine.sum == theirs.sum {
-            if let Some(since_ms) = copy.differs_since_ms {
-                self.healed_ms = Some(now_ms.saturating_sub(since_ms));
-            }
-            (copy.same_ms, copy.differs_since_ms) = (Some(now_ms), None);
-            return false;
-        }
-        let settled = mine.settled && theirs.settled;
-        if settled {
-            copy.differs_since_ms.get_or_insert(now_ms);
-        }
-        let last_ms = copy.compared_ms.max(copy.same_ms);
-        // A comparison reads the partition on both owners, so a busy one gets no more than one for each scan.
-        let sums = (mine.sum, mine.settled.then_some(theirs.sum));
-        let is_new = copy.compared_sums != Some(sums);
-        let due = settled || is_new && last_ms.is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
-        let begins = due && !copy.comparing && asks(me, other, partition);
-        if begins {
-            copy.comparing = true;
-            copy.compared_sums = (!settled).then_some(sums);
-        }
-        begins
-    }
-
-    /// `ended` is `None` if the comparison was aborted.
-    pub fn ended(&mut self, other: NodeId, partition: PartitionId, ended: Option<Ended>, now_ms: u64) {
-        let Some(copy) = self.pairs.get_mut(&(partition, other)) else { return };
-        copy.comparing = false;
-        if let Some(ended) = ended {
-            copy.compared_ms = Some(now_ms);
-            if ended.differing == 0 {
-                // The roots differed only because of writes in flight.
-                copy.differs_since_ms = None;
-            }
-        } else {
-            copy.compared_sums = None;
-        }
-    }
-
-    /// Forgets the idle pairs that `still` rejects.
-    pub fn keep(&mut self, mut still: impl FnMut(PartitionId, NodeId) -> bool) {
-        self.pairs.retain(|(partition, other), copy| copy.comparing || still(*partition, *other));
-    }
-
-    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
-        self.pairs.iter().map(|((partition, other), copy)| (*partition, *other, copy))
-    }
-
-    /// How long the most recently repaired difference lasted.
-    #[must_use]
-    pub fn healed_ms(&self) -> Option<u64> {
-        self.healed_ms
-    }
+/// Which differing leaves a comparison searches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// All, because no writes are in flight.
+    Settled,
+    /// Those whose difference is the same in two samples. A write that reaches both owners does not change it.
+    Busy,
+    /// Those that differ in two samples. A key that always has a write in flight could hide a fault in its leaf.
+    Thorough,
 }
 
 /// The fingerprints of one key on two owners.
@@ -145,15 +71,15 @@ pub struct Pair {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
-    /// Ask for the other owner's tree and build the local one over the same buckets: [`Compare::leaves`].
+    /// Ask for the other owner's trees, and compare them with the local ones: [`Compare::leaves`].
     AskLeaves {
         /// The request's number, which the response repeats.
         question: u64,
     },
-    /// Ask for a page of fingerprints in these leaves, and read the local ones up to its end: [`Compare::digests`].
+    /// Ask for a page of fingerprints in this scope, and read the local ones up to its end: [`Compare::digests`].
     AskDigests {
         question: u64,
-        leaves: Leaves,
+        scope: Scope,
         /// `None` starts at the beginning.
         after: Option<P>,
     },
@@ -180,6 +106,7 @@ pub enum Effect<P> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Leaves,
+    BetweenSamples,
     Digests,
     Rest,
     LookAgain,
@@ -205,7 +132,10 @@ pub struct Compare<P> {
     step: Step,
     question: u64,
     until_ms: u64,
-    leaves: Leaves,
+    mode: Mode,
+    /// `None` before the first sample.
+    difference: Option<Difference>,
+    pages: u32,
     after: Option<P>,
     at_end: bool,
     suspects: BTreeMap<P, Pair>,
@@ -216,7 +146,7 @@ pub struct Compare<P> {
 
 impl<P: Clone + Ord> Compare<P> {
     #[must_use]
-    pub fn begin(now_ms: u64) -> Self {
+    pub fn begin(mode: Mode, now_ms: u64) -> Self {
         let step = Step::Leaves;
         let until_ms = now_ms + ANSWER_MS;
         let todo = Some(Effect::AskLeaves { question: 1 });
@@ -224,7 +154,9 @@ impl<P: Clone + Ord> Compare<P> {
             step,
             question: 1,
             until_ms,
-            leaves: Leaves::default(),
+            mode,
+            difference: None,
+            pages: 0,
             after: None,
             at_end: false,
             suspects: BTreeMap::new(),
@@ -245,19 +177,42 @@ impl<P: Clone + Ord> Compare<P> {
         question == self.question && step == self.step
     }
 
-    /// Takes the leaves in which the two trees differ.
-    pub fn leaves(&mut self, question: u64, differing: Leaves, now_ms: u64) {
+    /// Takes a sample of the difference between the owners' trees.
+    pub fn leaves(&mut self, question: u64, mut sample: Difference, now_ms: u64) {
         if !self.is_awaited(question, Step::Leaves) {
             return;
         }
-        self.leaves = differing;
-        if differing.is_empty() { self.step = Step::End } else { self.ask_digests(now_ms) }
+
+        match &self.difference {
+            Some(earlier) if self.mode == Mode::Busy && self.pages == 0 => sample.keep_unchanged(earlier),
+            Some(earlier) => sample.keep_common(earlier),
+            None => {}
+        }
+        if sample.is_empty() {
+            self.step = Step::End;
+            return;
+        }
+
+        let is_first = self.difference.replace(sample).is_none();
+        if is_first && self.mode != Mode::Settled {
+            (self.step, self.until_ms) = (Step::BetweenSamples, now_ms + SAMPLE_AGAIN_MS);
+        } else {
+            self.ask_digests(now_ms);
+        }
+    }
+
+    fn ask_leaves(&mut self, now_ms: u64) {
+        self.ask(Step::Leaves, now_ms, |_, question| Effect::AskLeaves { question });
+    }
+
+    fn next_page(&mut self, now_ms: u64) {
+        if self.pages.is_multiple_of(PAGES_PER_SAMPLE) { self.ask_leaves(now_ms) } else { self.ask_digests(now_ms) }
     }
 
     fn ask_digests(&mut self, now_ms: u64) {
         self.ask(Step::Digests, now_ms, |this, question| Effect::AskDigests {
             question,
-            leaves: this.leaves,
+            scope: this.difference.as_ref().map(Difference::scope).unwrap_or_default(),
             after: this.after.clone(),
         });
     }
@@ -281,10 +236,11 @@ impl<P: Clone + Ord> Compare<P> {
             page.entry(key).or_insert(Pair { mine: None, theirs: None }).theirs = Some(theirs);
         }
         self.suspects.extend(page.into_iter().filter(|(_, pair)| pair.mine != pair.theirs));
+        self.pages += 1;
         self.at_end = last.is_none();
         self.after = last.or(self.after.take());
         if !self.at_end && self.suspects.len() < SUSPECTS_MAX {
-            return self.ask_digests(now_ms);
+            return self.next_page(now_ms);
         }
         if self.suspects.is_empty() {
             return self.on_with_the_rest(now_ms);
@@ -337,12 +293,12 @@ impl<P: Clone + Ord> Compare<P> {
 
     fn on_with_the_rest(&mut self, now_ms: u64) {
         self.suspects.clear();
-        if self.at_end { self.step = Step::End } else { self.ask_digests(now_ms) }
+        if self.at_end { self.step = Step::End } else { self.next_page(now_ms) }
     }
 
     /// The other owner is silent or refuses, or a write to disk failed. A later comparison starts over.
     pub fn refused(&mut self, question: u64) {
-        if question == self.question && self.step != Step::Rest {
+        if question == self.question && !matches!(self.step, Step::Rest | Step::BetweenSamples) {
             self.break_off();
         }
     }
@@ -370,6 +326,7 @@ impl<P: Clone + Ord> Compare<P> {
                 let keys = self.suspects.keys().cloned().collect();
                 self.ask(Step::LookAgain, now_ms, |_, question| Effect::LookAgain { question, keys });
             }
+            Step::BetweenSamples => self.ask_leaves(now_ms),
             Step::End => {}
             Step::Leaves | Step::Digests | Step::LookAgain | Step::Bring | Step::Send => self.break_off(),
         }
@@ -378,6 +335,12 @@ impl<P: Clone + Ord> Compare<P> {
     /// The keys found to differ so far, in order.
     pub fn suspects(&self) -> impl Iterator<Item = (&P, &Pair)> {
         self.suspects.iter()
+    }
+
+    /// Pages of fingerprints that were compared so far.
+    #[must_use]
+    pub fn pages(&self) -> u32 {
+        self.pages
     }
 
     #[must_use]

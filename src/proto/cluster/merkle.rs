@@ -3,12 +3,15 @@
 //!
 //! A leaf sums one hash for each key, taken over the key and its [`Object::fingerprint`]. So the order of insertion
 //! does not matter, and the trees of single buckets add up. Two owners can therefore compare just the buckets that both
-//! own. A tree is the result of one scan, and later writes do not update it.
+//! own. `summary` updates the trees with each write.
 //!
 //! Source: Merkle 1987; DeCandia 2007 §4.7.
 //!
 //! [`Object::fingerprint`]: crate::kv::object::Object::fingerprint
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringfort_base::id::BucketId;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3;
 
@@ -16,8 +19,29 @@ use xxhash_rust::xxh3;
 pub const LEAVES: usize = 256;
 
 /// A tree with two levels.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "Vec<u64>", try_from = "Vec<u64>")]
 pub struct Tree(Box<[u64; LEAVES]>);
+
+/// The tree of one bucket in one partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketTree {
+    pub bucket: BucketId,
+    pub root: u64,
+    /// `None` if the node keeps only the root.
+    pub leaves: Option<Tree>,
+}
+
+/// The amounts by which the trees of two owners differ: for each leaf, or for the root of a bucket without leaves.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Difference(BTreeMap<(BucketId, Option<u8>), u64>);
+
+/// The keys among which a [`Difference`] lies.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Scope {
+    pub buckets: BTreeSet<BucketId>,
+    pub leaves: Leaves,
+}
 
 /// A set of leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -49,8 +73,12 @@ impl Tree {
     }
 
     pub fn add(&mut self, key: &[u8], fingerprint: u64) {
+        self.add_to_leaf(key, entry(key, fingerprint));
+    }
+
+    pub(super) fn add_to_leaf(&mut self, key: &[u8], delta: u64) {
         if let Some(leaf) = self.0.get_mut(usize::from(leaf_of(key))) {
-            *leaf = leaf.wrapping_add(entry(key, fingerprint));
+            *leaf = leaf.wrapping_add(delta);
         }
     }
 
@@ -64,15 +92,89 @@ impl Tree {
         &self.0[..]
     }
 
+    /// One tree for all buckets, as releases before 0.5.0 compare it. A bucket without leaves makes all leaves differ.
     #[must_use]
-    pub fn differing(&self, other: &Self) -> Leaves {
-        let mut leaves = Leaves::default();
-        for (leaf, (mine, theirs)) in (0..=u8::MAX).zip(self.0.iter().zip(other.0.iter())) {
-            if mine != theirs {
-                leaves.add(leaf);
+    pub fn sum_of(buckets: &[BucketTree]) -> Self {
+        let mut sum = Self::default();
+        for bucket in buckets {
+            let leaves = bucket.leaves.as_ref().map_or([bucket.root; LEAVES], |tree| *tree.0);
+            sum.0.iter_mut().zip(leaves).for_each(|(sum, leaf)| *sum = sum.wrapping_add(leaf));
+        }
+        sum
+    }
+
+    /// The difference of two trees that span all buckets.
+    #[must_use]
+    pub fn difference(&self, other: &Self) -> Difference {
+        let whole = |tree: &Self| [BucketTree { bucket: BucketId(0), root: tree.root(), leaves: Some(tree.clone()) }];
+        Difference::between(&whole(self), &whole(other))
+    }
+}
+
+impl From<Tree> for Vec<u64> {
+    fn from(tree: Tree) -> Self {
+        tree.0.to_vec()
+    }
+}
+
+impl TryFrom<Vec<u64>> for Tree {
+    type Error = &'static str;
+
+    fn try_from(leaves: Vec<u64>) -> Result<Self, Self::Error> {
+        Self::of(&leaves).ok_or("a tree has 256 leaves")
+    }
+}
+
+impl Difference {
+    /// A bucket that one side does not list is empty there.
+    #[must_use]
+    pub fn between(mine: &[BucketTree], theirs: &[BucketTree]) -> Self {
+        let empty = BucketTree { bucket: BucketId(0), root: 0, leaves: Some(Tree::default()) };
+        let mut pairs: BTreeMap<_, _> = mine.iter().map(|tree| (tree.bucket, (tree, &empty))).collect();
+        for tree in theirs {
+            pairs.entry(tree.bucket).or_insert((&empty, &empty)).1 = tree;
+        }
+
+        let mut amounts = BTreeMap::new();
+        for (bucket, (mine, theirs)) in pairs {
+            if let (Some(mine), Some(theirs)) = (&mine.leaves, &theirs.leaves) {
+                let leaves = (0..=u8::MAX).zip(mine.0.iter().zip(theirs.0.iter()));
+                for (leaf, (mine, theirs)) in leaves.filter(|(_, (mine, theirs))| mine != theirs) {
+                    amounts.insert((bucket, Some(leaf)), mine.wrapping_sub(*theirs));
+                }
+            } else if mine.root != theirs.root {
+                amounts.insert((bucket, None), mine.root.wrapping_sub(theirs.root));
             }
         }
-        leaves
+        Self(amounts)
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Keeps the leaves that differed by the same amount earlier.
+    pub fn keep_unchanged(&mut self, earlier: &Self) {
+        self.0.retain(|leaf, amount| earlier.0.get(leaf) == Some(amount));
+    }
+
+    /// Keeps the leaves that differed by any amount earlier.
+    pub fn keep_common(&mut self, earlier: &Self) {
+        self.0.retain(|leaf, _| earlier.0.contains_key(leaf));
+    }
+
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        let mut scope = Scope::default();
+        for (bucket, leaf) in self.0.keys() {
+            scope.buckets.insert(*bucket);
+            match leaf {
+                Some(leaf) => scope.leaves.add(*leaf),
+                None => scope.leaves = Leaves([u64::MAX; _]),
+            }
+        }
+        scope
     }
 }
 
@@ -163,7 +265,7 @@ mod tests {
                 let of = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(key, what)| (key.to_vec(), *what)).collect();
                 let mine: BTreeMap<Vec<u8>, u64> = of(&mine);
     let theirs: BTreeMap<Vec<u8>, u64> = of(&theirs);
-                let leaves = tree(&mine).differing(&tree(&theirs));
+                let leaves = tree(&mine).difference(&tree(&theirs)).scope().leaves;
                 let mut wanted = Leaves::default();
                 for key in mine.keys().chain(theirs.keys()).filter(|key| mine.get(*key) != theirs.get(*key)) {
                     prop_assert!(leaves.has(key));

@@ -26,6 +26,8 @@ use crate::kv::strong::outbox;
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
+pub mod sweep;
+
 /// The timeout of each step.
 pub const ANSWER_MS: u64 = 2_000;
 /// How often owners are asked to remove. One that misses all requests keeps its tombstones and passes them back to the
@@ -33,6 +35,35 @@ pub const ANSWER_MS: u64 = 2_000;
 pub const TELLS_MAX: u32 = 5;
 /// How long a value must be expired to count as a tombstone, so that clocks that differ by less agree.
 pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
+
+/// When an object may become ready for a purge. [`may_go`] decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Due {
+    /// It has no value, so it is due at once, even if a wrong clock wrote it.
+    Deleted { written_ms: u64 },
+    /// All its values count as deleted from this wall time.
+    Expires { at_ms: u64 },
+}
+
+impl Due {
+    /// `None` if the object stays until it is written again.
+    #[must_use]
+    pub fn of(object: &Object) -> Option<Self> {
+        if outbox::keeps(object) {
+            return None;
+        }
+
+        let mut last_ms = None;
+        for value in object.siblings.iter().filter(|sibling| sibling.content != Content::Tombstone) {
+            last_ms = last_ms.max(Some(value.expires_ms?));
+        }
+
+        Some(match last_ms {
+            Some(last_ms) => Self::Expires { at_ms: last_ms.saturating_add(EXPIRED_MARGIN_MS) },
+            None => Self::Deleted { written_ms: object.siblings.iter().map(Sibling::at_ms).max().unwrap_or(0) },
+        })
+    }
+}
 
 /// The floor of one partition on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -104,20 +135,6 @@ pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
         && !outbox::keeps(object)
         && object.siblings.iter().all(is_dead)
         && !object.ops.iter().any(|op| memory.holds(op))
-}
-
-/// The time until an object may be purged if nobody writes to it; `None` if one of its values never expires.
-#[must_use]
-pub fn goes_in_ms(object: &Object, memory: Memory, time: Time) -> Option<u64> {
-    if outbox::keeps(object) {
-        return None;
-    }
-    let mut in_ms = 0;
-    for sibling in &object.siblings {
-        in_ms = in_ms.max(dead_in_ms(sibling, time)?);
-    }
-    let fresh = object.ops.iter().filter(|op| memory.is_fresh(op));
-    Some(fresh.map(|op| op.until_ms.saturating_sub(memory.now_ms)).fold(in_ms, u64::max))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -208,7 +225,7 @@ impl<P: Clone> Purge<P> {
 
     fn decide(&mut self, now_ms: u64) {
         let is_early = Mutant::CollectATombstoneEarly.is_on() && self.waits.len() < self.others.len();
-        if !self.agreed.contains(&true) {
+        if self.keeps_all() {
             self.end();
         } else if self.waits.is_empty() || is_early {
             let mut agreed = self.agreed.iter();
@@ -261,6 +278,12 @@ impl<P: Clone> Purge<P> {
         }
     }
 
+    /// Whether each tombstone is still needed by some member.
+    #[must_use]
+    pub fn keeps_all(&self) -> bool {
+        !self.agreed.contains(&true)
+    }
+
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.step == Step::End && self.todo.is_empty()
@@ -271,7 +294,7 @@ impl<P: Clone> Purge<P> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{ANSWER_MS, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, goes_in_ms, may_go};
+    use super::{ANSWER_MS, Due, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, may_go};
     use crate::cluster::clock::Time;
     use crate::kv::causal::{Actor, Dot};
     use crate::kv::object::{Content, Memory, Object, SeenOp, Sibling, Stamp};
@@ -368,14 +391,23 @@ mod tests {
         let wall = 10 * EXPIRED_MARGIN_MS;
         let time = Time::right(wall);
         let check = |object: &Object, expected| {
-            assert_eq!((may_go(object, memory, time), goes_in_ms(object, memory, time)), expected);
+            assert_eq!((may_go(object, memory, time), Due::of(object)), expected);
         };
-        check(&object(vec![sibling(Content::Tombstone, None)], vec![]), (true, Some(0)));
-        check(&object(vec![], vec![op(100)]), (true, Some(0)));
-        check(&object(vec![sibling(Content::Tombstone, None)], vec![op(130), op(120)]), (false, Some(30)));
+        check(&object(vec![sibling(Content::Tombstone, None)], vec![]), (true, Some(Due::Deleted { written_ms: 0 })));
+        check(&object(vec![], vec![op(100)]), (true, Some(Due::Deleted { written_ms: 0 })));
+        check(
+            &object(vec![sibling(Content::Tombstone, None)], vec![op(130), op(120)]),
+            (false, Some(Due::Deleted { written_ms: 0 })),
+        );
         check(&object(vec![sibling(value(), None)], vec![]), (false, None));
-        check(&object(vec![sibling(value(), Some(wall))], vec![]), (false, Some(EXPIRED_MARGIN_MS)));
-        check(&object(vec![sibling(value(), Some(wall - EXPIRED_MARGIN_MS))], vec![]), (true, Some(0)));
+        check(
+            &object(vec![sibling(value(), Some(wall))], vec![]),
+            (false, Some(Due::Expires { at_ms: wall + EXPIRED_MARGIN_MS })),
+        );
+        check(
+            &object(vec![sibling(value(), Some(wall - EXPIRED_MARGIN_MS))], vec![]),
+            (true, Some(Due::Expires { at_ms: wall })),
+        );
         check(&object(vec![sibling(Content::Tombstone, None), sibling(value(), None)], vec![]), (false, None));
         let begun = Memory { just_begun: true, ..memory };
         assert!(!may_go(&object(vec![], vec![]), begun, time), "it may have promised something in its last life");

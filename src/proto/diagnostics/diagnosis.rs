@@ -93,6 +93,8 @@ pub enum Question {
     Outcomes(u8),
     /// Its slowest requests, busiest keys and resources.
     Load,
+    /// The wall time that the node trusts. It must understand format level 3.
+    TrustedTime,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

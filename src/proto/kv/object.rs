@@ -8,6 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::map::patch::Patch;
 use crate::kv::bucket::Kind;
@@ -176,8 +177,13 @@ impl Object {
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let values: SmallVec<[_; 3]> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
-        let bytes = postcard::to_extend(&(&self.context, values), Vec::with_capacity(128)).unwrap_or_default();
-        xxhash_rust::xxh3::xxh3_64(&bytes)
+        let covered = (&self.context, values);
+
+        // Each write computes this, so the usual case does not allocate.
+        match postcard::to_slice(&covered, &mut [0; 256]) {
+            Ok(bytes) => xxh3_64(bytes),
+            Err(_too_long) => xxh3_64(&postcard::to_extend(&covered, Vec::new()).unwrap_or_default()),
+        }
     }
 
     /// The stored form. Its checksum also covers `key`.

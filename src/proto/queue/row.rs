@@ -325,6 +325,13 @@ impl Row {
         }
     }
 
+    /// The next time at which a job may change its state without a write.
+    #[must_use]
+    pub fn changes_ms(&self) -> Option<u64> {
+        let times = self.jobs.iter().flat_map(|job| [job.wait.map(Span::end), job.dies_ms(), job.expires_ms()]);
+        times.flatten().filter(|at| *at > self.at).min()
+    }
+
     /// The state of each job in `jobs`, at the row's time.
     pub fn states(&self) -> impl Iterator<Item = State> {
         self.jobs.iter().scan(State::Ready, |of_the_rest, job| {

@@ -110,8 +110,14 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        let is_new = matches!(question, Question::Outcomes(_) | Question::Load);
-        if Level::of(&release) < if is_new { Level::TWO } else { Level::ONE } {
+        let needed = if question == Question::TrustedTime {
+            Level::THREE
+        } else if matches!(question, Question::Outcomes(_) | Question::Load) {
+            Level::TWO
+        } else {
+            Level::ONE
+        };
+        if Level::of(&release) < needed {
             return Err(format!("it still runs release {release}"));
         }
         match self.diagnose(node, &DiagnosisRequest::Ask(question), within).await {

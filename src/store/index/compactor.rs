@@ -3,6 +3,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -12,14 +13,16 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::index::IndexError;
 use crate::index::fjall::from_lsm;
-use crate::index::levels::{Levels, Outcome, bytes_of};
-use crate::index::reclaim::Pass;
+use crate::index::levels::{Levels, MERGE_BYTES_MAX, Outcome, bytes_of};
+use crate::index::reclaim::{self, Pass};
 use ringfort_base::time;
 
 /// A pass waits this long after its cause, because more removals often follow.
 const PASS_DELAY: Duration = Duration::from_secs(1);
-/// After a pass that freed nothing, the next one waits this many times as long as it worked.
+/// A paced step, and a pass that freed nothing, are followed by a rest of this many times their work.
 const REST_FACTOR: u32 = 20;
+/// A pass that has worked for so long rests after each step, unless space is short.
+const UNPACED_WORK: Duration = Duration::from_secs(10);
 /// Work that found no room is tried again after this time.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -35,6 +38,7 @@ struct State {
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    garbage_bytes: AtomicU64,
 }
 
 /// The handle of the thread. Dropping it waits for the current step.
@@ -72,6 +76,11 @@ impl Compactor {
         }
     }
 
+    /// The garbage that sealed memtables have caused since the last pass.
+    pub(super) fn garbage_bytes(&self) -> &AtomicU64 {
+        &self.shared.garbage_bytes
+    }
+
     /// The error that ended the thread, if any.
     pub(super) fn check(&self) -> Result<(), IndexError> {
         self.shared.state.lock().failure.clone().map_or(Ok(()), Err)
@@ -95,6 +104,11 @@ struct Worker {
     pass_at: Option<Instant>,
     /// The pass under way, and how long it has worked.
     pass: Option<(Pass, Duration)>,
+    /// The part of the garbage count that is in tables, and the part that the current pass covers.
+    flushed_garbage_bytes: u64,
+    covered_garbage_bytes: u64,
+    /// The next pass runs whatever that count is.
+    is_pass_forced: bool,
     rests_until: Instant,
 }
 
@@ -106,8 +120,23 @@ impl Worker {
     fn new(levels: Levels, shared: Arc<Shared>) -> Self {
         let now = time::mono();
         // The last process may have ended before its pass.
-        let pass_at = has_removals(&levels.tables()).then_some(now + PASS_DELAY);
-        Self { levels, shared, is_short: false, compact_at: Some(now), pass_at, pass: None, rests_until: now }
+        let tables = levels.tables();
+        if has_removals(&tables) {
+            shared.garbage_bytes.store(bytes_of(&tables), Ordering::Release);
+        }
+
+        Self {
+            levels,
+            shared,
+            is_short: false,
+            compact_at: Some(now),
+            pass_at: None,
+            pass: None,
+            flushed_garbage_bytes: 0,
+            covered_garbage_bytes: 0,
+            is_pass_forced: false,
+            rests_until: now,
+        }
     }
 
     fn run(&mut self) -> lsm_tree::Result<()> {
@@ -137,20 +166,25 @@ impl Worker {
         }
         if state.is_short && !self.is_short {
             self.pass_at.get_or_insert(time::mono() + PASS_DELAY);
+            self.rests_until = time::mono();
         }
         (state.is_woken, self.is_short) = (false, state.is_short);
         !state.is_closed
     }
 
     fn flush(&mut self) -> lsm_tree::Result<()> {
+        let garbage_bytes = self.shared.garbage_bytes.load(Ordering::Acquire);
         let flushed = self.levels.flush()?;
         let now = time::mono();
+        if std::mem::replace(&mut self.flushed_garbage_bytes, garbage_bytes) < garbage_bytes {
+            self.pass_at.get_or_insert(now + PASS_DELAY);
+        }
+
         if flushed.is_empty() {
             return Ok(());
         }
         self.compact_at = Some(now);
-        // A delete only replaces the value until its tombstone is purged. A full disk cannot wait for that.
-        if self.is_short || has_removals(&flushed) {
+        if self.is_short {
             self.pass_at.get_or_insert(now + PASS_DELAY);
         }
         if self.is_short && has_removals(&flushed) {
@@ -160,24 +194,43 @@ impl Worker {
     }
 
     fn reclaim_at(&self) -> Option<Instant> {
-        if self.pass.is_some() { Some(time::mono()) } else { self.pass_at.map(|at| at.max(self.rests_until)) }
+        if self.pass.is_some() { Some(self.rests_until) } else { self.pass_at.map(|at| at.max(self.rests_until)) }
+    }
+
+    /// A pass reads all tables, so it waits for garbage in proportion to them.
+    fn begin_pass(&mut self) -> Option<(Pass, Duration)> {
+        self.pass_at = None;
+        self.covered_garbage_bytes = self.flushed_garbage_bytes;
+        let is_wanted = std::mem::take(&mut self.is_pass_forced)
+            || self.is_short
+            || reclaim::is_worth_measuring(self.covered_garbage_bytes, bytes_of(&self.levels.tables()));
+        is_wanted.then(|| (Pass::begin(&self.levels, self.is_short), Duration::ZERO))
     }
 
     fn reclaim(&mut self) -> lsm_tree::Result<()> {
-        let (mut pass, worked) = self.pass.take().unwrap_or_else(|| {
-            self.pass_at = None;
-            (Pass::begin(&self.levels, self.is_short), Duration::ZERO)
-        });
+        let Some((mut pass, worked)) = self.pass.take().or_else(|| self.begin_pass()) else { return Ok(()) };
+
         let began = time::mono();
         let outcome = pass.step(&self.levels)?;
         let now = time::mono();
         let worked = worked + now.saturating_duration_since(began);
+        if worked > UNPACED_WORK && !self.is_short {
+            self.rests_until = now + now.saturating_duration_since(began) * REST_FACTOR;
+        }
+
+        if matches!(outcome, Some(Outcome::Done | Outcome::NothingToDo)) {
+            let uncovered = |bytes: u64| bytes.saturating_sub(self.covered_garbage_bytes);
+            self.shared.garbage_bytes.update(Ordering::AcqRel, Ordering::Acquire, uncovered);
+            self.flushed_garbage_bytes = uncovered(self.flushed_garbage_bytes);
+        }
+
         match outcome {
             None => self.pass = Some((pass, worked)),
             Some(Outcome::Done) => {
                 tracing::info!(index_bytes = bytes_of(&self.levels.tables()), "the index reclaimed disk space");
                 // What is left may be small enough to merge in one go.
-                if bytes_of(&self.levels.tables()) < pass.bytes_before() {
+                if bytes_of(&self.levels.tables()) < pass.bytes_before().min(MERGE_BYTES_MAX) {
+                    self.is_pass_forced = true;
                     self.pass_at.get_or_insert(now);
                 }
             }

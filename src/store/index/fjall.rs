@@ -11,6 +11,7 @@
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -55,6 +56,8 @@ pub struct FjallIndex {
     database: Database,
     objects: Keyspace,
     bulk: OnceLock<BulkReader>,
+    /// The garbage that the active memtable causes.
+    unsealed_garbage_bytes: AtomicU64,
     /// Used only for timed waits.
     pause: (Mutex<()>, Condvar),
 }
@@ -105,26 +108,29 @@ impl FjallIndex {
         database.supervisor.seqno.fetch_max(next);
         database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());
         let compactor = Compactor::spawn(Levels::new(objects.tree.clone(), guard)).map_err(|error| from_io(&error))?;
-        Ok(Self { compactor, database, objects, bulk: OnceLock::new(), pause: (Mutex::new(()), Condvar::new()) })
+        Ok(Self {
+            compactor,
+            database,
+            objects,
+            bulk: OnceLock::new(),
+            unsealed_garbage_bytes: AtomicU64::new(0),
+            pause: (Mutex::new(()), Condvar::new()),
+        })
     }
 
-    fn insert<'k>(&self, changes: impl Iterator<Item = (&'k [u8], Option<RecordBytes>)>) -> Result<(), IndexError> {
-        let tree = &self.objects.tree;
+    /// Returns whether the memtable is full.
+    fn insert(&self, key: &[u8], object: Option<RecordBytes>) -> bool {
         let supervisor = &self.database.supervisor;
-        self.await_tables()?;
-        for (key, object) in changes {
-            let number = supervisor.seqno.next();
-            let (_, memtable_bytes) = match object {
-                Some(object) => tree.insert(key, object, number),
-                None => tree.remove(key, number),
-            };
-            supervisor.snapshot_tracker.publish(number);
-            if memtable_bytes >= cache_size::scaled(INDEX_MEMTABLE_BYTES) {
-                self.seal();
-                self.await_tables()?;
+        let number = supervisor.seqno.next();
+        let (_, memtable_bytes) = match object {
+            Some(object) => self.objects.tree.insert(key, object, number),
+            None => {
+                self.add_garbage(key.len() as u64);
+                self.objects.tree.remove(key, number)
             }
-        }
-        Ok(())
+        };
+        supervisor.snapshot_tracker.publish(number);
+        memtable_bytes >= cache_size::scaled(INDEX_MEMTABLE_BYTES)
     }
 
     /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this too, but they also
@@ -140,17 +146,9 @@ impl FjallIndex {
         }
     }
 
-    /// Hands the active memtable to the compactor.
-    fn seal(&self) {
-        if self.objects.tree.rotate_memtable().is_some() {
-            self.compactor.wake();
-        }
-    }
-
     /// The tree drops a sealed memtable once its tables are in the synced list, which shows that it is durable. The
     /// highest sequence in the tables does not, because a compaction drops removals, even the newest.
-    fn settle_looking_every(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
-        self.seal();
+    fn poll_for_flush(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.objects.tree.sealed_memtable_count() > 0 {
             self.compactor.check()?;
             let left = deadline.saturating_duration_since(time::mono());
@@ -216,11 +214,22 @@ impl Index for FjallIndex {
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
-        self.insert(changes.iter().map(|change| (change.key, change.object.map(RecordBytes::new))))
+        self.await_tables()?;
+        for change in changes {
+            if self.insert(change.key, change.object.map(RecordBytes::new)) {
+                self.seal();
+                self.await_tables()?;
+            }
+        }
+        Ok(())
     }
 
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
-        self.insert(changes.iter().cloned())
+        self.await_tables()?;
+        for (key, object) in changes {
+            self.insert(key, object.clone());
+        }
+        Ok(())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
@@ -268,8 +277,37 @@ impl Index for FjallIndex {
         })
     }
 
-    fn settle(&self, deadline: Instant) -> Result<(), IndexError> {
-        self.settle_looking_every(SETTLE_POLL, deadline)
+    fn is_full(&self) -> bool {
+        self.objects.tree.active_memtable().size() >= cache_size::scaled(INDEX_MEMTABLE_BYTES)
+    }
+
+    fn seal(&self) {
+        if self.objects.tree.rotate_memtable().is_some() {
+            let sealed = self.unsealed_garbage_bytes.swap(0, Ordering::Relaxed);
+            self.compactor.garbage_bytes().fetch_add(sealed, Ordering::AcqRel);
+            self.compactor.wake();
+        }
+    }
+
+    fn last_change(&self) -> Option<u64> {
+        self.objects.tree.get_highest_seqno()
+    }
+
+    fn add_garbage(&self, bytes: u64) {
+        self.unsealed_garbage_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn garbage_bytes(&self) -> u64 {
+        self.compactor.garbage_bytes().load(Ordering::Acquire) + self.unsealed_garbage_bytes.load(Ordering::Relaxed)
+    }
+
+    fn restore_garbage(&self, bytes: u64) {
+        self.compactor.garbage_bytes().store(bytes, Ordering::Release);
+        self.compactor.wake();
+    }
+
+    fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError> {
+        self.poll_for_flush(SETTLE_POLL, deadline)
     }
 
     fn set_short_of_space(&self, is_short: bool) {
@@ -470,7 +508,8 @@ mod tests {
         // Every fourth table triggers a compaction, which ends long before the next poll.
         for _ in 0..5 {
             index.apply(&[Change { key: b"a", object: Some(b"1") }, Change { key: b"a", object: None }]).unwrap();
-            index.settle_looking_every(Duration::from_millis(100), time::mono() + Duration::from_secs(10)).unwrap();
+            index.seal();
+            index.poll_for_flush(Duration::from_millis(100), time::mono() + Duration::from_secs(10)).unwrap();
         }
     }
 

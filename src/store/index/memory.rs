@@ -64,7 +64,25 @@ impl Index for MemoryIndex {
         Box::new(move |from, to, visit| copy.scan(from, to, visit))
     }
 
-    fn settle(&self, _deadline: Instant) -> Result<(), IndexError> {
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    fn seal(&self) {}
+
+    fn last_change(&self) -> Option<u64> {
+        None
+    }
+
+    fn add_garbage(&self, _bytes: u64) {}
+
+    fn garbage_bytes(&self) -> u64 {
+        0
+    }
+
+    fn restore_garbage(&self, _bytes: u64) {}
+
+    fn wait_for_flush(&self, _deadline: Instant) -> Result<(), IndexError> {
         Ok(())
     }
 

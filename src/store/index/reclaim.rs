@@ -32,6 +32,11 @@ struct Garbage {
     marks: u64,
 }
 
+/// Whether so much new garbage may have brought some tables of an index to their [`SHARE`].
+pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
+    garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / SHARE / 2)
+}
+
 /// One pass over the tables, in steps, so that flushes and ordinary compactions run in between.
 pub(super) struct Pass {
     share: u64,

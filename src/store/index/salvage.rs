@@ -23,7 +23,7 @@ use crate::index::fjall::FjallIndex;
 use crate::index::{Change, Index, IndexError, fjall as engine};
 use ringfort_base::{codec, time};
 
-const DB: &str = "db";
+pub(crate) const DB: &str = "db";
 const REBUILD_DIR: &str = "db.rebuild";
 const FRESH: &str = "db.fresh";
 const REBUILD_MARK: &str = "REBUILD";

@@ -1,8 +1,7 @@
 //! The index thread. It applies durable groups in batches, clears them from the overlay, and periodically checkpoints:
 //! it syncs the index and reports the "proven" position to the journal. A watchdog checks its progress.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::ops::ControlFlow;
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,17 +15,18 @@ use crate::journal::writer::RecordBytes;
 use crate::journal::writer::Sequence;
 use crate::journal::{Position, writer};
 use crate::partition::record::Record;
-use crate::partition::scan::end_of_bucket;
 use crate::partition::{Shared, record};
-use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::id::PartitionId;
 use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_base::{allocator, time};
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::log::entry::LOG_BIT;
 
 /// Journal bytes between checkpoints. This keeps replay to about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// Idle time before a checkpoint, which frees the memtables and makes the next start instant.
+/// A pause leads to a checkpoint only if so many bytes were written or freed. The journal makes the rest durable, and small
+/// tables wear the disk.
+const WORTHWHILE_BYTES: u64 = 1024 * 1024;
+/// Idle time before memory is freed.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(5);
 /// The index takes durable records in batches of this size, or after the delay, or at once when a scan waits for them.
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
@@ -59,19 +59,12 @@ impl Batch {
     }
 }
 
-enum Purge {
-    Bucket(BucketId),
-    /// All buckets below the id, except those in the set.
-    Others(BTreeSet<BucketId>, BucketId),
-}
-
 #[derive(Default)]
 struct Queue {
     /// Bounded by the overlay's limit: every record in it is counted there before it is submitted.
     batches: VecDeque<Batch>,
     /// The highest record that a reader has waited for.
     wanted: Sequence,
-    purges: VecDeque<Purge>,
     applied: Sequence,
     /// When the thread began its current step.
     busy_since: Option<Instant>,
@@ -130,19 +123,6 @@ impl Progress {
             self.done.wait_for(&mut queue, left);
         }
         Ok(())
-    }
-
-    /// Queues the removal of a deleted bucket's data.
-    pub fn purge(&self, bucket: BucketId) {
-        self.lock().purges.push_back(Purge::Bucket(bucket));
-        self.work.notify_one();
-    }
-
-    /// Queues the removal of all buckets below `below` that are not in `there`. It scans the index instead of trying
-    /// every id, because a cluster that was re-created skips many ids.
-    pub fn purge_others(&self, there: BTreeSet<BucketId>, below: BucketId) {
-        self.lock().purges.push_back(Purge::Others(there, below));
-        self.work.notify_one();
     }
 
     /// Requests a checkpoint without waiting for idle time.
@@ -247,6 +227,14 @@ fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(S
     }
 }
 
+/// Keeps the last change of each key, and sorts them, because the index takes keys faster in order.
+pub(super) fn keep_newest(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
+    // The sort is stable, so the newest change of a key comes first and stays.
+    changes.reverse();
+    changes.sort_by_key(|(key, _)| *key);
+    changes.dedup_by_key(|(key, _)| *key);
+}
+
 pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<Progress>,
@@ -259,17 +247,17 @@ pub(super) struct IndexWriter<I> {
     pub(super) bytes_since_proof: u64,
     /// Whether changes came since memory was last freed.
     pub(super) has_worked: bool,
-    /// When the removals in the memtable are flushed at the latest.
-    pub(super) flush_at: Option<Instant>,
+    pub(super) proven_at: Instant,
+    /// The first pause leads to a checkpoint, for what the start has replayed.
+    pub(super) is_first_proof: bool,
 }
 
 enum Work {
     Apply(Batch),
-    Purge(Purge),
     /// A step for the indexes on fields.
     Fields,
     Settle,
-    /// Checkpoint and free memory, because writes have paused.
+    /// Free memory, and checkpoint if that pays, because writes have paused.
     Rest,
     End,
 }
@@ -302,44 +290,44 @@ impl<I: Index> IndexWriter<I> {
         match work {
             Work::Apply(batch) => self.apply(&batch),
             Work::Fields => self.fields.step(&self.shared.index),
-            Work::Rest => self.settle().map(|()| self.free_memory()),
-            Work::Purge(Purge::Bucket(bucket)) => PartitionId::all().try_for_each(|id| self.purge(id, bucket)),
-            Work::Purge(Purge::Others(there, below)) => [0, LOG_BIT]
-                .into_iter()
-                .try_for_each(|bit| self.purge_others(&there, BucketId(bit), BucketId(below.0 | bit))),
+            Work::Rest => self.rest(),
             Work::End if self.progress.lock().held => Ok(()),
-            Work::Settle | Work::End => self.settle(),
+            Work::Settle | Work::End => self.checkpoint(),
         }
     }
 
     fn is_unproven(&self) -> bool {
-        self.applied.group != self.proven.group || self.flush_at.is_some() || self.fields.is_dirty()
+        self.applied.group != self.proven.group
+            || self.shared.summaries.freed_bytes() > 0
+            || self.fields.unflushed_bytes() > 0
+    }
+
+    fn is_worth_a_checkpoint(&self) -> bool {
+        let bytes = self.bytes_since_proof + self.shared.summaries.freed_bytes() + self.fields.unflushed_bytes();
+        let is_short = self.shared.is_short_of_space.load(Ordering::Relaxed);
+        self.is_unproven() && (bytes >= WORTHWHILE_BYTES || is_short || self.is_first_proof)
+    }
+
+    fn are_removals_due(&self) -> bool {
+        self.shared.summaries.freed_bytes() >= WORTHWHILE_BYTES && self.proven_at.elapsed() >= REMOVALS_FLUSHED_WITHIN
     }
 
     fn next_work(&self) -> Work {
-        let unproven = self.is_unproven();
         let mut queue = self.progress.lock();
         loop {
             let applied = queue.applied;
-            if unproven
-                && !queue.held
-                && (queue.settle_wanted.take_if(|up_to| *up_to <= applied).is_some()
+            if !queue.held
+                && ((queue.settle_wanted.take_if(|up_to| *up_to <= applied).is_some() && self.is_unproven())
                     || self.bytes_since_proof >= CHECKPOINT_BYTES
-                    || self.flush_at.is_some_and(|at| at <= time::mono()))
+                    || self.are_removals_due())
             {
                 return Work::Settle;
             }
-            let is_urgent = queue.wanted > queue.applied
-                || queue.settle_wanted.is_some()
-                || queue.closed
-                || !queue.purges.is_empty();
+            let is_urgent = queue.wanted > queue.applied || queue.settle_wanted.is_some() || queue.closed;
             if let Some(batch) =
                 queue.batches.pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
             {
                 return Work::Apply(batch);
-            }
-            if let Some(purge) = queue.purges.pop_front() {
-                return Work::Purge(purge);
             }
             if queue.closed {
                 return Work::End;
@@ -350,7 +338,7 @@ impl<I: Index> IndexWriter<I> {
             }
             if let Some(due) = queue.batches.front().map(|batch| batch.due) {
                 self.progress.work.wait_until(&mut queue, due);
-            } else if unproven || self.has_worked {
+            } else if self.has_worked || self.is_worth_a_checkpoint() {
                 let timeout = self.progress.work.wait_for(&mut queue, CHECKPOINT_IDLE);
                 if timeout.timed_out() && !queue.held && queue.batches.is_empty() && !queue.closed {
                     return Work::Rest;
@@ -366,20 +354,22 @@ impl<I: Index> IndexWriter<I> {
     fn apply(&mut self, batch: &Batch) -> Result<(), IndexError> {
         let mut changes = Vec::with_capacity(batch.records.len());
         let mut overlay_bytes = 0;
-        for bytes in batch.records.iter().rev() {
+        for bytes in &batch.records {
             if let Some((key, _)) = record::decode(bytes).as_ref().and_then(Record::change) {
                 changes.push((key, record::object_in(bytes)));
                 overlay_bytes += bytes.len();
             }
         }
-        // The index takes keys faster in order. The sort is stable, so the newest change of a key comes first and stays.
-        changes.sort_by_key(|(key, _)| *key);
-        changes.dedup_by_key(|(key, _)| *key);
+        keep_newest(&mut changes);
+
         self.fields.follow(&self.shared.index, &Change::all_of(&changes), false)?;
-        self.shared.index.apply_shared(&changes)?;
-        if changes.iter().any(|(_, object)| object.is_none()) {
-            self.flush_at.get_or_insert_with(|| time::mono() + REMOVALS_FLUSHED_WITHIN);
-        }
+        self.shared.summaries.apply(
+            &self.shared.index,
+            &changes,
+            |key| self.shared.before(key),
+            Some(batch.behind.group),
+        )?;
+
         // Only after the apply, so that a reader that misses the overlay finds the key in the index.
         for (key, _) in &changes {
             forget(&self.shared, &IndexKey::of_record(key), Reason::Applied, |sequence| sequence <= batch.last);
@@ -392,74 +382,29 @@ impl<I: Index> IndexWriter<I> {
         Ok(())
     }
 
-    /// Removes a bucket's data. Every start repeats this until nothing is left, so a crash is harmless.
-    fn purge(&mut self, partition: PartitionId, bucket: BucketId) -> Result<(), IndexError> {
-        // The watchdog times each partition as a separate step.
-        self.progress.lock().busy_since = Some(time::mono());
-        let from = IndexKey::in_partition(partition, bucket, &[]);
-        let mut keys = Vec::new();
-        self.shared.index.scan(from.as_bytes(), &end_of_bucket(partition, bucket), &mut |key, _| {
-            keys.push(key.to_vec());
-            ControlFlow::Continue(())
-        })?;
-        let removals: Vec<_> = keys.iter().map(|key| Change { key, object: None }).collect();
-        self.shared.index.apply(&removals)?;
-        if !removals.is_empty() {
-            self.flush_at = Some(time::mono());
-        }
-        self.forget_recent(partition);
-        Ok(())
-    }
-
-    fn purge_others(&mut self, there: &BTreeSet<BucketId>, least: BucketId, below: BucketId) -> Result<(), IndexError> {
-        for partition in PartitionId::all() {
-            let mut from = IndexKey::in_partition(partition, least, &[]).as_bytes().to_vec();
-            let to = IndexKey::in_partition(partition, below, &[]);
-            while from.as_slice() < to.as_bytes() {
-                let mut first = None;
-                self.shared.index.scan(&from, to.as_bytes(), &mut |key, _| {
-                    first = Some(key.to_vec());
-                    ControlFlow::Break(())
-                })?;
-                let Some(first) = first else { break };
-                // Skip a misfiled key. Reads and checks report it.
-                let Some(bucket) = IndexKey::parse(&first).map(|key| key.bucket()) else {
-                    from = [first.as_slice(), &[0]].concat();
-                    continue;
-                };
-                if !there.contains(&bucket) {
-                    self.purge(partition, bucket)?;
-                }
-                from = end_of_bucket(partition, bucket);
-            }
-        }
-        Ok(())
-    }
-
-    fn forget_recent(&self, partition: PartitionId) {
-        let mut partition = self.shared.lock(partition);
-        partition.applied += 1;
-        partition.recent.clear();
-        partition.overlay.shrink_to_fit();
-    }
-
-    fn settle(&mut self) -> Result<(), IndexError> {
-        if !self.is_unproven() {
-            return Ok(());
-        }
+    fn checkpoint(&mut self) -> Result<(), IndexError> {
         self.fields.settle()?;
-        self.shared.index.settle(time::mono() + INDEX_STALL_EXIT)?;
+        self.shared.summaries.seal(&self.shared.index)?;
+        self.shared.index.wait_for_flush(time::mono() + INDEX_STALL_EXIT)?;
+
         self.proven = self.applied;
-        (self.bytes_since_proof, self.flush_at) = (0, None);
+        self.proven_at = time::mono();
+        self.bytes_since_proof = 0;
+        self.is_first_proof = false;
         (self.prove)(self.proven);
         // A burst leaves large hash tables, and a node with steady writes is never idle.
         PartitionId::all().for_each(|partition| self.shared.lock(partition).overlay.shrink_to_fit());
         Ok(())
     }
 
-    fn free_memory(&mut self) {
+    fn rest(&mut self) -> Result<(), IndexError> {
+        if self.is_worth_a_checkpoint() {
+            self.checkpoint()?;
+        }
+
         self.has_worked = false;
-        PartitionId::all().for_each(|partition| self.forget_recent(partition));
+        PartitionId::all().for_each(|partition| self.shared.forget_recent(partition));
         allocator::give_back();
+        Ok(())
     }
 }

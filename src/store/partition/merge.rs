@@ -44,7 +44,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         floor: u64,
     ) -> Result<Merging, StoreError> {
         let origin = Origin::Elsewhere(floor);
-        let (mut partition, held) = if is_numbered_entry(key, object) {
+        let skips_lookup = is_numbered_entry(key, object);
+        let (mut partition, held) = if skips_lookup {
             // All copies of such an entry are equal, so the index lookup can be skipped.
             self.check_open()?;
             (self.shared.lock(key.partition()), None)
@@ -68,7 +69,8 @@ impl<D: Disk, I: Index> Store<D, I> {
             Some(sealed) => record::of_sealed(key, sealed.as_bytes()),
             None => record::encode(key, result),
         };
-        Ok(Merging { pending: Some(self.submit(&mut partition, origin, None, key, record)?), top })
+        let old = (!skips_lookup).then_some(held.as_ref());
+        Ok(Merging { pending: Some(self.submit(&mut partition, origin, None, key, old, record)?), top })
     }
 }
 

@@ -15,10 +15,11 @@ use crate::index::fjall::FjallIndex;
 use crate::index::salvage::Unreadable;
 use crate::index::{Change, Index, IndexError, salvage};
 use crate::journal::log::Log;
-use crate::journal::writer::{Journal, OnPoison};
+use crate::journal::writer::{Journal, OnPoison, RecordBytes};
 use crate::journal::{JournalError, Position, Report, Sizes, recovery};
-use crate::partition::follow::{Follower, IndexWriter, Progress};
+use crate::partition::follow::{Follower, IndexWriter, Progress, keep_newest};
 use crate::partition::record::Record;
+use crate::partition::summaries::{Before, Summaries};
 use crate::partition::{Shared, Store, empty_partitions, record};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
@@ -77,8 +78,10 @@ pub fn open_dir(
 ) -> Result<(DiskStore, Report), OpenError> {
     let opened = if owner.newborn { salvage::create(index)? } else { salvage::open(index)? };
     let disk = Arc::new(FsDisk::new(journal.to_owned()));
+    let summaries = Summaries::open(Some(&index.join(salvage::DB)), &opened.index)?;
     let fields = Indexer::open(Some(index.join(FIELDS_DIR)))?;
-    let (store, mut report) = open_with(disk, SIZES, (opened.index, fields), opened.unreadable, owner, on_poison)?;
+    let (store, mut report) =
+        open_with(disk, SIZES, (opened.index, fields, summaries), opened.unreadable, owner, on_poison)?;
     report.mended.extend(opened.mended);
     Ok((store, report))
 }
@@ -92,13 +95,14 @@ pub fn open<D: Disk, I: Index>(
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
-    open_with(disk, sizes, (index, Indexer::open(None)?), unreadable, owner, on_poison)
+    let summaries = Summaries::open(None, &index)?;
+    open_with(disk, sizes, (index, Indexer::open(None)?, summaries), unreadable, owner, on_poison)
 }
 
 fn open_with<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: Sizes,
-    (index, mut fields): (I, Indexer),
+    (index, mut fields, summaries): (I, Indexer, Summaries),
     unreadable: Unreadable,
     owner: Owner,
     on_poison: OnPoison,
@@ -107,20 +111,25 @@ fn open_with<D: Disk, I: Index>(
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
     let birth = recovery::Birth { cluster: owner.cluster, node: owner.node, generation: 0, tag };
     let birth = owner.newborn.then_some(birth);
-    let (mut log, report) = recovery::open(disk, sizes, birth, &mut |records, _| {
-        replay(&index, &mut fields, records).map_err(JournalError::from)
+    let (mut log, report) = recovery::open(disk, sizes, birth, &mut |records, behind| {
+        replay(&index, &mut fields, &summaries, records, behind.group - 1).map_err(JournalError::from)
     })?;
     let superblock = *log.superblock();
     if (superblock.cluster, superblock.node) != (owner.cluster, owner.node) {
         return Err(OpenError::Foreign { cluster: superblock.cluster, node: superblock.node });
     }
+    summaries.end_replay(log.position().group)?;
+
     let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
     // With a full disk the node serves reads, but creates no versions until an incarnation is on disk.
     let burnt = match begin_life(&mut log, incarnation) {
         Err(JournalError::NoSpace { .. }) => true,
         begun => begun.map(|()| false)?,
     };
+    summaries.apply(&index, &[], |_| Before::Unknown, Some(log.position().group))?;
+
     let shared = Arc::new(Shared {
+        summaries,
         damage: Damage::default(),
         feeds: super::feeds::Feeds::default(),
         log_events: super::logs::LogEvents::default(),
@@ -144,7 +153,7 @@ fn open_with<D: Disk, I: Index>(
 
 /// An incarnation must be on disk before its first dot.
 fn begin_life<D: Disk>(log: &mut Log<D>, incarnation: Incarnation) -> Result<(), JournalError> {
-    log.append([record::encode_incarnation(incarnation).as_slice()])?;
+    log.append(record::encode_start(incarnation).each_ref().map(Vec::as_slice))?;
     log.sync()
 }
 
@@ -171,7 +180,8 @@ fn follow<D: Disk, I: Index>(
         proven,
         bytes_since_proof: 0,
         has_worked: false,
-        flush_at: None,
+        proven_at: ringfort_base::time::mono(),
+        is_first_proof: true,
     };
     thread::Builder::new().name("index".to_owned()).spawn(move || writer.run())?;
     Ok(())
@@ -179,7 +189,13 @@ fn follow<D: Disk, I: Index>(
 
 /// Applies a journal group to the index again. Groups come in journal order, so the last version wins and replay is
 /// idempotent.
-fn replay<I: Index>(index: &I, fields: &mut Indexer, records: &[&[u8]]) -> Result<(), ReplayError> {
+fn replay<I: Index>(
+    index: &I,
+    fields: &mut Indexer,
+    summaries: &Summaries,
+    records: &[&[u8]],
+    group: u64,
+) -> Result<(), ReplayError> {
     let mut decoded = Vec::with_capacity(records.len());
     let mut changes = Vec::with_capacity(records.len());
     for bytes in records {
@@ -189,9 +205,12 @@ fn replay<I: Index>(index: &I, fields: &mut Indexer, records: &[&[u8]]) -> Resul
         if IndexKey::parse(key).is_none() {
             return Err(ReplayError::UnknownRecord);
         }
-        changes.push(Change { key, object });
+        changes.push((key, object.map(RecordBytes::new)));
     }
-    fields.follow(index, &changes, true).and_then(|()| index.apply(&changes)).map_err(ReplayError::Index)
+    keep_newest(&mut changes);
+
+    fields.follow(index, &Change::all_of(&changes), true).map_err(ReplayError::Index)?;
+    summaries.replay(index, &changes, group, record::is_start_of_older_release(&decoded)).map_err(ReplayError::Index)
 }
 
 #[derive(Debug, thiserror::Error)]

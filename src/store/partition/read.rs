@@ -52,6 +52,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self.decode(key, self.sealed_up_to(key, Sequence::MAX)?)?.map(Arc::new))
     }
 
+    /// Whether all writes of a key so far are durable.
+    #[must_use]
+    pub fn is_durable(&self, key: &IndexKey) -> bool {
+        let partition = self.shared.lock(key.partition());
+        partition.overlay.get(key).and_then(|it| it.last()).is_none_or(|it| it.sequence <= self.journal.durable())
+    }
+
     /// Whether the durable version and the newest version of a key both have this fingerprint.
     #[must_use]
     pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
@@ -99,7 +106,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(Some(bytes))
     }
 
-    fn decode(&self, key: &IndexKey, sealed: Option<RecordBytes>) -> Result<Option<Object>, StoreError> {
+    pub(super) fn decode(&self, key: &IndexKey, sealed: Option<RecordBytes>) -> Result<Option<Object>, StoreError> {
         let object = sealed.map(|sealed| verified::object(&Bytes::from_owner(sealed)));
         object.transpose().map_err(|error| self.undecodable(key, &error))
     }

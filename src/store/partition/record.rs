@@ -72,6 +72,18 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
     record
 }
 
+/// The records that begin an incarnation. Releases before 0.5.0, which keep no summaries, write no barrier after it.
+#[must_use]
+pub fn encode_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
+    [encode_incarnation(incarnation), encode_barrier()]
+}
+
+/// Whether a group is the first that a release before 0.5.0 wrote after its start.
+#[must_use]
+pub fn is_start_of_older_release(group: &[Record<'_>]) -> bool {
+    matches!(group, [Record::Incarnation(_)])
+}
+
 #[must_use]
 pub fn encode_barrier() -> Vec<u8> {
     vec![BARRIER]

@@ -11,6 +11,19 @@ use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
+/// An entry of the index that is not verified yet.
+#[derive(Clone, Copy)]
+pub struct Stored<'a> {
+    pub key: &'a [u8],
+    pub sealed: &'a [u8],
+}
+
+impl Stored<'_> {
+    pub fn fingerprint(self) -> Result<u64, StoreError> {
+        Ok(super::summaries::footprint(self.key, self.sealed)?.fingerprint)
+    }
+}
+
 impl<D: Disk, I: Index> Store<D, I> {
     /// Visits one bucket of a partition in key order.
     pub fn scan(
@@ -82,21 +95,32 @@ impl<D: Disk, I: Index> Store<D, I> {
         scanned.inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    /// Visits all buckets of a partition in key order.
-    pub fn scan_partition(
+    /// Visits the entries of one bucket after `after` without decoding them. It does not report lost ranges.
+    pub fn scan_keys(
         &self,
         partition: PartitionId,
+        bucket: BucketId,
         after: Option<&IndexKey>,
-        visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Stored<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
-        let from = after.map_or_else(|| vec![partition.0], |after| [after.as_bytes(), &[0]].concat());
-        let to = end_of_partition(partition);
-        self.refuse_lost(partition, &from, &to)?;
-        let scanned = whole(visit, |visit| self.shared.index.scan(&from, &to, visit));
-        scanned.inspect_err(|error| self.shared.damage.note(partition, error))
+        let first = IndexKey::in_partition(partition, bucket, &[]).as_bytes().to_vec();
+        let from = after.map(|after| [after.as_bytes(), &[0]].concat()).unwrap_or_default().max(first);
+        let to = end_of_bucket(partition, bucket);
+        if from >= to {
+            return Ok(());
+        }
+
+        let mut visited = Ok(());
+        let scanned = self.shared.index.scan(&from, &to, &mut |key, sealed| {
+            visit(Stored { key, sealed }).unwrap_or_else(|error| {
+                visited = Err(error);
+                ControlFlow::Break(())
+            })
+        });
+        scanned.map_err(StoreError::from).and(visited).inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    fn refuse_lost(&self, partition: PartitionId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
+    pub(super) fn refuse_lost(&self, partition: PartitionId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
         if self.shared.unreadable.overlaps(from, to) {
             return Err(StoreError::Corrupt { detail: format!("a part of partition {partition} is lost") });
         }
@@ -116,9 +140,8 @@ fn whole(
 ) -> Result<(), StoreError> {
     let mut bad = None;
     scan(&mut |key, bytes| {
-        let read = IndexKey::parse(key)
-            .ok_or_else(|| format!("a key is filed under a partition that is not its own: {key:02x?}"))
-            .and_then(|key| match Object::decode(&key, bytes) {
+        let read =
+            IndexKey::parse(key).ok_or_else(|| misfiled(key)).and_then(|key| match Object::decode(&key, bytes) {
                 Ok(object) => Ok((key, object)),
                 Err(error) => Err(format!("key {}: {error}", key.user_key().escape_ascii())),
             });
@@ -133,8 +156,12 @@ fn whole(
     bad.map_or(Ok(()), Err)
 }
 
+pub(super) fn misfiled(key: &[u8]) -> String {
+    format!("a key is filed under a partition that is not its own: {key:02x?}")
+}
+
 /// The exclusive upper bound of a partition's keys.
-fn end_of_partition(partition: PartitionId) -> Vec<u8> {
+pub(super) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
     partition.0.checked_add(1).map_or_else(|| vec![u8::MAX; KEY_BYTES_MAX * 2], |next| vec![next])
 }
 

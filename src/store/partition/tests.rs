@@ -335,6 +335,16 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     store.close();
 }
 
+fn remove_buckets(store: &Store<GatedDisk, MemoryIndex>, ids: &[u32]) {
+    store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET).unwrap();
+    for partition in PartitionId::all() {
+        let mut cursor = None;
+        while let Some(next) = store.remove_buckets_page(partition, cursor, &|id| ids.contains(&id.0)).unwrap() {
+            cursor = Some(next);
+        }
+    }
+}
+
 #[test]
 fn the_data_of_a_removed_bucket_goes() {
     let rig = Rig::new();
@@ -342,7 +352,7 @@ fn the_data_of_a_removed_bucket_goes() {
     for i in 0..50 {
         put(&store, &i.to_string(), "x").durable_blocking().unwrap();
     }
-    store.progress().purge(BucketId(1));
+    remove_buckets(&store, &[1]);
     store.close();
     let mut left = 0;
     for partition in PartitionId::all() {
@@ -366,7 +376,7 @@ fn the_data_of_buckets_that_are_not_there_goes_and_that_of_others_stays() {
         }
     }
     let store = rig.open(index, true);
-    store.progress().purge_others([BucketId(2), BucketId(70_000)].into(), BucketId(70_001));
+    remove_buckets(&store, &[1, 3]);
     store.close();
     let left = |bucket| keys(BucketId(bucket)).filter(|key| store.read(key).is_err()).count();
     assert_eq!([1, 2, 3, 70_000, 70_001].map(left), [0, 50, 0, 50, 50]);
@@ -415,9 +425,8 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     merge(&elsewhere, 3).unwrap().unwrap().durable_blocking().unwrap();
     // What is minted here is read here.
     put(&store, "b", "new").durable_blocking().unwrap();
-    let before = store.changed(slot);
     store.update(&elsewhere, |_, _| Decision::Remove(())).unwrap().0.unwrap().durable_blocking().unwrap();
-    assert!(store.changed(slot) > before, "a removal is a change");
+    assert_eq!(store.read(&elsewhere).unwrap(), None);
     assert!(matches!(merge(&elsewhere, 0), Err(StoreError::BelowFloor)));
     store.close();
 }

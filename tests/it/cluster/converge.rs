@@ -5,25 +5,21 @@
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use hyper::Method;
 use ringfort::base::id::{BucketId, PartitionId};
-use ringfort::net::client::full;
 use ringfort::proto::cluster::ring::partition_of;
 use ringfort::store::index::{Change, Index, salvage};
-use ringfort::store::marks::MarksFile;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
+use crate::support::copies::{cluster, convergence, equal, stop, write};
 use crate::support::damage::copy;
 use crate::support::metrics::metric_sum;
 use crate::support::timing::setting;
-use crate::support::{Ask, assert_speed, call, eventually};
+use crate::support::{assert_speed, call, eventually};
 
 /// The one bucket of these tests, the first that was made.
 const BUCKET: BucketId = BucketId(1);
-/// Devices that write at a time.
-const WRITERS: usize = 16;
 
 /// How much there is, and how long it has to stay quiet.
 struct Size {
@@ -46,67 +42,6 @@ impl Size {
     fn bound(&self) -> Duration {
         Duration::from_secs(30) + Duration::from_secs(10) * u32::try_from(self.keys * self.value / 100_000_000).unwrap()
     }
-}
-
-async fn cluster() -> Cluster {
-    let cluster = Cluster::start(3).await;
-    cluster.bucket("t", json!({ "kind": "siblings", "n": 3, "r": 2, "w": 2 })).await;
-    cluster
-}
-
-/// Writes these keys at some of the nodes, each until it is acked.
-async fn write(cluster: &Cluster, nodes: &[usize], keys: std::ops::Range<usize>, value: usize) {
-    let mut writers = Vec::new();
-    for writer in 0..WRITERS {
-        let clients: Vec<_> = nodes.iter().map(|node| cluster.client(*node)).collect();
-        let keys: Vec<usize> = keys.clone().filter(|key| key % WRITERS == writer).collect();
-        writers.push(tokio::spawn(async move {
-            for key in keys {
-                let body = format!("{key}.").repeat(value / format!("{key}.").len() + 1);
-                let path = format!("/v1/kv/t/k{key}");
-                let name = format!("once-{key}");
-                let named = [("idempotency-key", name.as_str())];
-                for client in clients.iter().cycle().take(60) {
-                    let put = client.send(Method::PUT, &path, &named, full(body.clone())).await;
-                    if put.is_ok_and(|answer| answer.head.status == 200) {
-                        break;
-                    }
-                }
-            }
-        }));
-    }
-    for writer in writers {
-        writer.await.unwrap();
-    }
-}
-
-async fn convergence(cluster: &Cluster, node: usize) -> Option<Value> {
-    let answer = cluster.client(node).ask(Method::GET, "/v1/convergence").await;
-    answer.ok()
-}
-
-/// Waits until all nodes say that all owners of all partitions hold the same; returns how long that took.
-async fn equal(cluster: &Cluster) -> Duration {
-    let began = Instant::now();
-    eventually("equal owners", async || {
-        let mut digests = Vec::new();
-        for node in 0..3 {
-            let said = convergence(cluster, node).await?;
-            let partitions = said["partitions"].as_array()?;
-            let same = |other: &Value| other["same_s"].as_u64().is_some_and(|s| s <= began.elapsed().as_secs());
-            let compared = |partition: &Value| {
-                let others = partition["others"].as_array().unwrap();
-                others.len() == 2 && others.iter().all(same)
-            };
-            if said["differing"] != 0 || said["unsettled"] != 0 || !partitions.iter().all(compared) {
-                return None;
-            }
-            digests.push(said["digest"].as_str()?.to_owned());
-        }
-        digests.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
-    })
-    .await;
-    began.elapsed()
 }
 
 /// What all nodes have repaired so far.
@@ -161,17 +96,6 @@ fn lose(cluster: &Cluster, node: usize, partitions: &[PartitionId]) -> usize {
     keys.len()
 }
 
-/// Stops a node in order: all that it acked is in its index, and none of it is replayed.
-async fn stop(cluster: &Cluster, node: usize) {
-    rustix::process::kill_process(cluster.pid(node), Signal::TERM).unwrap();
-    let socket = cluster.data(node).join("LOCK");
-    eventually("a node that has stopped", async || {
-        let lock = std::fs::File::open(&socket).ok()?;
-        lock.try_lock().ok()
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_lost_on_one_disk_comes_back_from_the_others() {
     let mut cluster = cluster().await;
@@ -216,8 +140,8 @@ async fn what_a_node_missed_comes_to_it_also_where_those_who_knew_forgot() {
             std::fs::File::open(cluster.data(node).join("LOCK")).ok()?.try_lock().ok()
         })
         .await;
-        let marks = MarksFile::open(&cluster.data(node).join("journal")).unwrap();
-        marks.change(|marks| marks.missed.clear()).unwrap();
+        let hints = cluster.data(node).join("index/hints");
+        assert!(std::fs::remove_dir_all(&hints).is_ok() || !hints.exists());
     }
     for node in 0..3 {
         cluster.start_again(node);
@@ -333,7 +257,7 @@ async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_purged_partition_is_not_searched_again_and_again_while_its_scan_rests() {
+async fn a_purged_partition_is_not_searched_again_and_again_while_it_takes_writes() {
     let cluster = cluster().await;
     let client = cluster.client(0);
     let put = async |key: &str| {
@@ -342,7 +266,6 @@ async fn a_purged_partition_is_not_searched_again_and_again_while_its_scan_rests
     };
     let is_beside = |key: &String| partition_of(BUCKET, key.as_bytes()) == partition_of(BUCKET, b"gone");
     let mut keys = (0..u32::MAX).map(|number| format!("k{number}")).filter(is_beside);
-    // Enough for a rest of more than a minute.
     for key in keys.by_ref().take(700).chain(["gone".to_owned()]) {
         put(&key).await;
     }

@@ -12,8 +12,9 @@ use crate::node::{Node, Then};
 use crate::queue::Us;
 use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_proto::cluster::exchange::{Compare, Effect, Ledger, Pair, Root};
-use ringfort_proto::cluster::merkle::{Leaves, Tree};
+use ringfort_proto::cluster::exchange::ledger::Ledger;
+use ringfort_proto::cluster::exchange::{Compare, Effect, Pair, Root};
+use ringfort_proto::cluster::merkle::{Leaves, Scope, Tree};
 use ringfort_proto::cluster::{exchange, merkle};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::mutant::Mutant;
@@ -179,11 +180,11 @@ impl Node {
         let now_ms = io.now_ms();
         for ((partition, epoch), theirs) in partitions.into_iter().zip(roots) {
             let Some((mine, theirs)) = self.root(io, other, partition, epoch).zip(theirs) else { continue };
-            if !self.repairs.ledger.roots(self.id, other, partition, (mine, theirs), now_ms) {
+            let Some(mode) = self.repairs.ledger.roots(self.id, other, partition, (mine, theirs), now_ms) else {
                 continue;
-            }
+            };
             io.compared_at = io.queue.now();
-            let core = Compare::begin(now_ms);
+            let core = Compare::begin(mode, now_ms);
             let comparing = Comparing { core, epoch, asked: Asked::Nothing, waits: 0, done: 0 };
             self.repairs.comparing.insert((other, partition), comparing);
             self.compare_on(io, other, partition, |_, _| {});
@@ -211,8 +212,9 @@ impl Node {
             && comparing.core.has_ended()
         {
             let outcome = comparing.core.outcome();
+            let pages = comparing.core.pages();
             self.repairs.comparing.remove(&pair);
-            self.repairs.ledger.ended(other, partition, outcome, now_ms);
+            self.repairs.ledger.ended(other, partition, outcome, pages, now_ms);
             io.trace(|| format!("n{} has compared {partition:?} with n{other}: {outcome:?}", self.id));
         }
     }
@@ -220,7 +222,7 @@ impl Node {
     fn perform(&mut self, io: &mut Io, other: NodeId, partition: PartitionId, effect: Effect<KeyId>) {
         let (question, asked, ask) = match effect {
             Effect::AskLeaves { question } => (question, Asked::Leaves, Ask::Leaves(partition)),
-            Effect::AskDigests { question, leaves, after } => {
+            Effect::AskDigests { question, scope: Scope { leaves, .. }, after } => {
                 (question, Asked::Digests(leaves, after), Ask::PageOfLeaves(partition, leaves, after))
             }
             Effect::LookAgain { question, keys } => {
@@ -254,7 +256,7 @@ impl Node {
         let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
         match (std::mem::replace(&mut comparing.asked, Asked::Nothing), tell) {
             (Asked::Leaves, Tell::Leaves(theirs)) => {
-                let differing = self.tree(io, other, partition).differing(&theirs);
+                let differing = self.tree(io, other, partition).difference(&theirs);
                 self.compare_on(io, other, partition, |core, now_ms| core.leaves(question, differing, now_ms));
             }
             (Asked::Digests(leaves, after), Tell::Digests(theirs, more)) => {

@@ -1,17 +1,16 @@
 //! Estimates from the pace of anti-entropy when differing owners will agree. The estimate is for display only.
 //!
 //! ```text
-//! found ─ pause before the recheck ─ fetch and send ─ no writes ─ rescan ─ next round of roots: equal
+//! found ─ search ─ pause before the recheck ─ fetch and send ─ no writes ─ next round of roots: equal
 //! ```
 //!
 //! Each step assumes that the whole partition moves, so the estimate errs on the long side. A repair takes longer if its
-//! comparison failed (a lost response, a full disk), and the next round then starts another. On a node that takes writes, the
-//! rescan of a large partition can wait ten minutes.
+//! comparison failed (a lost response, a full disk), and the next round then starts another.
 
 use crate::cluster::exchange::LOOK_AGAIN_MS;
 use ringfort_base::limits::{
-    COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, HANDOFF_BYTES_PER_SECOND, ROOTS_EVERY, SURVEY_BYTES_PER_SECOND,
-    SURVEY_QUIET, SURVEY_TICK,
+    COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, HANDOFF_BYTES_PER_SECOND, ROOTS_EVERY, SEARCH_BYTES_PER_SECOND,
+    SETTLED_AFTER,
 };
 use ringfort_base::time::millis;
 
@@ -45,7 +44,7 @@ impl Backlog {
         next_round_ms.saturating_add(behind.div_ceil(every).saturating_mul(every))
     }
 
-    /// The time from finding a difference to the end of the scan after its repair.
+    /// The time from finding a difference until its repair has settled.
     fn takes_ms(&self) -> u64 {
         let turns = self.pairs.div_ceil(COMPARISONS_AT_ONCE).saturating_sub(1) as u64;
         let at_work = self.pairs.clamp(1, COMPARISONS_AT_WORK) as u64;
@@ -55,8 +54,8 @@ impl Backlog {
             turns.saturating_mul(millis(ROOTS_EVERY)),
             LOOK_AGAIN_MS,
             at_pace(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * at_work),
-            millis(SURVEY_QUIET) + millis(SURVEY_TICK),
-            at_pace(self.bytes, SURVEY_BYTES_PER_SECOND),
+            millis(SETTLED_AFTER),
+            at_pace(self.bytes, SEARCH_BYTES_PER_SECOND),
         ]
         .into_iter()
         .fold(0, u64::saturating_add)
@@ -66,22 +65,22 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::Backlog;
-    use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, SURVEY_BYTES_PER_SECOND};
+    use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, SEARCH_BYTES_PER_SECOND};
 
     const LITTLE: Backlog = Backlog { pairs: 1, pair_bytes: 0, bytes: 0, since_ms: 1_000 };
 
     #[test]
-    fn a_small_difference_is_healed_at_the_first_round_behind_a_rest_and_a_survey() {
-        assert_eq!(LITTLE.heals_in_ms(1_000, 5_000), 5_000, "2 s, 1 s and half a one fit before it");
-        assert_eq!(LITTLE.heals_in_ms(1_000, 3_000), 8_000);
+    fn a_small_difference_is_healed_at_the_first_round_after_its_repair() {
+        assert_eq!(LITTLE.heals_in_ms(1_000, 5_000), 5_000, "2 s and 1 s fit before it");
+        assert_eq!(LITTLE.heals_in_ms(1_000, 2_500), 7_500);
         assert_eq!(LITTLE.heals_in_ms(3_000, 3_000), 3_000, "part of it is done");
     }
 
     #[test]
     fn more_bytes_and_more_pairs_take_longer() {
-        let bytes = 10 * SURVEY_BYTES_PER_SECOND;
+        let bytes = 10 * SEARCH_BYTES_PER_SECOND;
         let large = Backlog { pair_bytes: 10 * HANDOFF_BYTES_PER_SECOND, bytes, ..LITTLE };
-        assert_eq!(large.heals_in_ms(1_000, 5_000), 25_000, "23.5 s, and up to a round");
+        assert_eq!(large.heals_in_ms(1_000, 5_000), 25_000, "23 s, and up to a round");
         let four = Backlog { pairs: 4, ..large };
         assert_eq!(four.heals_in_ms(1_000, 5_000), 20_000, "four work at a time");
         let many = Backlog { pairs: 512, ..LITTLE };
@@ -92,7 +91,7 @@ mod tests {
 
     #[test]
     fn what_takes_longer_than_it_should_begins_anew() {
-        assert_eq!(LITTLE.heals_in_ms(4_500, 2_000), 2_000, "now it should be");
+        assert_eq!(LITTLE.heals_in_ms(4_000, 2_000), 2_000, "now it should be");
         assert_eq!(LITTLE.heals_in_ms(60_000, 2_000), 7_000, "the next round begins, the one behind it finds it done");
     }
 }

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::{BUSY_ROOT_MS, Compare, Effect, Ended, LOOK_AGAIN_MS, Ledger, Pair, Root, asks};
-use crate::cluster::merkle::{Leaves, Tree};
+use super::ledger::{BUSY_ROOT_MS, LONG_SEARCH_PAGES, Ledger, THOROUGH_EVERY};
+use super::{Compare, Effect, Ended, LOOK_AGAIN_MS, Mode, PAGES_PER_SAMPLE, Pair, Root, SAMPLE_AGAIN_MS, asks};
+use crate::cluster::merkle::{Difference, Leaves, Tree};
 use ringfort_base::id::{NodeId, PartitionId};
 
 const ME: NodeId = NodeId(1);
@@ -37,80 +38,100 @@ fn mine_to_ask() -> PartitionId {
 fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
     let mut ledger = Ledger::default();
     let partition = mine_to_ask();
-    let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms);
+    let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms).is_some();
     assert!(!roots(root(1, true), root(1, false), 5), "the same");
     assert!(!roots(root(1, true), root(2, false), 6), "perhaps under way");
     assert!(roots(root(1, true), root(2, true), 7));
     assert!(!roots(root(1, true), root(3, true), 8), "it is under way");
-    ledger.ended(OTHER, partition, None, 9);
+    ledger.ended(OTHER, partition, None, 0, 9);
     let copy = *ledger.copies().next().unwrap().2;
     assert_eq!((copy.same_ms, copy.differs_since_ms), (Some(5), Some(7)));
-    let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms);
+    let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms).is_some();
     assert!(!roots(root(1, false), root(2, false), 4 + BUSY_ROOT_MS));
     assert!(roots(root(1, false), root(2, false), 5 + BUSY_ROOT_MS));
-    ledger.ended(OTHER, partition, Some(Ended::default()), 6 + BUSY_ROOT_MS);
+    ledger.ended(OTHER, partition, Some(Ended::default()), 0, 6 + BUSY_ROOT_MS);
     assert_eq!(ledger.copies().next().unwrap().2.differs_since_ms, None, "it was under way");
     let other = PartitionId::all().find(|partition| asks(OTHER, ME, *partition)).unwrap();
-    assert!(!ledger.roots(ME, OTHER, other, (root(1, true), root(2, true)), 7), "the other one asks");
+    assert!(ledger.roots(ME, OTHER, other, (root(1, true), root(2, true)), 7).is_none(), "the other one asks");
     assert_eq!(ledger.copies().count(), 2, "but it is known here too");
     ledger.keep(|_, _| false);
     assert_eq!(ledger.copies().count(), 0);
 }
 
 #[test]
-fn a_busy_partition_is_compared_once_for_each_scan() {
+fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
     let mut ledger = Ledger::default();
-    let partition = mine_to_ask();
-    let mut now_ms = 0;
-    let mut compares = |mine, ended| {
-        now_ms += BUSY_ROOT_MS;
-        let begins = ledger.roots(ME, OTHER, partition, (mine, root(9, true)), now_ms);
-        if begins {
-            ledger.ended(OTHER, partition, ended, now_ms);
-        }
-        begins
-    };
-    let complete = Some(Ended::default());
-    assert!(compares(root(1, false), None));
-    assert!(compares(root(1, false), complete), "the first one was aborted");
-    assert!(!compares(root(1, false), complete));
-    assert!(compares(root(2, false), complete), "a new scan");
-    assert!(compares(root(2, true), complete), "the writes have ended");
+    for number in 1..=THOROUGH_EVERY {
+        let now_ms = u64::from(number) * BUSY_ROOT_MS;
+        let mode = ledger.roots(ME, OTHER, mine_to_ask(), (root(1, false), root(2, true)), now_ms);
+        assert_eq!(mode, Some(if number < THOROUGH_EVERY { Mode::Busy } else { Mode::Thorough }));
+        ledger.ended(OTHER, mine_to_ask(), Some(Ended::default()), 0, now_ms);
+    }
 }
 
 #[test]
-fn a_settled_owner_compares_once_for_each_scan_of_a_busy_one() {
-    let mut ledger = Ledger::default();
-    let partition = mine_to_ask();
-    let mut now_ms = 0;
-    let compares = |theirs| {
-        now_ms += BUSY_ROOT_MS;
-        let begins = ledger.roots(ME, OTHER, partition, (root(9, true), theirs), now_ms);
-        if begins {
-            ledger.ended(OTHER, partition, Some(Ended::default()), now_ms);
+fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
+    for outcome in [None, Some(Ended::default())] {
+        let mut ledger = Ledger::default();
+        let mut starts = Vec::new();
+        for second in 0..200 {
+            if ledger.roots(ME, OTHER, mine_to_ask(), (root(1, true), root(2, true)), second * 1000).is_some() {
+                ledger.ended(OTHER, mine_to_ask(), outcome, LONG_SEARCH_PAGES, second * 1000);
+                starts.push(second);
+            }
         }
-        begins
-    };
-    assert_eq!(
-        [root(1, false), root(1, false), root(2, false), root(2, true)].map(compares),
-        [true, false, true, true]
-    );
+        assert_eq!(starts, [0, 10, 30, 70, 150]);
+        assert_eq!(ledger.differing_for(200_000, 200_000), [(mine_to_ask(), OTHER)]);
+    }
 }
 
-fn some() -> Leaves {
-    let mut leaves = Leaves::default();
-    leaves.add(9);
-    leaves
+/// The other owner lacks these keys, each with its fingerprint.
+fn lacking(keys: &[(&str, u64)]) -> Difference {
+    let mut tree = Tree::default();
+    keys.iter().for_each(|(key, fingerprint)| tree.add(key.as_bytes(), *fingerprint));
+    tree.difference(&Tree::default())
+}
+
+fn some() -> Difference {
+    lacking(&[("lost", 1)])
+}
+
+#[test]
+fn writes_in_flight_are_not_searched_for() {
+    for (mode, searched) in [(Mode::Busy, some()), (Mode::Thorough, lacking(&[("lost", 1), ("hot", 1)]))] {
+        let mut compare = Compare::<u8>::begin(mode, 0);
+        compare.leaves(1, lacking(&[("lost", 1), ("hot", 1), ("earlier", 1)]), 0);
+        compare.handle_timeout(SAMPLE_AGAIN_MS);
+        assert_eq!(compare.poll_effect(), Some(Effect::AskLeaves { question: 2 }));
+
+        compare.leaves(2, lacking(&[("lost", 1), ("hot", 2), ("later", 1)]), SAMPLE_AGAIN_MS);
+        assert_eq!(
+            compare.poll_effect(),
+            Some(Effect::AskDigests { question: 3, scope: searched.scope(), after: None })
+        );
+    }
+}
+
+#[test]
+fn a_search_ends_when_a_hint_has_closed_the_difference() {
+    let mut compare = Compare::begin(Mode::Settled, 0);
+    compare.leaves(1, some(), 0);
+    while let Some(Effect::AskDigests { question, .. }) = compare.poll_effect() {
+        compare.digests(question, [], [], Some(question), 0);
+    }
+
+    compare.leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
+    assert_eq!((compare.outcome(), compare.pages()), (Some(Ended::default()), PAGES_PER_SAMPLE));
 }
 
 #[test]
 fn what_differs_twice_is_brought_and_sent() {
-    let mut compare = Compare::<u8>::begin(0);
+    let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     assert_eq!(compare.poll_effect(), Some(Effect::AskLeaves { question: 1 }));
     compare.leaves(1, some(), 1);
-    assert_eq!(compare.poll_effect(), Some(Effect::AskDigests { question: 2, leaves: some(), after: None }));
+    assert_eq!(compare.poll_effect(), Some(Effect::AskDigests { question: 2, scope: some().scope(), after: None }));
     compare.digests(2, [(1, 10), (2, 20), (3, 30)], [(1, 10), (2, 21), (4, 40)], Some(4), 2);
-    assert_eq!(compare.poll_effect(), Some(Effect::AskDigests { question: 3, leaves: some(), after: Some(4) }));
+    assert_eq!(compare.poll_effect(), Some(Effect::AskDigests { question: 3, scope: some().scope(), after: Some(4) }));
     compare.digests(3, [(5, 50)], [], None, 3);
     assert_eq!((compare.poll_effect(), compare.poll_timeout()), (None, 3 + LOOK_AGAIN_MS));
     compare.handle_timeout(3 + LOOK_AGAIN_MS);
@@ -132,7 +153,7 @@ fn what_differs_twice_is_brought_and_sent() {
 
 #[test]
 fn what_changes_between_two_looks_is_left_alone() {
-    let mut compare = Compare::<u8>::begin(0);
+    let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     compare.leaves(1, some(), 1);
     compare.digests(2, [(1, 10)], [(1, 11)], None, 2);
     compare.handle_timeout(2 + LOOK_AGAIN_MS);
@@ -142,7 +163,7 @@ fn what_changes_between_two_looks_is_left_alone() {
 
 #[test]
 fn a_comparison_whose_other_side_falls_silent_breaks_off() {
-    let mut compare = Compare::<u8>::begin(0);
+    let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     compare.refused(7);
     assert!(!compare.has_ended(), "of another question");
     compare.handle_timeout(super::ANSWER_MS - 1);
@@ -170,7 +191,7 @@ impl Two {
     }
 
     fn compare(&mut self, page: usize) -> Ended {
-        let mut compare = Compare::begin(0);
+        let mut compare = Compare::begin(Mode::Settled, 0);
         let mut now_ms = 0;
         while !compare.has_ended() {
             match compare.poll_effect() {
@@ -179,9 +200,10 @@ impl Two {
                     compare.handle_timeout(now_ms);
                 }
                 Some(Effect::AskLeaves { question }) => {
-                    compare.leaves(question, self.tree(0).differing(&self.tree(1)), now_ms);
+                    compare.leaves(question, self.tree(0).difference(&self.tree(1)), now_ms);
                 }
-                Some(Effect::AskDigests { question, leaves, after }) => {
+                Some(Effect::AskDigests { question, scope, after }) => {
+                    let leaves = scope.leaves;
                     let mut theirs = self.page(1, leaves, after);
                     let last = (theirs.len() > page).then(|| theirs[page - 1].0);
                     theirs.truncate(page);
@@ -247,7 +269,7 @@ proptest! {
 fn roots_of_what_was_never_compared_are_compared() {
     let mut ledger = Ledger::default();
     let begins = ledger.roots(ME, OTHER, SLOT, (root(1, false), root(2, false)), 0);
-    assert_eq!(begins, asks(ME, OTHER, SLOT));
+    assert_eq!(begins.is_some(), asks(ME, OTHER, SLOT));
 }
 
 #[test]
@@ -260,6 +282,6 @@ fn how_long_the_last_difference_lasted_is_known_once_both_are_the_same() {
     assert_eq!([roots(1, 1, 5), roots(1, 2, 10), roots(3, 2, 4_000)], [None; 3], "nothing was healed yet");
     assert_eq!([roots(3, 3, 9_010), roots(3, 3, 20_000)], [Some(9_000); 2], "since it was found first");
     roots(4, 3, 30_000);
-    ledger.ended(OTHER, SLOT, Some(Ended::default()), 31_000);
+    ledger.ended(OTHER, SLOT, Some(Ended::default()), 0, 31_000);
     assert_eq!(ledger.healed_ms(), Some(9_000), "what was under way was no difference");
 }

@@ -47,6 +47,23 @@ pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
     Ok(Object { context, siblings: siblings.iter().map(sibling).collect(), ops })
 }
 
+/// The object with empty values, and the bytes of those that were ever readable.
+pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
+    let ObjectRef { context, siblings, ops } = codec::parse_verified(VERSION, sealed)?;
+
+    let mut value_bytes = 0;
+    let emptied = |one: &SiblingRef<'_>| {
+        let mut sibling =
+            Sibling { dot: one.dot, stamp: one.stamp, expires_ms: one.expires_ms, content: Content::Tombstone };
+        if let ContentRef::Value { body, .. } = one.content {
+            sibling.content = Content::Value { content_type: String::new(), body: Blob::default() };
+            value_bytes += sibling.live(0).map_or(0, |_| body.len() as u64);
+        }
+        sibling
+    };
+    Ok((Object { context, siblings: siblings.iter().map(emptied).collect(), ops }, value_bytes))
+}
+
 pub fn context(sealed: &[u8]) -> Result<Context, DecodeError> {
     codec::parse_start(VERSION, sealed).map(|(context, _rest)| context)
 }

@@ -50,7 +50,7 @@ pub(crate) struct Indexer {
     /// The row where the sweep for rows of removed indexes resumes.
     sweep_from: Option<Vec<u8>>,
     retry_at: Option<Instant>,
-    is_dirty: bool,
+    unflushed_bytes: u64,
 }
 
 fn read_list(tree: &FjallIndex) -> Option<Built> {
@@ -71,7 +71,7 @@ impl Indexer {
         let skipped = Default::default();
         let sweep_from = Default::default();
         let mut indexer =
-            Self { shared, dir, wanted, kept, cursor, skipped, sweep_from, retry_at: None, is_dirty: false };
+            Self { shared, dir, wanted, kept, cursor, skipped, sweep_from, retry_at: None, unflushed_bytes: 0 };
         let Some(dir) = indexer.dir.clone().filter(|dir| dir.exists()) else { return Ok(indexer) };
         let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir)).ok().and_then(Result::ok);
         match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
@@ -98,7 +98,7 @@ impl Indexer {
     /// Removes the tree durably. A later start must not find it, because it misses all further writes.
     fn discard(&mut self) -> Result<(), IndexError> {
         self.publish(Built::new());
-        (*self.shared.tree.write(), self.is_dirty) = (None, false);
+        (*self.shared.tree.write(), self.unflushed_bytes) = (None, 0);
         self.shared.is_damaged.store(false, Ordering::Release);
         let Some(dir) = self.dir.as_ref().filter(|dir| dir.exists()) else { return Ok(()) };
         let aside = dir.with_extension("old");
@@ -120,13 +120,13 @@ impl Indexer {
             rows.iter().map(|(key, value)| Change { key, object: value.as_ref().map(<[u8; 1]>::as_slice) }).collect();
         // Add before removing, so that a concurrent search finds a changed key under one of its values.
         changes.sort_by_key(|change| change.object.is_none());
-        self.is_dirty |= !changes.is_empty();
+        self.unflushed_bytes += rows.keys().map(|row| row.len() as u64).sum::<u64>();
         self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.apply(&changes))
     }
 
     fn write_list(&mut self) -> Result<(), IndexError> {
         let list = codec::seal(VERSION, &LIST, &*self.shared.built.lock());
-        self.is_dirty = true;
+        self.unflushed_bytes += list.len() as u64;
         self.shared
             .tree
             .read()
@@ -164,15 +164,15 @@ impl Indexer {
         self.or_discard(written)
     }
 
-    pub(crate) fn is_dirty(&self) -> bool {
-        self.is_dirty
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        self.unflushed_bytes
     }
 
     /// Waits until all rows are durable, or discards the tree.
     pub(crate) fn settle(&mut self) -> Result<(), IndexError> {
         let deadline = time::mono() + INDEX_STALL_EXIT / 2;
         let settled = self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.settle(deadline));
-        self.is_dirty = false;
+        self.unflushed_bytes = 0;
         self.or_discard(settled)
     }
 

@@ -1,0 +1,180 @@
+//! Removes data from this node in paced pages: the keys that it no longer owns, and removed buckets.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::handoff::Handoff;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_PAGE_OBJECTS};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::log::entry::LOG_BIT;
+use ringfort_runtime::budget::Priority;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::{Decision, StoreError};
+
+/// A page of large objects stays in the block cache until its keys are removed.
+const PAGE_BYTES: usize = 4 * 1024 * 1024;
+/// The wait after a part of a removed bucket could not be read.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// The buckets that existed at one moment.
+#[derive(Clone)]
+struct Buckets {
+    existing: BTreeSet<BucketId>,
+    next: u32,
+}
+
+impl Buckets {
+    /// A bucket with a higher id is newer than this list.
+    fn is_removed(&self, bucket: BucketId) -> bool {
+        bucket.0 & !LOG_BIT < self.next && !self.existing.contains(&bucket)
+    }
+
+    fn removed_count(&self) -> usize {
+        (self.next as usize).saturating_sub(self.existing.len())
+    }
+}
+
+impl Handoff {
+    /// The next keys of a bucket in a partition, including damaged ones. Empty at the end.
+    pub(super) async fn page_of_keys(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        bucket: BucketId,
+        after: Option<IndexKey>,
+    ) -> Result<Vec<IndexKey>, NodeError> {
+        let this = Arc::clone(self);
+        let page = self.budget.run(Priority::Urgent, "looking what to give up", move || {
+            this.keys.wait_for_whole_index()?;
+
+            let mut keys = Vec::new();
+            let mut bytes = 0;
+            this.store.scan_keys(partition, bucket, after.as_ref(), &mut |stored| {
+                if keys.len() >= HANDOFF_PAGE_OBJECTS || bytes >= PAGE_BYTES {
+                    return Ok(ControlFlow::Break(()));
+                }
+                if let Some(key) = IndexKey::parse(stored.key) {
+                    keys.push(key);
+                    bytes += stored.sealed.len();
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+            Ok(keys)
+        });
+        page.await
+    }
+
+    /// Durably removes the keys that pass the test at the time of their update. They share one sync. Returns their number.
+    pub(crate) async fn remove_keys(
+        &self,
+        mut keys: Vec<IndexKey>,
+        test: impl Fn(&IndexKey, &Object) -> bool + Send + Sync + 'static,
+    ) -> Result<usize, NodeError> {
+        let test = Arc::new(test);
+        let mut removed = 0;
+
+        loop {
+            let store = Arc::clone(&self.store);
+            let test = Arc::clone(&test);
+            let submit = self.budget.run_now(Priority::Urgent, "removing keys", move || {
+                store.journal().together(|| {
+                    let mut pendings = Vec::new();
+                    let mut busy = Vec::new();
+                    for key in keys {
+                        let goes = |held: Option<&Object>| held.is_some_and(|held| test(&key, held));
+                        match store
+                            .update(&key, |held, _| if goes(held) { Decision::Remove(()) } else { Decision::Leave(()) })
+                        {
+                            Err(StoreError::Busy) => busy.push(key),
+                            updated => pendings.extend(updated?.0),
+                        }
+                    }
+                    Ok((pendings, busy))
+                })
+            });
+            let (pendings, busy) = submit.await?;
+
+            removed += pendings.len();
+            for pending in pendings {
+                pending.durable().await?;
+            }
+
+            if busy.is_empty() {
+                return Ok(removed);
+            }
+            if self.stopping.has_begun() {
+                return Err(NodeError::Stopping);
+            }
+            keys = busy;
+            tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
+        }
+    }
+
+    /// Deletes the data of removed buckets until the node stops. The first pass covers removals that this node has missed
+    /// or not finished.
+    pub async fn run_bucket_removals(self: Arc<Self>) {
+        tokio::select! {
+            () = self.stopping.begun() => {}
+            () = self.keep_removing_buckets() => {}
+        }
+    }
+
+    async fn keep_removing_buckets(self: &Arc<Self>) {
+        let mut moved = self.control.moved();
+        let mut finished = None;
+
+        loop {
+            let state = self.control.state();
+            let existing = state.buckets.values().map(|bucket| bucket.id).collect();
+            let buckets = Arc::new(Buckets { existing, next: state.next_bucket });
+            if finished == Some(buckets.removed_count()) {
+                let _never_closed = moved.changed().await;
+                continue;
+            }
+
+            // Writes that the index takes after the pass would stay until the next one.
+            let keys = self.keys.clone();
+            let mut outcome = worker::block("removing a bucket", move || keys.wait_for_whole_index()).await;
+            for partition in PartitionId::all() {
+                outcome = outcome.and(self.remove_buckets(partition, &buckets).await);
+            }
+
+            match outcome {
+                Ok(()) => finished = Some(buckets.removed_count()),
+                Err(error) => {
+                    tracing::warn!(%error, "the data of removed buckets cannot be deleted yet");
+                    tokio::time::sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+    }
+
+    async fn remove_buckets(&self, partition: PartitionId, buckets: &Arc<Buckets>) -> Result<(), NodeError> {
+        let mut cursor = None;
+        loop {
+            let store = Arc::clone(&self.store);
+            let buckets = Arc::clone(buckets);
+            let page = move || Ok(store.remove_buckets_page(partition, cursor, &|bucket| buckets.is_removed(bucket))?);
+            cursor = self.budget.run(Priority::Urgent, "removing a bucket", page).await?;
+            if cursor.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bucket_or_log_that_is_newer_than_the_list_is_not_removed() {
+        let buckets = Buckets { existing: [BucketId(1), BucketId(2 | LOG_BIT)].into(), next: 5 };
+        let removed = [1, 2 | LOG_BIT, 3, 4 | LOG_BIT, 5, 6 | LOG_BIT].map(|id| buckets.is_removed(BucketId(id)));
+        assert_eq!(removed, [false, false, true, true, false, false]);
+    }
+}

@@ -1,0 +1,93 @@
+//! The metrics, alarms and bundle part of anti-entropy.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde_json::json;
+
+use crate::repair::Repair;
+use ringfort_base::id::PartitionId;
+use ringfort_base::units;
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::cluster::exchange::asks;
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+
+/// A search of the largest partitions takes about a minute.
+const DIFFERS_ALARM_MS: u64 = 5 * 60_000;
+
+impl Subsystem for Repair {
+    fn gauges(&self) -> Vec<Gauge> {
+        let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let counts = &self.counts;
+        let hints = &self.cluster.hints;
+        let summaries = self.store.summaries();
+        let keys = PartitionId::all().filter_map(|partition| summaries.read(partition, |it| it.totals(|_| true).keys));
+
+        let own = [
+            (
+                "ringfort_repair_compared_total",
+                "Partitions compared with another owner, by their roots.",
+                total(&counts.compared),
+            ),
+            (
+                "ringfort_repair_differing_total",
+                "Keys that differed from another owner's, looked at twice.",
+                total(&counts.differing),
+            ),
+            ("ringfort_repair_brought_total", "Keys that another owner's copy changed here.", total(&counts.brought)),
+            ("ringfort_repair_sent_total", "Keys that another owner merged from here.", total(&counts.sent)),
+            (
+                "ringfort_repair_bytes_total",
+                "Bytes of objects moved to repair keys, in both directions.",
+                total(&counts.bytes),
+            ),
+            (
+                "ringfort_repair_searched_bytes_total",
+                "Bytes read to find differing keys.",
+                total(&counts.searched_bytes),
+            ),
+            ("ringfort_purged_graves_total", "Deleted and expired keys that went for good.", total(&counts.purged)),
+            ("ringfort_stored_keys", "Keys on this machine, including those that wait for their removal.", keys.sum()),
+            ("ringfort_hints_bytes", "Bytes of the keys that other machines have missed.", hints.bytes()),
+            (
+                "ringfort_hints_dropped_total",
+                "Hints that found no room. Anti-entropy repairs their keys.",
+                hints.dropped(),
+            ),
+        ];
+        own.into_iter().map(|(name, help, value)| Gauge { name, help, value }).chain(self.scrubber.gauges()).collect()
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        let me = Subject::Node(self.cluster.who.node);
+        self.lasting_difference(me).into_iter().chain(self.scrubber.finding(me)).collect()
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("copies", async { json!(self.convergence()) }))
+    }
+}
+
+impl Repair {
+    /// Only the owner that starts the comparisons knows that a busy partition differs.
+    fn lasting_difference(&self, me: Subject) -> Option<Finding> {
+        let mut lasting = self.ledger.lock().differing_for(DIFFERS_ALARM_MS, now_ms());
+        lasting
+            .retain(|(partition, other)| asks(self.cluster.who.node, *other, *partition) && self.cluster.is_up(*other));
+
+        let (partition, other) = lasting.first()?;
+        let name = self.control.state().member(*other)?.name.clone();
+        let duration = units::duration(DIFFERS_ALARM_MS / 1000);
+        let more = match lasting.len() - 1 {
+            0 => String::new(),
+            more => format!(" Further differing pairs of copies: {more}."),
+        };
+
+        let cause = format!("Partition {partition} has differed from its copy on {name} for over {duration}.{more}");
+        let to_do =
+            "Repair goes on. If the differences on the page Copies do not decrease, check both disks and the network.";
+        Some(Finding::new(Code::CopiesDiffer, me, cause, to_do))
+    }
+}

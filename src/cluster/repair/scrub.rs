@@ -1,0 +1,220 @@
+//! Schedules the scrub (`store::partition::summaries::scrub`). It rebuilds missing summaries first, and otherwise checks all
+//! partitions once a day.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use ringfort_base::id::PartitionId;
+use ringfort_base::limits::PARTITIONS;
+use ringfort_base::{tick, time};
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::kv::rows::Partitions;
+use ringfort_runtime::budget::{Budget, Priority};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::open::DiskStore;
+use ringfort_store::partition::summaries::scrub::Outcome;
+
+const TICK: Duration = Duration::from_secs(1);
+/// From the start of one pass to the next, so that damage on one disk is found before a second copy is damaged.
+const PASS_EVERY_MS: u64 = 24 * 3_600_000;
+/// A kill loses at most this much progress.
+const SAVE_EVERY: Duration = Duration::from_secs(600);
+/// The wait after a partition failed. Damage does not go away by itself.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// How far this node has checked its disk.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct ScrubProgress {
+    /// Partitions that the current pass has checked, of 256; null between two passes.
+    pub checked: Option<usize>,
+    /// Partitions whose Merkle trees must be rebuilt, as after an update from 0.4.0. They are not compared meanwhile.
+    pub rebuilding: usize,
+    /// Those of them that cannot be read.
+    pub unreadable: usize,
+    /// When the last full pass ended.
+    pub last_pass: Option<String>,
+    /// When a partition last held other data than was written to it.
+    pub last_mismatch: Option<String>,
+}
+
+pub struct Scrubber {
+    budget: Arc<Budget>,
+    control: Arc<Control>,
+    stopping: Stopping,
+    store: Arc<DiskStore>,
+    /// Partitions to check before their turn.
+    requested: Mutex<Partitions>,
+    /// When each unreadable partition last failed.
+    failed: Mutex<BTreeMap<PartitionId, Instant>>,
+    scrubbed: AtomicU64,
+    scrubbed_bytes: AtomicU64,
+    mismatches: AtomicU64,
+}
+
+impl Scrubber {
+    pub(super) fn new(runtime: &Runtime) -> Self {
+        Self {
+            budget: runtime.budget.clone(),
+            control: runtime.control.clone(),
+            stopping: runtime.stopping.clone(),
+            store: runtime.store.clone(),
+            requested: Mutex::default(),
+            failed: Mutex::default(),
+            scrubbed: AtomicU64::default(),
+            scrubbed_bytes: AtomicU64::default(),
+            mismatches: AtomicU64::default(),
+        }
+    }
+
+    /// Checks a partition next.
+    pub(super) fn request(&self, partition: PartitionId) {
+        self.requested.lock().insert(partition);
+    }
+
+    /// Scrubs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        tokio::select! {
+            () = self.stopping.begun() => {}
+            () = self.keep_scrubbing() => {}
+        }
+    }
+
+    async fn keep_scrubbing(&self) {
+        let mut unsaved_since = None;
+        loop {
+            self.begin_pass_if_due().await;
+
+            let next = self.next_partition();
+            if let Some((partition, priority)) = next
+                && self.scrub(partition, priority).await
+            {
+                unsaved_since.get_or_insert_with(time::mono);
+            }
+
+            if unsaved_since.take_if(|since| next.is_none() || since.elapsed() >= SAVE_EVERY).is_some() {
+                let store = Arc::clone(&self.store);
+                if let Err(error) = worker::block("scrubbing", move || Ok(store.save_summaries()?)).await {
+                    tracing::warn!(%error, "the progress of the scrub cannot be saved");
+                }
+            }
+            if next.is_none() {
+                tick::next(TICK).await;
+            }
+        }
+    }
+
+    async fn begin_pass_if_due(&self) {
+        let pass = self.store.summaries().pass();
+        let now_ms = time::wall_ms();
+
+        // An unreadable partition must not stop the checks of the others.
+        let has_ended = || pass.unchecked.iter().all(|partition| self.failed.lock().contains_key(&partition));
+        if now_ms.abs_diff(pass.began_ms) >= PASS_EVERY_MS && has_ended() {
+            let store = Arc::clone(&self.store);
+            let begin = worker::block("scrubbing", move || {
+                store.summaries().begin_pass(now_ms);
+                Ok(())
+            });
+            let _else_at_the_next_tick = begin.await;
+        }
+    }
+
+    fn next_partition(&self) -> Option<(PartitionId, Priority)> {
+        let failed = self.failed.lock();
+        let first = |partitions: Partitions| partitions.iter().find(|partition| !failed.contains_key(partition));
+        if let Some(partition) = first(self.store.summaries().missing()) {
+            return Some((partition, Priority::Urgent));
+        }
+
+        let oldest_failure = failed.iter().min_by_key(|(_, at)| *at);
+        let retry = oldest_failure.filter(|(_, at)| at.elapsed() >= RETRY_AFTER).map(|(partition, _)| *partition);
+        let partition = first(*self.requested.lock()).or(first(self.store.summaries().pass().unchecked)).or(retry)?;
+        Some((partition, Priority::Routine))
+    }
+
+    /// Returns whether the partition was read to its end.
+    async fn scrub(&self, partition: PartitionId, priority: Priority) -> bool {
+        let outcome = loop {
+            match self.scrub_page(partition, priority).await {
+                Ok(Outcome::Unfinished) => {}
+                Ok(outcome) => break outcome,
+                Err(error) => {
+                    tracing::warn!(%partition, %error, "a partition cannot be read to its end; it is not compared with others");
+                    self.failed.lock().insert(partition, time::mono());
+                    return false;
+                }
+            }
+        };
+
+        if outcome == Outcome::Mismatch {
+            tracing::error!(%partition, "the disk does not hold what was written; the other owners repair the partition");
+            self.mismatches.fetch_add(1, Ordering::Relaxed);
+        }
+        self.failed.lock().remove(&partition);
+        self.requested.lock().remove(partition);
+        self.scrubbed.fetch_add(1, Ordering::Relaxed);
+        true
+    }
+
+    async fn scrub_page(&self, partition: PartitionId, priority: Priority) -> Result<Outcome, NodeError> {
+        let store = Arc::clone(&self.store);
+        let control = Arc::clone(&self.control);
+        let page = move || Ok(store.scrub_page(partition, &|bucket| control.view().bucket(bucket).is_some())?);
+
+        let (outcome, bytes) = self.budget.run(priority, "scrubbing", page).await?;
+        self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(outcome)
+    }
+
+    pub(super) fn progress(&self) -> ScrubProgress {
+        let pass = self.store.summaries().pass();
+        ScrubProgress {
+            checked: (!pass.unchecked.is_empty()).then(|| PARTITIONS - pass.unchecked.len()),
+            rebuilding: self.store.summaries().missing().len(),
+            unreadable: self.failed.lock().len(),
+            last_pass: pass.completed_ms.map(time::rfc3339),
+            last_mismatch: pass.mismatch.map(|(_, at_ms)| time::rfc3339(at_ms)),
+        }
+    }
+
+    pub(super) fn gauges(&self) -> [Gauge; 4] {
+        let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let completed_s = self.store.summaries().pass().completed_ms.map_or(0, |ms| ms / 1000);
+        [
+            ("ringfort_survey_partitions_total", "Partitions that the scrub has read.", total(&self.scrubbed)),
+            ("ringfort_survey_bytes_total", "Bytes that the scrub has read.", total(&self.scrubbed_bytes)),
+            (
+                "ringfort_scrub_mismatches_total",
+                "Partitions that did not match their Merkle trees.",
+                total(&self.mismatches),
+            ),
+            ("ringfort_scrub_last_pass_timestamp_seconds", "When the last full scrub ended.", completed_s),
+        ]
+        .map(|(name, help, value)| Gauge { name, help, value })
+    }
+
+    /// It does not quote the error, which may name a key.
+    pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
+        let mismatch = self.store.summaries().pass().mismatch;
+        let cause = if let Some(partition) = self.failed.lock().keys().next() {
+            format!("The scrub cannot check partition {partition}, so it is not compared with other copies.")
+        } else {
+            let (partition, _) = mismatch.filter(|(_, at_ms)| at_ms.abs_diff(time::wall_ms()) < PASS_EVERY_MS)?;
+            format!(
+                "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
+            )
+        };
+        Some(Finding::new(Code::ScrubFailed, me, cause, "Check the disk. The machine's log has the details."))
+    }
+}

@@ -1,0 +1,192 @@
+//! Schedules the purges of one partition. A sweep walks the due rows of one lane once, page by page, so keys that must stay
+//! do not block those behind them. Each purge costs every member three syncs, so a busy lane lets its batches grow.
+
+use super::Due;
+use crate::kv::key::IndexKey;
+use ringfort_base::id::{BucketId, PartitionId};
+
+/// Expiry times are rounded up to slots of this length. That batches purges, and spares a key that is renewed often new rows.
+const SLOT_SECONDS: u64 = 600;
+/// The pause between two sweeps is half the time for which the lane has been busy, within these bounds.
+const PAUSE_MS_MIN: u64 = 10_000;
+const PAUSE_MS_MAX: u64 = 600_000;
+/// Rows that stay are read again by each sweep, so many of them extend the pause. All partitions then read 2,560 a second.
+const PAUSE_MS_PER_KEPT_ROW: u64 = 100;
+const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
+/// A lane that has nothing due for so long is no longer busy.
+const IDLE_MS: u64 = 300_000;
+
+/// The numbers are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    Deleted = 0,
+    Expiring = 1,
+}
+
+impl Lane {
+    pub const ALL: [Self; 2] = [Self::Deleted, Self::Expiring];
+
+    /// The last second whose rows are due at this wall time.
+    #[must_use]
+    pub fn due_until(self, wall_ms: u64) -> u64 {
+        match self {
+            Self::Deleted => u64::MAX,
+            Self::Expiring => wall_ms / 1000,
+        }
+    }
+}
+
+/// An object's entry in the due index.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DueRow {
+    pub lane: Lane,
+    /// Since 1970.
+    pub second: u64,
+    pub key: IndexKey,
+}
+
+impl DueRow {
+    #[must_use]
+    pub fn new(key: &IndexKey, due: Due) -> Self {
+        // Each partition's slots end at another time, which spreads the purges.
+        let offset = u64::from(key.partition().0) * SLOT_SECONDS / 256;
+        let (lane, second) = match due {
+            Due::Deleted { written_ms } => (Lane::Deleted, written_ms / 1000),
+            Due::Expires { at_ms } => {
+                (Lane::Expiring, (at_ms.div_ceil(1000) + offset).next_multiple_of(SLOT_SECONDS) - offset)
+            }
+        };
+        Self { lane, second, key: key.clone() }
+    }
+
+    /// The position before all rows of this second.
+    #[must_use]
+    pub fn first(partition: PartitionId, lane: Lane, second: u64) -> Self {
+        Self { lane, second, key: IndexKey::in_partition(partition, BucketId(0), &[]) }
+    }
+}
+
+/// The sweeps of one lane of one partition. Times named `now_ms` are on the steady clock.
+#[derive(Debug)]
+pub struct Sweep {
+    pub partition: PartitionId,
+    pub lane: Lane,
+    /// Where the next sweep begins. `None` if the lane is empty.
+    from_second: Option<u64>,
+    /// Where the current sweep goes on.
+    cursor: Option<DueRow>,
+    kept_rows: u64,
+    busy_since_ms: Option<u64>,
+    not_before_ms: u64,
+}
+
+impl Sweep {
+    #[must_use]
+    pub fn new(partition: PartitionId, lane: Lane) -> Self {
+        Self {
+            partition,
+            lane,
+            from_second: Some(0),
+            cursor: None,
+            kept_rows: 0,
+            busy_since_ms: None,
+            not_before_ms: 0,
+        }
+    }
+
+    /// Makes the next sweep cover the rows from this second.
+    pub fn include(&mut self, second: Option<u64>) {
+        self.from_second = self.from_second.into_iter().chain(second).min();
+    }
+
+    #[must_use]
+    pub fn is_due(&self, wall_ms: u64, now_ms: u64) -> bool {
+        let has_due_rows = self.from_second.is_some_and(|second| second <= self.lane.due_until(wall_ms));
+        now_ms >= self.not_before_ms && (self.cursor.is_some() || has_due_rows)
+    }
+
+    /// Where the next page begins. Report its outcome with [`Self::page_done`] or [`Self::page_failed`].
+    pub fn begin_page(&mut self, now_ms: u64) -> DueRow {
+        if self.cursor.is_none() && now_ms >= self.not_before_ms + IDLE_MS {
+            self.busy_since_ms = None;
+        }
+        let first = || DueRow::first(self.partition, self.lane, self.from_second.take().unwrap_or(0));
+        self.cursor.get_or_insert_with(first).clone()
+    }
+
+    /// Takes the number of rows in the page, those that were not purged, and the row after it.
+    pub fn page_done(&mut self, rows: usize, kept: &[DueRow], next: Option<DueRow>, wall_ms: u64, now_ms: u64) {
+        self.include(kept.first().map(|row| row.second));
+        self.kept_rows += kept.len() as u64;
+
+        self.cursor = next;
+        let later = self.cursor.take_if(|next| next.second > self.lane.due_until(wall_ms));
+        self.include(later.map(|row| row.second));
+
+        if self.cursor.is_none() && (rows > 0 || self.kept_rows > 0) {
+            let busy_ms = now_ms - *self.busy_since_ms.get_or_insert(now_ms);
+            let extended_ms = std::mem::take(&mut self.kept_rows) * PAUSE_MS_PER_KEPT_ROW;
+            let most_ms = extended_ms.clamp(PAUSE_MS_MAX, EXTENDED_PAUSE_MS_MAX);
+            self.not_before_ms = now_ms + (busy_ms / 2).clamp(PAUSE_MS_MIN, most_ms);
+        }
+    }
+
+    /// Shortens the pause, because the disk is full.
+    pub fn hurry(&mut self, now_ms: u64) {
+        self.not_before_ms = self.not_before_ms.min(now_ms + PAUSE_MS_MIN);
+    }
+
+    /// A member was not ready, so the same page is tried again.
+    pub fn page_failed(&mut self, now_ms: u64) {
+        self.not_before_ms = now_ms + PAUSE_MS_MIN;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PARTITION: PartitionId = PartitionId(7);
+
+    fn row(second: u64) -> DueRow {
+        DueRow::first(PARTITION, Lane::Expiring, second)
+    }
+
+    #[test]
+    fn refused_rows_do_not_block_later_ones_and_are_tried_again() {
+        let mut sweep = Sweep::new(PARTITION, Lane::Expiring);
+        assert_eq!(sweep.begin_page(0), row(0));
+        sweep.page_done(1, &[row(1)], Some(row(2)), 5_000, 0);
+        assert!(sweep.is_due(5_000, 0));
+        assert_eq!(sweep.begin_page(0), row(2));
+        sweep.page_done(1, &[], Some(row(9)), 5_000, 0);
+
+        assert!(!sweep.is_due(5_000, PAUSE_MS_MIN - 1) && sweep.is_due(5_000, PAUSE_MS_MIN));
+        assert_eq!(sweep.begin_page(PAUSE_MS_MIN), row(1));
+        sweep.page_done(1, &[], Some(row(9)), 5_000, PAUSE_MS_MIN);
+        assert!(!sweep.is_due(8_999, IDLE_MS) && sweep.is_due(9_000, IDLE_MS));
+    }
+
+    #[test]
+    fn steady_deletes_are_purged_every_ten_minutes() {
+        let mut sweep = Sweep::new(PARTITION, Lane::Deleted);
+        let mut in_second_hour = 0;
+        for second in 0..7200 {
+            sweep.include(Some(second).filter(|second| second % 50 == 0));
+            if sweep.is_due(0, second * 1000) {
+                sweep.begin_page(second * 1000);
+                sweep.page_done(1, &[], None, 0, second * 1000);
+                in_second_hour += second / 3600;
+            }
+        }
+        assert_eq!(in_second_hour, 6);
+    }
+
+    #[test]
+    fn an_expiring_row_is_never_early_and_at_most_one_slot_late() {
+        for at_ms in (0..2_000_000).step_by(999).chain([u64::MAX]) {
+            let late = DueRow::new(&row(0).key, Due::Expires { at_ms }).second - at_ms.div_ceil(1000);
+            assert!(late < SLOT_SECONDS);
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! Keeps the [`Summary`] of each partition and the due index in step with the index. Every change of the index passes
+//! through [`Summaries::apply`]. Both are caches: the scrub rebuilds them when they are missing or in doubt.
+//!
+//! They are saved with their journal position before each memtable is sealed, so the tables are never ahead of them. A replay
+//! up to that position therefore restores exactly the index that they describe, and only later groups are counted.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::{Mutex, RwLock};
+
+use self::due::{DueIndex, Rows};
+use self::saved::{Saved, SummaryFile};
+use self::scrub::{Pass, Scan};
+use crate::index::{Index, IndexError};
+use crate::journal::writer::RecordBytes;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{PARTITIONS, SETTLED_AFTER};
+use ringfort_base::{codec, time};
+use ringfort_proto::cluster::summary::{Footprint, Summary, Totals};
+use ringfort_proto::kv::key::IndexKey;
+
+pub mod due;
+mod saved;
+pub mod scrub;
+#[cfg(test)]
+mod tests;
+
+/// What the index holds for a key before a change.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Before {
+    Known(Option<Footprint>),
+    /// It must be read from the index.
+    Unknown,
+}
+
+/// A change of one key.
+#[derive(Debug, Clone)]
+struct Delta {
+    key: IndexKey,
+    old: Option<Footprint>,
+    new: Option<Footprint>,
+}
+
+impl Delta {
+    fn apply_to(&self, summary: &mut Summary) {
+        summary.replace(self.key.bucket(), self.key.as_bytes(), self.old, self.new);
+    }
+}
+
+/// What readers see. Its lock is never held across disk access.
+struct Published {
+    /// A partition is missing until the scrub has rebuilt its summary.
+    summaries: BTreeMap<PartitionId, Summary>,
+    changed_at: [Option<Instant>; PARTITIONS],
+    pass: Pass,
+}
+
+/// Its lock makes a change of the index and of the summaries one step.
+#[derive(Default)]
+struct Writer {
+    /// The first journal group that the summaries do not include.
+    next_group: u64,
+    scan: Option<Scan>,
+}
+
+pub struct Summaries {
+    writer: Mutex<Writer>,
+    published: RwLock<Published>,
+    due: DueIndex,
+    file: SummaryFile,
+    /// Bytes by which objects have shrunk since the last seal.
+    freed_bytes: AtomicU64,
+}
+
+impl Summaries {
+    /// `dir` is that of the index. Without one, nothing is saved and there is no due index.
+    pub(super) fn open(dir: Option<&Path>, index: &impl Index) -> Result<Self, IndexError> {
+        let published = Published { summaries: BTreeMap::new(), changed_at: [None; _], pass: Pass::default() };
+        let mut this = Self {
+            writer: Mutex::default(),
+            published: RwLock::new(published),
+            due: DueIndex::new(dir),
+            file: SummaryFile::new(dir),
+            freed_bytes: AtomicU64::new(0),
+        };
+
+        // Tables with later changes were written by an older release, or by `doctor`.
+        match this.file.read().filter(|saved| index.last_change() <= saved.last_change) {
+            Some(saved) if this.due.open(saved.due_garbage_bytes) => {
+                index.restore_garbage(saved.garbage_bytes);
+                *this.writer.get_mut() = Writer { next_group: saved.next_group, scan: saved.scan };
+                this.published.get_mut().summaries = saved.summaries.into_owned();
+                this.published.get_mut().pass = saved.pass;
+            }
+            Some(_) | None => this.discard(&mut this.writer.lock())?,
+        }
+        Ok(this)
+    }
+
+    /// Reads a partition's summary. It includes what the index has applied, and is `None` until it is rebuilt.
+    pub fn read<T>(&self, partition: PartitionId, read: impl FnOnce(&Summary) -> T) -> Option<T> {
+        self.published.read().summaries.get(&partition).map(read)
+    }
+
+    /// The sums of one bucket in one partition. Periodic jobs skip a partition whose root is unchanged.
+    pub fn bucket(&self, partition: PartitionId, bucket: BucketId) -> Option<Totals> {
+        self.read(partition, |summary| summary.bucket(bucket))
+    }
+
+    /// Whether the index has applied no change of this partition lately.
+    pub(super) fn is_quiet(&self, partition: PartitionId) -> bool {
+        let changed_at = self.published.read().changed_at.get(usize::from(partition.0)).copied().flatten();
+        changed_at.is_none_or(|at| at.elapsed() >= SETTLED_AFTER)
+    }
+
+    #[must_use]
+    pub fn due(&self) -> &DueIndex {
+        &self.due
+    }
+
+    pub(super) fn freed_bytes(&self) -> u64 {
+        self.freed_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Changes the index, and counts the changes. Their keys must be distinct. `next_group` is the journal position after
+    /// them, if they come from the journal.
+    pub(super) fn apply(
+        &self,
+        index: &impl Index,
+        changes: &[(&[u8], Option<RecordBytes>)],
+        before: impl Fn(&IndexKey) -> Before,
+        next_group: Option<u64>,
+    ) -> Result<(), IndexError> {
+        let writer = &mut *self.writer.lock();
+
+        let mut deltas = Vec::with_capacity(changes.len());
+        for (key, object) in changes {
+            let key = IndexKey::of_record(key);
+            let old = match before(&key) {
+                Before::Known(old) => Ok(old),
+                Before::Unknown => read_footprint(index, &key),
+            };
+            match (old, object.as_deref().map(Footprint::of_verified).transpose()) {
+                (Ok(old), Ok(new)) => deltas.push(Delta { key, old, new }),
+                // The rebuild reports the damage, if any is left.
+                (Err(_), _) | (_, Err(_)) => self.invalidate(writer, key.partition()),
+            }
+        }
+
+        index.apply_shared(changes)?;
+        writer.next_group = next_group.unwrap_or(writer.next_group);
+        self.count(writer, index, &deltas)?;
+        if index.is_full() { self.save_and_seal(writer, index) } else { Ok(()) }
+    }
+
+    fn count(&self, writer: &mut Writer, index: &impl Index, deltas: &[Delta]) -> Result<(), IndexError> {
+        let now = time::mono();
+        let mut rows = Rows::default();
+        let mut freed_bytes = 0;
+
+        let mut published = self.published.write();
+        for delta in deltas {
+            let partition = delta.key.partition();
+            if let Some(summary) = published.summaries.get_mut(&partition) {
+                delta.apply_to(summary);
+            }
+            if let Some(changed_at) = published.changed_at.get_mut(usize::from(partition.0)) {
+                *changed_at = Some(now);
+            }
+            if let Some(scan) = &mut writer.scan {
+                scan.follow(delta);
+            }
+            rows.follow(delta);
+            freed_bytes += freed_by(delta);
+        }
+        drop(published);
+
+        index.add_garbage(freed_bytes);
+        self.freed_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
+        self.or_discard(writer, self.due.write(&rows))
+    }
+
+    /// Applies a journal group at the start. `is_foreign` if a release that keeps no summaries has written it.
+    pub(super) fn replay(
+        &self,
+        index: &impl Index,
+        changes: &[(&[u8], Option<RecordBytes>)],
+        group: u64,
+        is_foreign: bool,
+    ) -> Result<(), IndexError> {
+        let mut writer = self.writer.lock();
+        let is_counted = group < writer.next_group;
+        if !is_counted && (is_foreign || !writer.continues_at(group)) {
+            self.discard(&mut writer)?;
+        }
+
+        if is_counted || (writer.scan.is_none() && self.published.read().summaries.is_empty()) {
+            index.apply_shared(changes)?;
+            writer.next_group = writer.next_group.max(group + 1);
+            return if index.is_full() { self.save_and_seal(&mut writer, index) } else { Ok(()) };
+        }
+
+        drop(writer);
+        self.apply(index, changes, |_| Before::Unknown, Some(group + 1))
+    }
+
+    /// Checks that the summaries belong to a journal that ends before this group.
+    pub(super) fn end_replay(&self, next_group: u64) -> Result<(), IndexError> {
+        let mut writer = self.writer.lock();
+        if writer.continues_at(next_group) { Ok(()) } else { self.discard(&mut writer) }
+    }
+
+    /// Saves the summaries, and starts the flush of all changes so far.
+    pub(super) fn seal(&self, index: &impl Index) -> Result<(), IndexError> {
+        self.save_and_seal(&mut self.writer.lock(), index)
+    }
+
+    fn save_and_seal(&self, writer: &mut Writer, index: &impl Index) -> Result<(), IndexError> {
+        self.save(writer, index)?;
+        self.freed_bytes.store(0, Ordering::Relaxed);
+        index.seal();
+        Ok(())
+    }
+
+    /// Fails only if an outdated file can be neither replaced nor removed.
+    fn save(&self, writer: &mut Writer, index: &impl Index) -> Result<(), IndexError> {
+        self.or_discard(writer, self.due.settle())?;
+
+        let published = self.published.read();
+        let saved = Saved {
+            next_group: writer.next_group,
+            last_change: index.last_change(),
+            garbage_bytes: index.garbage_bytes(),
+            due_garbage_bytes: self.due.garbage_bytes(),
+            pass: published.pass,
+            scan: writer.scan.clone(),
+            summaries: std::borrow::Cow::Borrowed(&published.summaries),
+        };
+        let bytes = saved.encode();
+        drop(published);
+
+        self.file.write(&bytes)
+    }
+
+    /// A failure of the due index must not stop the main index.
+    fn or_discard(&self, writer: &mut Writer, result: Result<(), IndexError>) -> Result<(), IndexError> {
+        let Err(error) = result else { return Ok(()) };
+        tracing::warn!(%error, "the due index failed; it is rebuilt");
+        self.discard(writer)
+    }
+
+    fn invalidate(&self, writer: &mut Writer, partition: PartitionId) {
+        writer.scan.take_if(|scan| scan.partition == partition);
+        self.published.write().summaries.remove(&partition);
+    }
+
+    fn discard(&self, writer: &mut Writer) -> Result<(), IndexError> {
+        writer.scan = None;
+        self.published.write().summaries.clear();
+        self.file.remove()?;
+        self.due.remove()
+    }
+}
+
+impl Writer {
+    /// A checkpoint of the journal may skip one empty group.
+    fn continues_at(&self, group: u64) -> bool {
+        (self.next_group..=self.next_group + 1).contains(&group)
+    }
+}
+
+/// The bytes that a removal or deletion frees. Ordinary compactions take care of values that are overwritten.
+fn freed_by(delta: &Delta) -> u64 {
+    /// A stored object without its value, roughly.
+    const OBJECT_BYTES: u64 = 64;
+
+    match (delta.old, delta.new) {
+        (Some(old), None) => old.value_bytes + OBJECT_BYTES,
+        (Some(old), Some(new)) if new.value_bytes == 0 => old.value_bytes,
+        (Some(_), Some(_)) | (None, _) => 0,
+    }
+}
+
+fn read_footprint(index: &impl Index, key: &IndexKey) -> Result<Option<Footprint>, IndexError> {
+    index.get_shared(key.as_bytes())?.map(|sealed| footprint(key.as_bytes(), &sealed)).transpose()
+}
+
+/// Verifies an entry of the index.
+pub(super) fn footprint(key: &[u8], sealed: &[u8]) -> Result<Footprint, IndexError> {
+    codec::verify(key, sealed).and_then(|()| Footprint::of_verified(sealed)).map_err(|error| IndexError::Corrupt {
+        detail: format!("key {}: {error}", IndexKey::of_record(key).user_key().escape_ascii()),
+    })
+}

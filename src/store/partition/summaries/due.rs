@@ -1,0 +1,184 @@
+//! The due index has one row for each tombstone and each object that expires, so a purge reads nothing else. It is a tree of
+//! its own, which the first row creates.
+//!
+//! ```text
+//! row = partition u8 · lane u8 · second u64 big-endian · index key without its partition        the value is empty
+//! ```
+
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
+
+use parking_lot::Mutex;
+
+use super::{Delta, read_footprint};
+use crate::disk::Disk;
+use crate::index::fjall::{FjallIndex, from_io};
+use crate::index::{Change, Index, IndexError};
+use crate::partition::{Store, StoreError};
+use ringfort_base::id::PartitionId;
+use ringfort_base::limits::{INDEX_STALL_EXIT, PARTITIONS};
+use ringfort_base::time;
+use ringfort_proto::cluster::purge::Due;
+use ringfort_proto::cluster::purge::sweep::{DueRow, Lane};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+
+const DIR: &str = "due";
+
+/// Changes of the due index, in order. `true` adds a row.
+#[derive(Default)]
+pub(super) struct Rows(Vec<(DueRow, bool)>);
+
+impl Rows {
+    pub(super) fn follow(&mut self, delta: &Delta) {
+        let [old, new] = [delta.old, delta.new].map(|footprint| Some(DueRow::new(&delta.key, footprint?.due?)));
+        if old != new {
+            self.0.extend(old.map(|row| (row, false)));
+            self.0.extend(new.map(|row| (row, true)));
+        } else {
+            // A purge may have just failed on this change, so the next sweep must see the row again.
+            self.0.extend(new.filter(|row| row.second <= row.lane.due_until(time::wall_ms())).map(|row| (row, true)));
+        }
+    }
+}
+
+pub(super) fn encode(row: &DueRow) -> Vec<u8> {
+    let rest = row.key.as_bytes().get(1..).unwrap_or_default();
+    [&[row.key.partition().0, row.lane as u8][..], &row.second.to_be_bytes(), rest].concat()
+}
+
+fn decode(lane: Lane, bytes: &[u8]) -> Option<DueRow> {
+    let ([partition, _lane, second @ ..], rest) = bytes.split_first_chunk::<10>()?;
+    let key = IndexKey::of_record(&[&[*partition], rest].concat());
+    Some(DueRow { lane, second: u64::from_be_bytes(*second), key })
+}
+
+pub struct DueIndex {
+    dir: Option<PathBuf>,
+    tree: Mutex<Option<Arc<FjallIndex>>>,
+    /// For each partition and lane, the earliest second of the rows added since [`Self::take_earliest`].
+    earliest: Vec<[AtomicU64; 2]>,
+}
+
+impl DueIndex {
+    pub(super) fn new(parent: Option<&Path>) -> Self {
+        let earliest = (0..PARTITIONS).map(|_| [u64::MAX; 2].map(AtomicU64::new)).collect();
+        Self { dir: parent.map(|parent| parent.join(DIR)), tree: Mutex::default(), earliest }
+    }
+
+    /// Takes [`Self::garbage_bytes`] as it was saved. Returns whether the index is usable.
+    pub(super) fn open(&self, garbage_bytes: Option<u64>) -> bool {
+        // A tree that is younger than the saved summaries gets all its rows from the replay.
+        let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else { return self.remove().is_ok() };
+
+        let Ok(Ok(tree)) = std::panic::catch_unwind(|| FjallIndex::open(dir)) else { return false };
+        tree.restore_garbage(garbage_bytes);
+        *self.tree.lock() = Some(Arc::new(tree));
+        true
+    }
+
+    fn tree(&self) -> Option<Arc<FjallIndex>> {
+        self.tree.lock().clone()
+    }
+
+    fn earliest(&self, partition: PartitionId, lane: Lane) -> Option<&AtomicU64> {
+        self.earliest.get(usize::from(partition.0))?.get(lane as usize)
+    }
+
+    /// The earliest second among the rows that were added since the last call.
+    pub fn take_earliest(&self, partition: PartitionId, lane: Lane) -> Option<u64> {
+        Some(self.earliest(partition, lane)?.swap(u64::MAX, Ordering::AcqRel)).filter(|second| *second < u64::MAX)
+    }
+
+    pub(super) fn write(&self, Rows(rows): &Rows) -> Result<(), IndexError> {
+        let tree = match (self.tree(), &self.dir) {
+            (Some(tree), _) => tree,
+            (None, Some(dir)) if !rows.is_empty() => {
+                let tree = Arc::new(FjallIndex::create(dir)?);
+                self.tree.lock().insert(tree).clone()
+            }
+            (None, _) => return Ok(()),
+        };
+
+        let encoded: Vec<_> = rows.iter().map(|(row, is_added)| (encode(row), is_added.then_some(&[][..]))).collect();
+        tree.apply(&encoded.iter().map(|(key, object)| Change { key, object: *object }).collect::<Vec<_>>())?;
+
+        // Only now, or a sweep could pass the place of a row before the row is there.
+        for (row, _) in rows.iter().filter(|(_, is_added)| *is_added) {
+            if let Some(earliest) = self.earliest(row.key.partition(), row.lane) {
+                earliest.fetch_min(row.second, Ordering::AcqRel);
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&self, from: &DueRow, until_second: u64, limit: usize) -> Result<Vec<DueRow>, IndexError> {
+        let Some(tree) = self.tree() else { return Ok(Vec::new()) };
+
+        let mut rows = Vec::new();
+        tree.scan(&encode(from), &[from.key.partition().0, from.lane as u8 + 1], &mut |bytes, _| {
+            let row = decode(from.lane, bytes);
+            let is_due = row.as_ref().is_some_and(|row| row.second <= until_second);
+            rows.push(row);
+            if is_due && rows.len() <= limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+
+        let rows: Option<_> = rows.into_iter().collect();
+        rows.ok_or_else(|| IndexError::Corrupt { detail: "a row of the due index is too short".to_owned() })
+    }
+
+    pub(super) fn settle(&self) -> Result<(), IndexError> {
+        self.tree().map_or(Ok(()), |tree| tree.settle(time::mono() + INDEX_STALL_EXIT * 3 / 4))
+    }
+
+    pub(super) fn remove(&self) -> Result<(), IndexError> {
+        // Closing the tree waits for its compactor, so the lock is released first.
+        let tree = self.tree.lock().take();
+        drop(tree);
+
+        match self.dir.as_ref().map(fs::remove_dir_all) {
+            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(from_io(&error)),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) fn garbage_bytes(&self) -> Option<u64> {
+        self.tree().map(|tree| tree.garbage_bytes())
+    }
+
+    /// Bytes on disk.
+    pub fn bytes(&self) -> u64 {
+        self.tree().map_or(0, |tree| tree.bytes())
+    }
+}
+
+impl<D: Disk, I: Index> Store<D, I> {
+    /// Up to `limit` rows of a lane that begin at `from` and are due by `until_second`, and then the next row if there is one.
+    pub fn due_rows(&self, from: &DueRow, until_second: u64, limit: usize) -> Result<Vec<DueRow>, StoreError> {
+        let summaries = &self.shared.summaries;
+        let rows = summaries.due.read(from, until_second, limit);
+        if let Err(error @ IndexError::Corrupt { .. }) = &rows {
+            summaries.or_discard(&mut summaries.writer.lock(), Err(error.clone()))?;
+        }
+        Ok(rows?)
+    }
+
+    /// The object of a row, or `None` if it has changed. Drops a row that is left over from an object that the disk has lost.
+    pub fn due_object(&self, row: &DueRow) -> Result<Option<Object>, StoreError> {
+        let matches = |due: Option<Due>| due.is_some_and(|due| DueRow::new(&row.key, due) == *row);
+        let object = self.decode(&row.key, self.read_index(&row.key)?)?;
+        if matches(object.as_ref().and_then(Due::of)) {
+            return Ok(object);
+        }
+
+        let summaries = &self.shared.summaries;
+        let mut writer = summaries.writer.lock();
+        if !matches(read_footprint(&self.shared.index, &row.key)?.and_then(|footprint| footprint.due)) {
+            summaries.or_discard(&mut writer, summaries.due.write(&Rows(vec![(row.clone(), false)])))?;
+        }
+        Ok(None)
+    }
+}

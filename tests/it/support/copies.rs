@@ -1,0 +1,86 @@
+//! Three nodes with the bucket `t`, and whether their copies are equal.
+
+use std::time::{Duration, Instant};
+
+use hyper::Method;
+use ringfort::net::client::full;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::{Ask, eventually};
+
+/// Devices that write at a time.
+const WRITERS: usize = 16;
+
+pub async fn cluster() -> Cluster {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("t", json!({ "kind": "siblings", "n": 3, "r": 2, "w": 2 })).await;
+    cluster
+}
+
+/// Writes these keys at some of the nodes, each until it is acked.
+pub async fn write(cluster: &Cluster, nodes: &[usize], keys: std::ops::Range<usize>, value: usize) {
+    let mut writers = Vec::new();
+    for writer in 0..WRITERS {
+        let clients: Vec<_> = nodes.iter().map(|node| cluster.client(*node)).collect();
+        let keys: Vec<usize> = keys.clone().filter(|key| key % WRITERS == writer).collect();
+        writers.push(tokio::spawn(async move {
+            for key in keys {
+                let body = format!("{key}.").repeat(value / format!("{key}.").len() + 1);
+                let path = format!("/v1/kv/t/k{key}");
+                let name = format!("once-{key}");
+                let named = [("idempotency-key", name.as_str())];
+                for client in clients.iter().cycle().take(60) {
+                    let put = client.send(Method::PUT, &path, &named, full(body.clone())).await;
+                    if put.is_ok_and(|answer| answer.head.status == 200) {
+                        break;
+                    }
+                }
+            }
+        }));
+    }
+    for writer in writers {
+        writer.await.unwrap();
+    }
+}
+
+pub async fn convergence(cluster: &Cluster, node: usize) -> Option<Value> {
+    let answer = cluster.client(node).ask(Method::GET, "/v1/convergence").await;
+    answer.ok()
+}
+
+/// Waits until all nodes say that all owners of all partitions hold the same; returns how long that took.
+pub async fn equal(cluster: &Cluster) -> Duration {
+    let began = Instant::now();
+    eventually("equal owners", async || {
+        let mut digests = Vec::new();
+        for node in 0..3 {
+            let said = convergence(cluster, node).await?;
+            let partitions = said["partitions"].as_array()?;
+            let same = |other: &Value| other["same_s"].as_u64().is_some_and(|s| s <= began.elapsed().as_secs());
+            let compared = |partition: &Value| {
+                let others = partition["others"].as_array().unwrap();
+                others.len() == 2 && others.iter().all(same)
+            };
+            if said["differing"] != 0 || said["unsettled"] != 0 || !partitions.iter().all(compared) {
+                return None;
+            }
+            digests.push(said["digest"].as_str()?.to_owned());
+        }
+        digests.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
+    })
+    .await;
+    began.elapsed()
+}
+
+/// Stops a node in order: all that it acked is in its index, and none of it is replayed.
+pub async fn stop(cluster: &Cluster, node: usize) {
+    rustix::process::kill_process(cluster.pid(node), Signal::TERM).unwrap();
+    let socket = cluster.data(node).join("LOCK");
+    eventually("a node that has stopped", async || {
+        let lock = std::fs::File::open(&socket).ok()?;
+        lock.try_lock().ok()
+    })
+    .await;
+}
