@@ -1,7 +1,8 @@
 //! Counts the jobs of each queue, for the console, the alarms, the metrics and the bundle. Each node reads the partitions whose
-//! first live owner it is. A counter would need a second key in every step.
+//! first live owner it is, if they have changed. A counter would need a second key in every step.
 
-use std::ops::{Bound, ControlFlow};
+use std::collections::BTreeMap;
+use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -11,10 +12,12 @@ use serde_json::json;
 
 use super::view::{QueueList, QueueView};
 use super::{Queue, Queues};
+use ringfort_base::id::PartitionId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
+use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
@@ -37,7 +40,19 @@ const UNATTENDED_MS: u64 = 10 * 60_000;
 /// Rows that one scan hands to [`Queues::advance`].
 const ADVANCED_MAX: usize = 10_000;
 
+/// An unchanged partition is read again after this time, for dead jobs whose retention has ended.
+const UNCHANGED_MS_MAX: u64 = 3_600_000;
+
+/// The counts of one partition.
+struct Counted {
+    counts: Counts,
+    /// They hold while the partition has this Merkle root, and the cluster's time is in this range.
+    root: Option<u64>,
+    valid_ms: Range<u64>,
+}
+
 pub(super) struct Scan {
+    parts: BTreeMap<PartitionId, Counted>,
     partitions: Partitions,
     counts: Counts,
     ended: Instant,
@@ -124,8 +139,9 @@ impl Queues {
         let (counts, to_advance) = worker::block("counting jobs", move || {
             this.keys.wait_for_whole_index()?;
             let began = time::mono();
-            let (counts, to_advance) = this.scan(&queue, partitions)?;
-            *last = Some(Scan { partitions, counts, ended: time::mono(), took: began.elapsed() });
+            let mut parts = last.take().map(|scan| scan.parts).unwrap_or_default();
+            let (counts, to_advance) = this.scan(&queue, partitions, &mut parts)?;
+            *last = Some(Scan { parts, partitions, counts, ended: time::mono(), took: began.elapsed() });
             Ok((counts, to_advance))
         })
         .await?;
@@ -135,32 +151,63 @@ impl Queues {
     }
 
     /// Also returns the rows that no search finds: those from a clock that was ahead, and expired ones of the archive. Blocks.
-    fn scan(&self, queue: &Queue, partitions: Partitions) -> Result<(Counts, Vec<IndexKey>), NodeError> {
+    fn scan(
+        &self,
+        queue: &Queue,
+        partitions: Partitions,
+        parts: &mut BTreeMap<PartitionId, Counted>,
+    ) -> Result<(Counts, Vec<IndexKey>), NodeError> {
         let mut counts = Counts::default();
         let mut to_advance = Vec::new();
         for partition in partitions.iter() {
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
             }
+
+            let totals = self.store.summaries().bucket(partition, queue.id);
+            if totals.is_some_and(|totals| totals.size.keys == 0) {
+                continue;
+            }
+
             let time = self.cluster.time_or_own();
-            self.store.scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
-                match cell::value(&object).and_then(|it| it.live(0)).map(|(_, body)| Row::decode(&body.0)) {
-                    Some(Some(mut row)) => {
-                        let is_due =
-                            row::is_in_the_future(row.at, time.now_ms) || self.has_outlived_retention(key, &row);
-                        if is_due && to_advance.len() < ADVANCED_MAX {
-                            to_advance.push(key.clone());
-                        }
-                        row.advance_to(time);
-                        counts.add(Counts::of(&row));
-                    }
-                    Some(None) => counts.unreadable += 1,
-                    None => {}
-                }
-                ControlFlow::Continue(())
-            })?;
+            let root = totals.map(|totals| totals.root).filter(|_| time.doubt_ms == 0);
+            let part = match parts.remove(&partition) {
+                Some(part) if root.is_some() && part.root == root && part.valid_ms.contains(&time.now_ms) => part,
+                Some(_) | None => Counted { root, ..self.scan_partition(queue, partition, time, &mut to_advance)? },
+            };
+            counts.add(part.counts);
+            parts.insert(partition, part);
         }
         Ok((counts, to_advance))
+    }
+
+    fn scan_partition(
+        &self,
+        queue: &Queue,
+        partition: PartitionId,
+        time: ClusterTime,
+        to_advance: &mut Vec<IndexKey>,
+    ) -> Result<Counted, NodeError> {
+        let mut counts = Counts::default();
+        let mut valid_ms = time.now_ms..time.now_ms + UNCHANGED_MS_MAX;
+
+        self.store.scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
+            match cell::value(&object).and_then(|it| it.live(0)).map(|(_, body)| Row::decode(&body.0)) {
+                Some(Some(mut row)) => {
+                    if row::is_in_the_future(row.at, time.now_ms) || self.has_outlived_retention(key, &row) {
+                        to_advance.extend((to_advance.len() < ADVANCED_MAX).then(|| key.clone()));
+                        valid_ms.end = 0;
+                    }
+                    row.advance_to(time);
+                    counts.add(Counts::of(&row));
+                    valid_ms.end = valid_ms.end.min(row.changes_ms().unwrap_or(u64::MAX));
+                }
+                Some(None) => counts.unreadable += 1,
+                None => {}
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(Counted { counts, root: None, valid_ms })
     }
 }
 
