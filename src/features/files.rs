@@ -31,6 +31,7 @@ use ringfort_proto::kv::rows::Depth;
 use ringfort_proto::kv::strong::operation::{self, Operation};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
+use ringfort_runtime::budget::Budget;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::Control;
@@ -46,6 +47,7 @@ pub use upload::{UPLOAD_STALL_TIMEOUT, Upload, UploadOptions};
 const WRITES_AT_ONCE: usize = 32;
 
 pub struct Files {
+    budget: Arc<Budget>,
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
@@ -178,6 +180,7 @@ impl Files {
             keys,
             writes: Semaphore::new(WRITES_AT_ONCE),
             reads: download::Limits::new(),
+            budget: runtime.budget.clone(),
             undeleted: Mutex::default(),
             health: Health::default(),
         }

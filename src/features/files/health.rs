@@ -26,6 +26,8 @@ pub(super) struct Health {
     pub(super) broken_uploads: AtomicU64,
     pub(super) read_bytes: AtomicU64,
     pub(super) deleted_chunks: AtomicU64,
+    /// Partitions that the current search for orphaned chunks has yet to read.
+    pub(super) unsearched: AtomicU64,
     /// The next sweep must search for chunks that no row names.
     pub(super) has_orphans: AtomicBool,
     failed_sweeps: AtomicU64,
@@ -86,6 +88,11 @@ impl Subsystem for Files {
             total("ringfort_file_uploads_broken_total", "Uploads that began and did not finish.", broken_uploads),
             total("ringfort_file_read_bytes_total", "Bytes of files read for downloads and backups.", read_bytes),
             total("ringfort_file_chunks_deleted_total", "Deleted chunks of old or broken uploads.", deleted_chunks),
+            total(
+                "ringfort_file_partitions_unsearched",
+                "Partitions left in the search for orphaned chunks.",
+                &self.health.unsearched,
+            ),
         ]
     }
 

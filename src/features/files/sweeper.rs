@@ -1,15 +1,14 @@
 //! Frees the space of replaced versions and broken uploads. Each minute a partition's first live owner expires what its
 //! rows keep. The search for chunks that no row names reads all files, so it runs only after a start, after many failed
-//! deletions, and once a day.
+//! deletions, and once a day. It has the pace of the scrub, and goes on in the next minute where it stopped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{TryStreamExt, stream};
-use tokio::time::sleep;
 
 use super::{FileBucket, FileRef, Files, WRITES_AT_ONCE, row_of};
 use ringfort_base::id::{BucketId, PartitionId};
@@ -18,6 +17,8 @@ use ringfort_proto::files::{Chunk, Edit, Extent};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Object};
+use ringfort_runtime::budget::Priority;
+use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -26,15 +27,24 @@ const EXPIRE_EVERY_MS: u64 = 60_000;
 const SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
 /// Bytes that a scan reads between two rests.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// A scan rests this many times as long as it has worked.
-const REST_FACTOR: u32 = 20;
+/// A sweep starts to search no further partition after this time.
+const SEARCH_FOR: Duration = Duration::from_secs(50);
 /// Failed deletions that a node remembers. Beyond that it searches.
 const UNDELETED_MAX: usize = 1024;
+
+/// What one sweep leaves to the next, for each bucket and partition.
+#[derive(Default)]
+struct Progress {
+    /// The Merkle root at which no row kept an upload.
+    clean: BTreeMap<(BucketId, PartitionId), u64>,
+    unsearched: BTreeSet<(BucketId, PartitionId)>,
+}
 
 /// The position of a scan in one partition of a bucket.
 struct Scan {
     partition: PartitionId,
     bucket: BucketId,
+    priority: Priority,
     /// `None` at the end.
     after: Option<Vec<u8>>,
 }
@@ -52,6 +62,7 @@ impl Files {
         let mut moved = self.control.moved();
         let mut swept_ms = self.cluster.time_ms();
         let mut searched_ms = 0;
+        let mut progress = Progress::default();
         loop {
             while self.all_buckets().is_empty() {
                 self.health.forget_problems();
@@ -70,11 +81,14 @@ impl Files {
             if self.health.has_orphans.swap(false, Ordering::Relaxed) {
                 searched_ms = 0;
             }
-            let searches = now_ms.abs_diff(searched_ms) >= SEARCH_EVERY_MS;
-            let swept = self.sweep(searches).await;
-            if searches && swept.is_ok() {
+            if now_ms.abs_diff(searched_ms) >= SEARCH_EVERY_MS {
                 searched_ms = now_ms;
+                progress.clean.clear();
+                for bucket in self.all_buckets() {
+                    progress.unsearched.extend(PartitionId::all().map(|partition| (bucket.rows, partition)));
+                }
             }
+            let swept = self.sweep(&mut progress).await;
             self.health.note_sweep(swept);
             self.recheck_damage().await;
         }
@@ -87,24 +101,37 @@ impl Files {
     }
 
     /// A partition that fails does not hold up the others. Returns the first error.
-    async fn sweep(self: &Arc<Self>, searches: bool) -> Result<(), NodeError> {
+    async fn sweep(self: &Arc<Self>, progress: &mut Progress) -> Result<(), NodeError> {
+        let buckets = self.all_buckets();
+        progress.unsearched.retain(|(rows, _)| buckets.iter().any(|bucket| bucket.rows == *rows));
+
+        // Each sweep begins elsewhere, so that all partitions get a turn even if no search ever reaches its end.
+        let [first, ..] = draw().to_le_bytes();
+        let began = time::mono();
         let mut outcome = Ok(());
-        for bucket in self.all_buckets() {
-            for partition in PartitionId::all() {
+        for partition in (0..=u8::MAX).map(|number| PartitionId(number.wrapping_add(first))) {
+            for bucket in &buckets {
                 let owners = self.cluster.live_owners(&IndexKey::in_partition(partition, bucket.rows, &[]));
                 // Without a majority each step would wait in vain, and the alarms about quorums name the cause.
-                if !self.has_majority(&bucket, partition, owners.len()) {
-                    self.health.has_orphans.fetch_or(searches, Ordering::Relaxed);
+                if !self.has_majority(bucket, partition, owners.len()) {
                     continue;
                 }
                 if owners.first() == Some(&self.cluster.who.node) {
-                    outcome = outcome.and(self.expire(&bucket, partition).await);
+                    outcome = outcome.and(self.expire(bucket, partition, progress).await);
                 }
-                if searches && owners.contains(&self.cluster.who.node) {
-                    outcome = outcome.and(self.delete_orphans(&bucket, partition).await);
+
+                let place = (bucket.rows, partition);
+                if began.elapsed() < SEARCH_FOR
+                    && progress.unsearched.remove(&place)
+                    && owners.contains(&self.cluster.who.node)
+                    && let Err(error) = self.delete_orphans(bucket, partition).await
+                {
+                    progress.unsearched.insert(place);
+                    outcome = outcome.and(Err(error));
                 }
             }
         }
+        self.health.unsearched.store(progress.unsearched.len() as u64, Ordering::Relaxed);
         outcome
     }
 
@@ -112,12 +139,30 @@ impl Files {
         2 * live > self.control.view().assignment(partition).write_owners(bucket.chunks.numbers).count()
     }
 
-    async fn expire(&self, bucket: &Arc<FileBucket>, partition: PartitionId) -> Result<(), NodeError> {
-        let now_ms = self.cluster.time_ms();
+    async fn expire(
+        &self,
+        bucket: &Arc<FileBucket>,
+        partition: PartitionId,
+        progress: &mut Progress,
+    ) -> Result<(), NodeError> {
+        let place = (bucket.rows, partition);
+        let totals = self.store.summaries().bucket(partition, bucket.rows);
+        if totals.is_some_and(|totals| totals.size.keys == 0 || progress.clean.get(&place) == Some(&totals.root)) {
+            return Ok(());
+        }
+
         // The local copy only nominates a row. The edit reads it again, and reports one that is unreadable.
-        let is_due = move |object: &Object| row_of(object.live(0).next()).map_or(true, |row| row.has_expired(now_ms));
-        let mut scan = Scan { partition, bucket: bucket.rows, after: Some(Vec::new()) };
-        while let Some(keys) = self.next_page(&mut scan, is_due).await? {
+        let now_ms = self.cluster.time_ms();
+        let is_due = move |object: &Object| match row_of(object.live(0).next()) {
+            Ok(row) => row.keeps_uploads().then(|| row.has_expired(now_ms)),
+            Err(_) => Some(true),
+        };
+
+        let mut is_clean = true;
+        let mut scan = Scan { partition, bucket: bucket.rows, priority: Priority::Urgent, after: Some(Vec::new()) };
+        while let Some(keeping) = self.next_page(&mut scan, is_due).await? {
+            is_clean &= keeping.is_empty();
+            let keys: Vec<_> = keeping.into_iter().filter_map(|(key, is_due)| is_due.then_some(key)).collect();
             let expire = |key| async move {
                 let file = bucket.file(key);
                 let (old, new) = self.compare_and_set(&file, &Edit::Expire).await?;
@@ -127,6 +172,8 @@ impl Files {
             let keys = stream::iter(keys.into_iter().map(Key::new)).err_into();
             keys.try_for_each_concurrent(WRITES_AT_ONCE / 4, expire).await?;
         }
+
+        progress.clean.extend(totals.filter(|_| is_clean).map(|totals| (place, totals.root)));
         Ok(())
     }
 
@@ -134,10 +181,15 @@ impl Files {
         // The index lags, and would still list the chunks that this sweep has just deleted.
         let keys = self.keys.clone();
         worker::block("sweeping files", move || keys.wait_for_whole_index()).await?;
-        let mut scan = Scan { partition, bucket: bucket.chunks.id, after: Some(Vec::new()) };
-        while let Some(keys) = self.next_page(&mut scan, |object| object.live(0).next().is_some()).await? {
+        if self.store.summaries().bucket(partition, bucket.chunks.id).is_some_and(|totals| totals.size.keys == 0) {
+            return Ok(());
+        }
+
+        let mut scan =
+            Scan { partition, bucket: bucket.chunks.id, priority: Priority::Routine, after: Some(Vec::new()) };
+        while let Some(keys) = self.next_page(&mut scan, |object| object.live(0).next().map(drop)).await? {
             let mut listed = BTreeMap::<Key, Vec<Chunk>>::new();
-            for key in keys {
+            for (key, ()) in keys {
                 let unreadable = || NodeError::Corrupt { detail: "the key of a chunk is too short".to_owned() };
                 let (chunk, file) = Chunk::parse(&key).ok_or_else(unreadable)?;
                 listed.entry(file).or_default().push(chunk);
@@ -153,31 +205,29 @@ impl Files {
         Ok(())
     }
 
-    /// The keys of this node's next objects that pass the test, or `None` at the end.
-    async fn next_page(
+    /// The keys of this node's next objects for which the test has a result, or `None` at the end.
+    async fn next_page<T: Send + 'static>(
         &self,
         scan: &mut Scan,
-        test: impl Fn(&Object) -> bool + Send + 'static,
-    ) -> Result<Option<Vec<Vec<u8>>>, NodeError> {
+        test: impl Fn(&Object) -> Option<T> + Send + 'static,
+    ) -> Result<Option<Vec<(Vec<u8>, T)>>, NodeError> {
         let Some(after) = scan.after.take() else { return Ok(None) };
         let Scan { partition, bucket, .. } = *scan;
         let store = Arc::clone(&self.store);
-        let page = worker::block("sweeping files", move || {
-            let began = time::mono();
+        let page = self.budget.run(scan.priority, "sweeping files", move || {
             let mut keys = Vec::new();
             let mut bytes = 0;
             let mut last = None;
             store.scan(partition, bucket, Bound::Excluded(&after), &mut |key, object| {
-                keys.extend(test(&object).then(|| key.user_key().to_vec()));
+                keys.extend(test(&object).map(|result| (key.user_key().to_vec(), result)));
                 bytes += key.as_bytes().len() + object.bytes_about();
                 last = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
                 if last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            Ok((keys, last, began.elapsed()))
+            Ok((keys, last))
         });
-        let (keys, last, took) = page.await?;
+        let (keys, last) = page.await?;
         scan.after = last;
-        sleep((took * REST_FACTOR).min(TICK)).await;
         Ok(Some(keys))
     }
 

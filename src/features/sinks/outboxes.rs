@@ -127,6 +127,11 @@ impl Outboxes {
         }
         let until_ms = now_ms() + scan_ms;
         for partition in followed.unscanned.iter().take_while(|_| now_ms() < until_ms) {
+            followed.unscanned.remove(partition);
+            if self.store.summaries().bucket(partition, bucket).is_some_and(|totals| totals.outboxes == 0) {
+                continue;
+            }
+
             let scanned = self.store.scan(partition, bucket, Bound::Unbounded, &mut |key, cell| {
                 keys.extend(outbox::keeps(&cell).then(|| Blob(key.user_key().to_vec().into())));
                 ControlFlow::Continue(())
@@ -135,7 +140,6 @@ impl Outboxes {
             if let Err(error) = scanned {
                 tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
             }
-            followed.unscanned.remove(partition);
         }
         for key in keys {
             followed.suspects.entry(key).or_insert((None, now_ms()));
