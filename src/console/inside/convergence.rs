@@ -11,8 +11,9 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
-use ringfort_base::{sort, units};
+use ringfort_base::{sort, time, units};
 use ringfort_cluster::repair::nodes::NodeConvergence;
+use ringfort_cluster::repair::scrub::ScrubProgress;
 use ringfort_cluster::repair::view::{Convergence, Done, PartitionConvergence};
 use ringfort_node::Node;
 use ringfort_observe::agree::{Part, Verdict};
@@ -54,10 +55,11 @@ struct View {
     more_partitions: usize,
     owns: usize,
     done: Done,
+    scrub: ScrubProgress,
     healed_s: Option<u64>,
 }
 
-/// A partition that differs, or that was written to since it was looked through.
+/// A partition that differs, or that has no Merkle tree yet.
 struct Row {
     id: u8,
     /// The owners from which it differs, by name, and for how many seconds.
@@ -107,12 +109,21 @@ pub fn seconds(seconds: &u64) -> String {
     units::duration(*seconds)
 }
 
+/// How long ago a time in RFC 3339 was.
+#[must_use]
+pub fn ago(at: Option<&str>) -> String {
+    match at.and_then(time::parse_rfc3339) {
+        Some(at_ms) => format!("{} ago", units::duration(time::wall_ms().saturating_sub(at_ms) / 1000)),
+        None => "none".to_owned(),
+    }
+}
+
 fn view(node: &Node) -> View {
-    let Convergence { nodes, partitions, done, healed_s, .. } = node.repair.convergence();
+    let Convergence { nodes, partitions, done, scrub, healed_s, .. } = node.repair.convergence();
     let (kind, sentence) = sentence(&nodes);
     let names: BTreeMap<NodeId, &str> = nodes.iter().map(|row| (row.id, row.name.as_str())).collect();
     let needs_a_look = |partition: &&PartitionConvergence| {
-        !partition.settled || partition.others.iter().any(|other| other.differs_s.is_some())
+        partition.root.is_none() || partition.others.iter().any(|other| other.differs_s.is_some())
     };
     let mut open: Vec<Row> = partitions.iter().filter(needs_a_look).map(|partition| of(partition, &names)).collect();
     // Those that differ first, the oldest difference before all.
@@ -136,6 +147,7 @@ fn view(node: &Node) -> View {
         more_partitions,
         owns,
         done,
+        scrub,
         healed_s,
     }
 }
