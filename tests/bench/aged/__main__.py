@@ -4,12 +4,14 @@
   outage   a node misses 300,000 writes at the larger size, while its peers restart
   quiet    two readings a second, with pauses, beside 1 GB of files
   resize   from three nodes to four and back, then `bucket rm`, under load
+  rollback nodes switch between this binary and --old under writes, deletes and kills; kept trees must match scanned ones
 """
 
 import argparse
 import contextlib
 import itertools
 import os
+import random
 import shutil
 import tempfile
 import threading
@@ -22,12 +24,16 @@ from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
 HOUR = 3600
 
 
-def populate(cluster, keys):
-    """Returns the time at which the first readings can be purged."""
+def create_buckets(cluster):
     client = Client(cluster.nodes[0])
     client.retry("PUT", "/v1/buckets/readings", '{"kind":"lww","ttl":"90d"}')
     for name, kind in (("jobs", "queue"), ("firmware", "file"), ("settings", "lww")):
         client.retry("PUT", f"/v1/buckets/{name}", f'{{"kind":"{kind}"}}')
+
+
+def populate(cluster, keys):
+    """Returns the time at which the first readings can be purged."""
+    client = Client(cluster.nodes[0])
 
     # The oldest readings expire first, so they lie in the deepest tables. They last for two hours of load.
     expiring, expiry = min(keys // 3, 2 * HOUR * RATE), time.time() + 6 * HOUR
@@ -39,13 +45,32 @@ def populate(cluster, keys):
 
 
 def prepare(keys):
-    cluster = Cluster(options.binary, options.keep / str(keys), 4096)
-    if cluster.is_new:
-        try:
-            cluster.start()
-            cluster.save(populate(cluster, keys))
-        finally:
-            cluster.stop()
+    """Fills a lone node and copies its index to all three, which takes a fraction of the time."""
+    cluster = Cluster(options.old or options.binary, options.keep / str(keys), 4096)
+    if not cluster.is_new:
+        return
+
+    lone = Cluster(cluster.binary, cluster.dir / "lone", 8192, nodes=1)
+    with contextlib.ExitStack() as cleanups:
+        for each in (cluster, lone):
+            cleanups.callback(each.stop)
+            each.start()
+            create_buckets(each)
+            each.stop()
+
+        lone.binary = options.binary
+        lone.nodes[0].start()
+        first_purge = populate(lone, keys)
+
+    for node in cluster.nodes:
+        shutil.rmtree(node.data / "index/db")
+        caches = shutil.ignore_patterns("summaries", "due", "*.jnl")
+        shutil.copytree(lone.nodes[0].data / "index/db", node.data / "index/db", ignore=caches)
+    shutil.rmtree(lone.dir)
+    os.sync()
+
+    cluster.state["round"] = lone.state["round"]
+    cluster.save(first_purge)
 
 
 @contextlib.contextmanager
@@ -184,9 +209,43 @@ def resize():
     shutil.rmtree(cluster.dir)
 
 
+def rollback():
+    """An older release computes its digest by a scan. The first node always runs it."""
+    cluster, dice = Cluster(options.old, options.keep / "rollback", options.memory_mib), random.Random(1)
+
+    def change(client, key, value):
+        path = f"/v1/kv/readings/{key[4:7]}"
+        return client.send(*(("DELETE", path) if key[3] < "3" else ("PUT", path, value))) is not None
+
+    try:
+        cluster.start()
+        Client(cluster.nodes[0]).retry("PUT", "/v1/buckets/readings", '{"kind":"lww"}')
+        for step in range(16):
+            node, is_killed = cluster.nodes[1 + step % 2], dice.random() < 0.6
+            cluster.binary = options.old if step % 5 == 4 else options.binary
+            fill(cluster, dice.choice([1000, 40_000]))
+            with Load(cluster, change, RATE):
+                time.sleep(2)
+                node.stop(is_killed)
+                shutil.rmtree(node.data / "index/hints", ignore_errors=True)
+                node.start()
+                Client(node).retry("GET", "/readyz")
+                time.sleep(2)
+
+            wait_for("equal digests", lambda: len(digests := cluster.digests()) == 1 and None not in digests, 600)
+            assert not any(it.get("/v1/convergence").get("scrub", {}).get("last_mismatch") for it in cluster.nodes)
+            title = f"{node.name} {'killed' if is_killed else 'stopped'}, now {cluster.binary.name}; equal"
+            report(title, {"MB scanned": node.metric("survey_bytes_total") / 1e6})
+    finally:
+        cluster.stop()
+
+
+PARTS = {part.__name__: part for part in (steady, outage, quiet, resize, rollback)}
+
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("binary", type=lambda path: Path(path).resolve())
-parser.add_argument("part", nargs="?", default="steady", choices=["steady", "outage", "quiet", "resize", "fill"])
+parser.add_argument("part", nargs="?", default="steady", choices=[*PARTS, "fill"])
+parser.add_argument("--old", type=Path, help="the binary of release 0.4.0; it creates the clusters, so both can run on them")
 parser.add_argument("--keys", type=int, nargs=2, default=[3_000_000, 30_000_000])
 parser.add_argument("--resize-keys", type=int, default=10_000_000)
 parser.add_argument("--files-mb", type=int, default=1000)
@@ -202,4 +261,4 @@ with tempfile.TemporaryDirectory() as scratch:
         for size in options.keys:
             prepare(size)
     else:
-        {"steady": steady, "outage": outage, "quiet": quiet, "resize": resize}[options.part]()
+        PARTS[options.part]()

@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import signal
 import socket
 import subprocess
 import time
@@ -73,8 +74,10 @@ class Node:
         with open(self.cluster.dir / f"{self.name}.log", "a") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
 
-    def stop(self):
+    def stop(self, is_killed=False):
         if self.process:
+            for pid in self.pids() if is_killed else []:
+                os.kill(int(pid), signal.SIGKILL)
             self.process.terminate()
             self.process.wait()
             wait_for("the node's exit", lambda: not self.pids())
@@ -119,13 +122,13 @@ class Node:
 class Cluster:
     """Its clock stands still while it is stopped, so a later run finds the same rate of expiry."""
 
-    def __init__(self, binary, directory, memory_mib):
+    def __init__(self, binary, directory, memory_mib, nodes=3):
         self.binary, self.dir, self.memory_mib = binary, directory, memory_mib
         self.saved = directory / "state.json"
         self.is_new = not self.saved.exists()
         self.state = {"ports": {}, "token": "", "round": 0} if self.is_new else json.loads(self.saved.read_text())
         self.ahead = 0 if self.is_new else int(self.state["stopped"] - time.time())
-        self.nodes = [Node(self, f"n{number}") for number in (1, 2, 3)]
+        self.nodes = [Node(self, f"n{number}") for number in range(1, nodes + 1)]
 
     def start(self):
         self.dir.mkdir(parents=True, exist_ok=not self.is_new)
@@ -142,7 +145,7 @@ class Cluster:
             for node in self.nodes:
                 node.drop_page_cache()
                 node.start()
-        self.wait_for_layout(3)
+        self.wait_for_layout(len(self.nodes))
 
     def join(self, node):
         invitation = self.dir / f"{node.name}.join"

@@ -50,7 +50,7 @@ def fill(cluster, count, ttl=lambda _: "90d"):
                 raise RuntimeError(body[:300])
 
     with ThreadPoolExecutor() as pool:
-        list(pool.map(write, [node for node in cluster.nodes if node.process]))
+        list(pool.map(write, 2 * [node for node in cluster.nodes if node.process]))
 
 
 def put_reading(client, key, value):
