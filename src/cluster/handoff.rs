@@ -99,10 +99,11 @@ struct Mover {
     telling: BTreeMap<NodeId, JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
     reported: Option<Instant>,
-    /// The layout version for which all unowned partitions were dropped.
-    forgotten_at: Option<u64>,
-    /// On success returns the layout version that it started with, so that later changes are checked again.
-    forgetting: Option<JoinHandle<Option<u64>>>,
+    /// The layout version and the number of unsynced owners for which all unowned partitions were dropped. A transition can
+    /// end before its last owner is synced, and that owner's report changes no version.
+    forgotten_at: Option<(u64, usize)>,
+    /// On success returns the values that it started with, so that later changes are checked again.
+    forgetting: Option<JoinHandle<Option<(u64, usize)>>>,
     /// The layout version for which the actor was already renewed. In that version this node mints nothing for the keys
     /// that it drops.
     renewed_for: Arc<Mutex<Option<u64>>>,
@@ -342,14 +343,20 @@ impl Mover {
         {
             self.forgotten_at = Some(began_at);
         }
-        if self.forgotten_at != Some(version) && view.state.layout.is_at_rest() && view.state.members.len() > 1 {
+
+        let lists = view.state.layout.assignments().map(|(_, assignment)| &assignment.now);
+        let unsynced = lists.map(|list| list.owners.iter().filter(|owner| !list.is_synced(**owner)).count()).sum();
+        if self.forgotten_at != Some((version, unsynced))
+            && view.state.layout.is_at_rest()
+            && view.state.members.len() > 1
+        {
             let handoff = handoff.clone();
             let view = Arc::clone(view);
             let renewed_for = Arc::clone(&self.renewed_for);
             self.forgetting = Some(worker::spawn("giving up partitions", async move {
                 let done = forget(&handoff, &view, &renewed_for).await;
                 match done {
-                    Ok(()) => Some(version),
+                    Ok(()) => Some((version, unsynced)),
                     Err(error) => {
                         tracing::warn!(%error, "what others own now could not be given up");
                         let mut moved = handoff.control.moved();

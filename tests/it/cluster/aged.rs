@@ -10,7 +10,7 @@ use crate::support::cluster::{Cluster, kill};
 use crate::support::copies::{cluster, convergence, equal, stop, write};
 use crate::support::metrics::{metric, metric_sum};
 use crate::support::timing::until;
-use crate::support::{call, eventually};
+use crate::support::{Node, call, eventually, members};
 
 const SCRUBBED: &str = "ringfort_survey_bytes_total";
 const SEARCHED: &str = "ringfort_repair_searched_bytes_total";
@@ -138,4 +138,21 @@ async fn a_pause_after_a_few_writes_flushes_nothing_and_a_joined_node_trusts_the
     stop(&cluster, 2).await;
     let clock = ringfort::store::clock::read(&cluster.data(2).join("journal")).unwrap().unwrap();
     assert!(clock.trusted_ms().unwrap().abs_diff(ringfort::base::time::wall_ms()) < 600_000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_moved_partitions_are_dropped_after_a_fourth_node_has_joined() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = members::cluster(dir.path(), 3).await;
+    members::owned_by(&nodes[0], &[1, 2, 3]).await;
+    assert_eq!(call(&nodes[0].owner(), "PUT", "/v1/buckets/t", &[], "{}").await.status, 201);
+    let ops: Vec<_> =
+        (0..1000).map(|n| json!({ "op": "put", "bucket": "t", "key": n.to_string(), "value": 1 })).collect();
+    assert_eq!(call(&nodes[0].owner(), "POST", "/v1/batch", &[], json!({ "ops": ops }).to_string()).await.status, 200);
+
+    let invitation = members::invite(&nodes[0]).await;
+    nodes.push(members::start(dir.path(), "n4", Some(&invitation)).await);
+    let clients: Vec<_> = nodes.iter().map(Node::owner).collect();
+    until("the new node has its share", async || metric(&clients[3], "ringfort_stored_keys").await > 650).await;
+    until("three copies are left", async || metric_sum(&clients, "ringfort_stored_keys").await == 3000).await;
 }
