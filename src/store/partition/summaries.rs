@@ -89,7 +89,7 @@ impl Summaries {
 
         // Tables with later changes were written by an older release, or by `doctor`.
         match this.file.read().filter(|saved| index.last_change() <= saved.last_change) {
-            Some(saved) if this.due.open(saved.due_garbage_bytes) => {
+            Some(saved) if this.due.open(saved.due_garbage_bytes, &saved.due_unflushed.0) => {
                 index.restore_garbage(saved.garbage_bytes);
                 *this.writer.get_mut() = Writer { next_group: saved.next_group, scan: saved.scan };
                 this.published.get_mut().summaries = saved.summaries.into_owned();
@@ -227,7 +227,7 @@ impl Summaries {
 
     /// Fails only if an outdated file can be neither replaced nor removed.
     fn save(&self, writer: &mut Writer, index: &impl Index) -> Result<(), IndexError> {
-        self.or_discard(writer, self.due.settle())?;
+        self.or_discard(writer, self.due.flush())?;
 
         let published = self.published.read();
         let saved = Saved {
@@ -235,6 +235,7 @@ impl Summaries {
             last_change: index.last_change(),
             garbage_bytes: index.garbage_bytes(),
             due_garbage_bytes: self.due.garbage_bytes(),
+            due_unflushed: self.due.unflushed(),
             pass: published.pass,
             scan: writer.scan.clone(),
             summaries: std::borrow::Cow::Borrowed(&published.summaries),

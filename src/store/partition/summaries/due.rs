@@ -1,5 +1,6 @@
 //! The due index has one row for each tombstone and each object that expires, so a purge reads nothing else. It is a tree of
-//! its own, which the first row creates.
+//! its own, which the first row creates. A flush of that tree may wait for a long compaction, so a save of the summaries
+//! includes the rows that are not in its tables yet.
 //!
 //! ```text
 //! row = partition u8 · lane u8 · second u64 big-endian · index key without its partition        the value is empty
@@ -9,6 +10,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::Mutex;
@@ -18,8 +20,9 @@ use crate::disk::Disk;
 use crate::index::fjall::{FjallIndex, from_io};
 use crate::index::{Change, Index, IndexError};
 use crate::partition::{Store, StoreError};
+use ringfort_base::codec::Blob;
 use ringfort_base::id::PartitionId;
-use ringfort_base::limits::{INDEX_STALL_EXIT, PARTITIONS};
+use ringfort_base::limits::PARTITIONS;
 use ringfort_base::time;
 use ringfort_proto::cluster::purge::Due;
 use ringfort_proto::cluster::purge::sweep::{DueRow, Lane};
@@ -27,6 +30,12 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
 const DIR: &str = "due";
+/// So many bytes of new rows start a flush.
+const UNSEALED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How long a save waits for the flush that would spare it the rows.
+const FLUSH_WAIT: Duration = Duration::from_millis(250);
+/// Fewer bytes of rows are cheaper to save with the summaries than as a table.
+const FLUSH_BYTES_MIN: usize = 256 * 1024;
 
 /// Changes of the due index, in order. `true` adds a row.
 #[derive(Default)]
@@ -56,7 +65,59 @@ fn decode(lane: Lane, bytes: &[u8]) -> Option<DueRow> {
     Some(DueRow { lane, second: u64::from_be_bytes(*second), key })
 }
 
+/// The changes that the tree's tables may lack, in order. Applying them again is harmless.
+#[derive(Default)]
+struct Unflushed {
+    /// Each is a row and whether it is added, in postcard.
+    bytes: Vec<u8>,
+    /// So many of the bytes are in sealed memtables.
+    sealed: usize,
+}
+
+impl Unflushed {
+    /// Forgets the sealed changes if they reach the tables within `wait`. Returns whether they did.
+    fn confirm(&mut self, tree: &FjallIndex, wait: Duration) -> Result<bool, IndexError> {
+        match tree.wait_for_flush(time::mono() + wait) {
+            Err(IndexError::Stalled) => return Ok(false),
+            flushed => flushed?,
+        }
+        if self.sealed > 0 {
+            self.bytes = self.bytes.split_off(std::mem::take(&mut self.sealed));
+        }
+        Ok(true)
+    }
+
+    /// Starts a flush of at least `bytes_min`, unless one is under way.
+    fn flush(&mut self, tree: &FjallIndex, bytes_min: usize, wait: Duration) -> Result<(), IndexError> {
+        if self.confirm(tree, Duration::ZERO)? && self.bytes.len() >= bytes_min {
+            tree.seal();
+            self.sealed = self.bytes.len();
+            self.confirm(tree, wait)?;
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, tree: &FjallIndex, encoded: &[u8]) -> Result<(), IndexError> {
+        let mut changes = Vec::new();
+        let mut rest = encoded;
+        while !rest.is_empty() {
+            let ((key, is_added), tail) = postcard::take_from_bytes::<(&[u8], bool)>(rest).map_err(malformed)?;
+            changes.push(Change { key, object: is_added.then_some(&[]) });
+            rest = tail;
+        }
+
+        tree.apply(&changes)?;
+        self.bytes.extend_from_slice(encoded);
+        self.flush(tree, UNSEALED_BYTES_MAX, Duration::ZERO)
+    }
+}
+
+fn malformed(error: impl std::fmt::Display) -> IndexError {
+    IndexError::Corrupt { detail: format!("a change of the due index: {error}") }
+}
+
 pub struct DueIndex {
+    unflushed: Mutex<Unflushed>,
     dir: Option<PathBuf>,
     tree: Mutex<Option<Arc<FjallIndex>>>,
     /// For each partition and lane, the earliest second of the rows added since [`Self::take_earliest`].
@@ -66,21 +127,27 @@ pub struct DueIndex {
 impl DueIndex {
     pub(super) fn new(parent: Option<&Path>) -> Self {
         let earliest = (0..PARTITIONS).map(|_| [u64::MAX; 2].map(AtomicU64::new)).collect();
-        Self { dir: parent.map(|parent| parent.join(DIR)), tree: Mutex::default(), earliest }
+        Self {
+            dir: parent.map(|parent| parent.join(DIR)),
+            tree: Mutex::default(),
+            unflushed: Mutex::default(),
+            earliest,
+        }
     }
 
-    /// Takes [`Self::garbage_bytes`] as it was saved. Returns whether the index is usable.
-    pub(super) fn open(&self, garbage_bytes: Option<u64>) -> bool {
+    /// Takes [`Self::garbage_bytes`] and [`Self::unflushed`] as they were saved. Returns whether the index is usable.
+    pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed: &[u8]) -> bool {
         // A tree that is younger than the saved summaries gets all its rows from the replay.
         let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else { return self.remove().is_ok() };
 
         let Ok(Ok(tree)) = std::panic::catch_unwind(|| FjallIndex::open(dir)) else { return false };
         tree.restore_garbage(garbage_bytes);
+        let applied = self.unflushed.lock().apply(&tree, unflushed);
         *self.tree.lock() = Some(Arc::new(tree));
-        true
+        applied.is_ok()
     }
 
-    fn tree(&self) -> Option<Arc<FjallIndex>> {
+    pub(super) fn tree(&self) -> Option<Arc<FjallIndex>> {
         self.tree.lock().clone()
     }
 
@@ -103,8 +170,11 @@ impl DueIndex {
             (None, _) => return Ok(()),
         };
 
-        let encoded: Vec<_> = rows.iter().map(|(row, is_added)| (encode(row), is_added.then_some(&[][..]))).collect();
-        tree.apply(&encoded.iter().map(|(key, object)| Change { key, object: *object }).collect::<Vec<_>>())?;
+        let mut encoded = Vec::new();
+        for (row, is_added) in rows {
+            encoded = postcard::to_extend(&(Blob(encode(row).into()), is_added), encoded).map_err(malformed)?;
+        }
+        self.unflushed.lock().apply(&tree, &encoded)?;
 
         // Only now, or a sweep could pass the place of a row before the row is there.
         for (row, _) in rows.iter().filter(|(_, is_added)| *is_added) {
@@ -130,14 +200,20 @@ impl DueIndex {
         rows.ok_or_else(|| IndexError::Corrupt { detail: "a row of the due index is too short".to_owned() })
     }
 
-    pub(super) fn settle(&self) -> Result<(), IndexError> {
-        self.tree().map_or(Ok(()), |tree| tree.settle(time::mono() + INDEX_STALL_EXIT * 3 / 4))
+    /// Tries to shorten [`Self::unflushed`].
+    pub(super) fn flush(&self) -> Result<(), IndexError> {
+        self.tree().map_or(Ok(()), |tree| self.unflushed.lock().flush(&tree, FLUSH_BYTES_MIN, FLUSH_WAIT))
+    }
+
+    pub(super) fn unflushed(&self) -> Blob {
+        Blob(self.unflushed.lock().bytes.clone().into())
     }
 
     pub(super) fn remove(&self) -> Result<(), IndexError> {
         // Closing the tree waits for its compactor, so the lock is released first.
         let tree = self.tree.lock().take();
         drop(tree);
+        *self.unflushed.lock() = Unflushed::default();
 
         match self.dir.as_ref().map(fs::remove_dir_all) {
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(from_io(&error)),

@@ -28,6 +28,7 @@ pub(super) struct Saved<'a> {
     pub garbage_bytes: u64,
     /// `None` if there is no due index.
     pub due_garbage_bytes: Option<u64>,
+    pub due_unflushed: codec::Blob,
     pub pass: Pass,
     pub scan: Option<Scan>,
     pub summaries: Cow<'a, BTreeMap<PartitionId, Summary>>,

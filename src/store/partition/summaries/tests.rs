@@ -183,7 +183,7 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
                     .unwrap(),
                 // The file gets ahead of the tables, or the due index ahead of the file.
                 4 => rig.store.save_summaries().unwrap(),
-                5 => shared.summaries.due.settle().unwrap(),
+                5 => shared.summaries.due.tree().iter().for_each(|it| it.settle(time::mono() + TIMEOUT).unwrap()),
                 _ => assert_ne!(rig.scrub_page(), Outcome::Mismatch),
             }
             assert_eq!(rig.matches_a_scan(), Some(true), "seed {seed}, step {step}");
@@ -230,6 +230,33 @@ fn the_mutant_that_forgets_an_update_is_caught_and_the_scrub_corrects_it() {
     assert_eq!([rig.scrub(), rig.scrub()], [Outcome::Mismatch, Outcome::Rebuilt]);
     assert_eq!(rig.matches_a_scan(), Some(true));
     assert_eq!(rig.store.summaries().pass().mismatch.unwrap().0, PARTITION);
+    rig.store.close();
+}
+
+#[test]
+fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
+    let long = |n: u32| IndexKey::new(BucketId(1), &Key::new(format!("{n:01000}").into()).unwrap());
+    let keys: Vec<_> = (0..u32::MAX).map(long).filter(|key| key.partition() == PARTITION).take(20).collect();
+    let mut rig = Rig::new();
+    for round in 1..=20 {
+        for key in &keys {
+            let tombstone = Arc::new(object(round * 10, 1));
+            rig.store
+                .update(key, |_, _| Decision::Store(tombstone, ()))
+                .unwrap()
+                .0
+                .unwrap()
+                .durable_blocking()
+                .unwrap();
+        }
+        rig.catch_up();
+        rig.store.save_summaries().unwrap();
+
+        rig = rig.crash();
+        assert_eq!(rig.matches_a_scan(), Some(true), "round {round}");
+        assert!(round > 1 || rig.store.summaries().due().bytes() == 0, "a save has waited for a flush");
+    }
+    assert!(rig.store.summaries().due().bytes() > 0);
     rig.store.close();
 }
 
@@ -291,6 +318,7 @@ fn the_file_and_the_due_rows_keep_their_format() {
         last_change: Some(2),
         garbage_bytes: 3,
         due_garbage_bytes: Some(4),
+        due_unflushed: Blob(vec![1, 9, 1].into()),
         pass: Pass { began_ms: 5, completed_ms: Some(6), mismatch: Some((PARTITION, 8)), ..Pass::default() },
         scan: Some(Scan::new(PARTITION)),
         summaries: std::borrow::Cow::Owned([(PARTITION, summary)].into()),
