@@ -329,7 +329,9 @@ impl Repair {
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
-        if !self.is_at_rest(view, partition) || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
+        // Just after a start this node would keep them all. A refusal costs no sync, and is retried sooner.
+        let is_ready = self.is_at_rest(view, partition) && !memory().just_begun;
+        if !is_ready || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
             return Response::Refused(Why::NotYet);
         }
         let assignment = view.assignment(partition);
