@@ -18,8 +18,9 @@ import threading
 import time
 from pathlib import Path
 
-from cluster import Client, Cluster, Node, wait_for
 from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
+
+from cluster import Client, Cluster, Node, wait_for
 
 HOUR = 3600
 
