@@ -83,7 +83,7 @@ impl Summaries {
             writer: Mutex::default(),
             published: RwLock::new(published),
             due: DueIndex::new(dir),
-            file: SummaryFile::new(dir),
+            file: SummaryFile::new(dir)?,
             freed_bytes: AtomicU64::new(0),
         };
 
@@ -262,7 +262,12 @@ impl Summaries {
         writer.scan = None;
         self.published.write().summaries.clear();
         self.file.remove()?;
-        self.due.remove()
+
+        // No saved file names this tree any more. Its next row or the next start tries again.
+        if let Err(error) = self.due.remove() {
+            tracing::warn!(%error, "the outdated due index cannot be removed yet");
+        }
+        Ok(())
     }
 }
 
