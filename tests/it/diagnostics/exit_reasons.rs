@@ -342,7 +342,10 @@ async fn a_table_that_is_removed_under_a_running_node_is_named_and_all_else_goes
     let cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({ "kind": "lww", "n": 3 })).await;
     let put = async |key: &str| call(&cluster.client(VICTIM), "PUT", &format!("/v1/kv/b/{key}"), &[], "1").await;
-    assert_eq!(put("k").await.status, 200);
+    // Enough for a flush at the next pause.
+    for path in ["/v1/kv/b/k1", "/v1/kv/b/k2", "/v1/kv/b/k3"] {
+        assert_eq!(call(&cluster.client(VICTIM), "PUT", path, &[], "v".repeat(500_000)).await.status, 200);
+    }
     let tables = cluster.data(VICTIM).join("index/db/keyspaces/1/tables");
     // One that was merged into another a moment ago is not needed any more.
     let is_old = |table: &PathBuf| {
