@@ -138,8 +138,8 @@ impl Node {
             Request::These { partition, keys } => self.handoff.these(&view, partition, &keys),
             Request::Where { key } => self.replica.show(&view, &key),
             Request::Rows(request) => Box::pin(self.keys.rows(&view, question.epoch, *request)).await,
-            Request::Roots { partitions } => Box::pin(self.repair.tell_roots(&view, from, &partitions)).await,
-            Request::Leaves { partition } => Box::pin(self.repair.tell_leaves(&view, from, partition)).await,
+            Request::Roots { partitions } => Box::pin(self.repair.handle_roots(&view, from, &partitions)).await,
+            Request::Leaves { partition } => Box::pin(self.repair.handle_leaves(&view, from, partition)).await,
             Request::Trees { partition } => Box::pin(self.repair.handle_trees(&view, from, partition)).await,
             Request::Range { partition, range } => {
                 Box::pin(self.repair.handle_range(&view, from, partition, *range)).await

@@ -51,7 +51,7 @@ impl Page {
 }
 
 impl Repair {
-    pub async fn tell_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
+    pub async fn handle_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
         if partitions.len() > PARTITIONS || self.catch_up().await.is_none() {
             return Response::Refused(Why::NotYet);
         }
@@ -80,7 +80,7 @@ impl Repair {
     }
 
     /// For releases before 0.5.0, as is the next method.
-    pub async fn tell_leaves(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
+    pub async fn handle_leaves(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
         match self.trees(view, to, partition).await {
             Some(trees) => Response::Leaves(Tree::sum_of(&trees).into()),
             None => Response::Refused(Why::NotYet),

@@ -56,17 +56,17 @@ pub async fn equal(cluster: &Cluster) -> Duration {
     eventually("equal owners", async || {
         let mut digests = Vec::new();
         for node in 0..3 {
-            let said = convergence(cluster, node).await?;
-            let partitions = said["partitions"].as_array()?;
+            let report = convergence(cluster, node).await?;
+            let partitions = report["partitions"].as_array()?;
             let same = |other: &Value| other["same_s"].as_u64().is_some_and(|s| s <= began.elapsed().as_secs());
             let compared = |partition: &Value| {
                 let others = partition["others"].as_array().unwrap();
                 others.len() == 2 && others.iter().all(same)
             };
-            if said["differing"] != 0 || said["unsettled"] != 0 || !partitions.iter().all(compared) {
+            if report["differing"] != 0 || report["unsettled"] != 0 || !partitions.iter().all(compared) {
                 return None;
             }
-            digests.push(said["digest"].as_str()?.to_owned());
+            digests.push(report["digest"].as_str()?.to_owned());
         }
         digests.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
     })
