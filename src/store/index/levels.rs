@@ -2,7 +2,9 @@
 //! calls them, so the levels do not change between a choice and its execution. Every step leaves a valid tree on disk.
 
 use std::sync::Arc;
-use std::{fs, io};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use std::{fs, io, panic, thread};
 
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::table::Writer;
@@ -21,8 +23,10 @@ const FLUSHED_TABLES_MAX: usize = 4;
 /// Level 0 is merged with itself until it has one part in so many of a merge with the next level, or this size.
 const FLUSHED_SHARE_MIN: u64 = 8;
 const FLUSHED_BYTES_ENOUGH: u64 = TABLE_BYTES / 2;
-/// The largest input of a merge that we choose. Flushes wait for it.
+/// The largest input of a merge that we choose.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
+/// The longest time that a flush waits for a merge.
+const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
 /// No old version of a key is needed: every read takes the newest, and a scan holds its own tables.
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
 
@@ -102,7 +106,7 @@ impl Levels {
                 bytes
             }
         };
-        let outcome = self.if_room(bytes, || self.run(strategy))?;
+        let outcome = self.if_room(bytes, || self.with_flushes(|| self.run(strategy)))?;
         if outcome == Outcome::Done || flushed.len() < FLUSHED_TABLES_MAX {
             return Ok(outcome);
         }
@@ -118,10 +122,11 @@ impl Levels {
 
     /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, live_bytes: u64) -> Result<Outcome> {
-        self.if_room(live_bytes, || self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS))
+        self.if_room(live_bytes, || self.with_flushes(|| self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS)))
     }
 
-    /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level above it.
+    /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level above it. Tables that
+    /// are flushed meanwhile stay in level 0.
     pub(super) fn empty_level_0(&self, live_bytes: u64) -> Result<Outcome> {
         if self.level(0).is_empty() {
             return Ok(Outcome::NothingToDo);
@@ -130,7 +135,7 @@ impl Levels {
         let both = live_bytes + bytes_of(&self.level(top));
         // Level 1 stays free for `rewrite`.
         if top <= 2 || (both <= MERGE_BYTES_MAX && self.guard.has_room(both)) {
-            self.if_room(both, || self.run(PullDown(0, top)))
+            self.if_room(both, || self.with_flushes(|| self.run(PullDown(0, top))))
         } else {
             self.if_room(live_bytes, || self.run(PullDown(0, top - 1)))
         }
@@ -206,6 +211,27 @@ impl Levels {
 
     fn run(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
         self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS)
+    }
+
+    /// Runs a merge while a second thread flushes. A merge of deep levels can take a minute, and a checkpoint that waited for
+    /// it would stall the index. The merge must not write to level 0, where its output would hide the newer tables.
+    fn with_flushes(&self, merge: impl FnOnce() -> Result<()>) -> Result<()> {
+        thread::scope(|scope| {
+            let (running, ended) = mpsc::sync_channel::<()>(0);
+            let flusher = thread::Builder::new().name("flusher".to_owned()).spawn_scoped(scope, move || {
+                while ended.recv_timeout(FLUSH_DELAY_MAX) == Err(RecvTimeoutError::Timeout) {
+                    self.flush()?;
+                }
+                Ok(())
+            });
+
+            let merged = merge();
+            drop(running);
+
+            // Without a thread, the flushes follow the merge.
+            let Ok(flusher) = flusher else { return merged };
+            flusher.join().unwrap_or_else(|cause| panic::resume_unwind(cause)).and(merged)
+        })
     }
 
     /// Runs a compaction that is expected to write `bytes`. If it runs out of room, its unfinished tables are removed.

@@ -76,9 +76,16 @@ impl Pass {
         let Some(id) = chosen.pop() else { return Ok(Some(Outcome::Done)) };
         let Some(live) = levels.with_newer(id).map(|(table, _)| self.live_bytes(&[table])) else { return Ok(None) };
         let flushed = self.live_bytes(&levels.level(0));
-        let is_stuck =
-            levels.empty_level_0(flushed)? == Outcome::NoRoom || levels.rewrite(id, live)? == Outcome::NoRoom;
-        Ok(is_stuck.then_some(Outcome::NoRoom))
+        if levels.empty_level_0(flushed)? == Outcome::NoRoom {
+            return Ok(Some(Outcome::NoRoom));
+        }
+
+        // A flush came during that merge.
+        if !levels.level(0).is_empty() {
+            self.chosen.get_or_insert_default().push(id);
+            return Ok(None);
+        }
+        Ok(Some(levels.rewrite(id, live)?).filter(|outcome| *outcome == Outcome::NoRoom))
     }
 
     fn choose(&mut self, levels: &Levels) -> Result<Option<Outcome>> {

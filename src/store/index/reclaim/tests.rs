@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
 
-use lsm_tree::compaction::PullDown;
+use lsm_tree::compaction::filter::Context;
+use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, PullDown, Verdict};
 use lsm_tree::{AbstractTree, AnyTree, Config, Guard as _, SeqNo, SequenceNumberCounter, Table};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -24,8 +27,12 @@ struct Rig {
 impl Rig {
     fn open(dir: &Path) -> Self {
         let guard = Arc::new(Guard::new(dir));
+        Self::with_filter(dir, guard.clone(), guard)
+    }
+
+    fn with_filter(dir: &Path, filter: Arc<dyn Factory>, guard: Arc<Guard>) -> Self {
         let config = Config::new(dir, SequenceNumberCounter::default(), SequenceNumberCounter::default());
-        let tree = config.with_compaction_filter_factory(Some(guard.clone())).open().unwrap();
+        let tree = config.with_compaction_filter_factory(Some(filter)).open().unwrap();
         Self { levels: Levels::new(tree.clone(), guard), tree, model: BTreeMap::new(), written: 0 }
     }
 
@@ -166,4 +173,59 @@ fn a_table_that_cannot_be_read_ends_the_pass_and_not_the_index() {
     bytes[50_000] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     assert_eq!(rig.pass(false), Outcome::NothingToDo);
+}
+
+/// Holds a merge at its first value.
+#[derive(Clone, Default)]
+struct Gate {
+    reached: Arc<OnceLock<()>>,
+    opened: Arc<OnceLock<()>>,
+}
+
+impl Factory for Gate {
+    fn name(&self) -> &str {
+        "gate"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(self.clone())
+    }
+}
+
+impl CompactionFilter for Gate {
+    fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
+        self.reached.get_or_init(|| ());
+        self.opened.wait();
+        Ok(Verdict::Keep)
+    }
+}
+
+#[test]
+fn a_flush_does_not_wait_for_a_long_merge() {
+    let merges: [fn(&Levels) -> _; 3] = [Levels::compact, |it| it.empty_level_0(0), |it| it.merge_all(0)];
+    for merge in merges {
+        let dir = tempfile::tempdir().unwrap();
+        let gate = Gate::default();
+        let guard = Arc::new(Guard::new(dir.path()));
+        let mut rig = Rig::with_filter(dir.path(), Arc::new(gate.clone()), guard.clone());
+        for _ in 0..4 {
+            (0..KEYS).for_each(|key| rig.set(key, 1));
+            rig.flush_to(0);
+        }
+
+        let levels = Levels::new(rig.tree.clone(), guard);
+        let merging = thread::Builder::new().spawn(move || merge(&levels).unwrap()).unwrap();
+        gate.reached.wait();
+        (0..KEYS / 2).for_each(|key| rig.set(key, key % 2));
+        rig.tree.rotate_memtable();
+        let is_flushed = (0..3000).any(|_| {
+            thread::park_timeout(Duration::from_millis(10));
+            rig.tree.sealed_memtable_count() == 0
+        });
+
+        gate.opened.set(()).unwrap();
+        assert_eq!(merging.join().unwrap(), Outcome::Done);
+        assert!(is_flushed);
+        rig.check();
+    }
 }

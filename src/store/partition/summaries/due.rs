@@ -1,5 +1,5 @@
 //! The due index has one row for each tombstone and each object that expires, so a purge reads nothing else. It is a tree of
-//! its own, which the first row creates. A flush of that tree may wait for a long compaction, so a save of the summaries
+//! its own, which the first row creates. Its flushes must not hold up the main index, so a save of the summaries
 //! includes the rows that are not in its tables yet.
 //!
 //! ```text
