@@ -95,8 +95,10 @@ impl Handoff {
     fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> Batch {
         let mut batch = Batch::default();
         for key in keys {
+            // On a restored disk, a key that this node no longer owns may be one that the owners have purged since.
             let assignment = view.assignment(key.partition());
-            if !view.bucket(key.bucket()).is_some_and(|known| assignment.is_owner(to, known.numbers)) {
+            let owns = |node| view.bucket(key.bucket()).is_some_and(|known| assignment.is_owner(node, known.numbers));
+            if !owns(to) || !owns(self.cluster.who.node) {
                 batch.delivered.push(true);
                 continue;
             }

@@ -196,7 +196,7 @@ impl Node {
         let assignment = Self::assignment(view, io.partition_of[usize::from(key)]);
         let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
         let object = self.disk.durable.objects[usize::from(key)].clone();
-        let owns = assignment.is_owner(to, bucket.numbers);
+        let owns = [to, self.id].iter().all(|node| assignment.is_owner(*node, bucket.numbers));
         let Some(object) = object.filter(|_| owns) else {
             self.hints.remove(&(to, key));
             return;
