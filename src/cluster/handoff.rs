@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use ringfort_base::tick;
 use tokio::task::JoinHandle;
 
+use crate::cleanup::{Failures, Job};
 use crate::durability;
 use crate::durability::Durability;
 use crate::handoff::pull::{Pulling, Transfer, Turns};
@@ -29,7 +30,7 @@ use ringfort_proto::kv::object::Stamp;
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
@@ -122,6 +123,7 @@ pub struct Handoff {
     /// Bytes of objects received since the start.
     handed_off: AtomicU64,
     pace: Mutex<Pace>,
+    pub(crate) cleanup_failures: Failures,
     /// Merged partitions that are not yet in the marks, each with the version of its owner list and its purged stamp.
     merged: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
 }
@@ -139,6 +141,7 @@ impl Handoff {
             durability,
             handed_off: AtomicU64::default(),
             pace: Mutex::default(),
+            cleanup_failures: Failures::default(),
             merged: Mutex::default(),
         }
     }
@@ -344,20 +347,25 @@ impl Mover {
             self.forgotten_at = Some(began_at);
         }
 
+        if !view.state.layout.is_at_rest() || view.state.members.len() <= 1 {
+            return handoff.cleanup_failures.clear(Job::MovedKeys);
+        }
+
         let lists = view.state.layout.assignments().map(|(_, assignment)| &assignment.now);
         let unsynced = lists.map(|list| list.owners.iter().filter(|owner| !list.is_synced(**owner)).count()).sum();
-        if self.forgotten_at != Some((version, unsynced))
-            && view.state.layout.is_at_rest()
-            && view.state.members.len() > 1
-        {
+        if self.forgotten_at != Some((version, unsynced)) {
             let handoff = handoff.clone();
             let view = Arc::clone(view);
             let renewed_for = Arc::clone(&self.renewed_for);
             self.forgetting = Some(worker::spawn("giving up partitions", async move {
                 let done = forget(&handoff, &view, &renewed_for).await;
                 match done {
-                    Ok(()) => Some((version, unsynced)),
+                    Ok(()) => {
+                        handoff.cleanup_failures.clear(Job::MovedKeys);
+                        Some((version, unsynced))
+                    }
                     Err(error) => {
+                        handoff.cleanup_failures.record(Job::MovedKeys, now_ms());
                         tracing::warn!(%error, "what others own now could not be given up");
                         let mut moved = handoff.control.moved();
                         let passes = async {

@@ -2,6 +2,7 @@
 //! `proto::cluster` makes their decisions.
 
 pub mod announce;
+mod cleanup;
 pub mod durability;
 pub mod find;
 pub mod handoff;

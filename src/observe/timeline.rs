@@ -472,6 +472,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::CorruptRecord
         | Code::CopiesDiffer
         | Code::ScrubFailed
+        | Code::CleanupFailing
         | Code::DiskForecast
         | Code::SlowDisk
         | Code::IndexSlow
@@ -568,6 +569,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::CorruptRecord
         | Code::CopiesDiffer
         | Code::ScrubFailed
+        | Code::CleanupFailing
         | Code::DiskForecast
         | Code::SlowDisk
         | Code::IndexSlow

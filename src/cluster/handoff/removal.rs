@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cleanup::Job;
 use crate::handoff::Handoff;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_PAGE_OBJECTS};
@@ -12,6 +13,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::log::entry::LOG_BIT;
 use ringfort_runtime::budget::Priority;
+use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Decision, StoreError};
@@ -144,8 +146,12 @@ impl Handoff {
             }
 
             match outcome {
-                Ok(()) => finished = Some(buckets.removed_count()),
+                Ok(()) => {
+                    self.cleanup_failures.clear(Job::RemovedBuckets);
+                    finished = Some(buckets.removed_count());
+                }
                 Err(error) => {
+                    self.cleanup_failures.record(Job::RemovedBuckets, now_ms());
                     tracing::warn!(%error, "the data of removed buckets cannot be deleted yet");
                     tokio::time::sleep(RETRY_AFTER).await;
                 }

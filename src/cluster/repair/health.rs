@@ -62,7 +62,8 @@ impl Subsystem for Repair {
 
     fn findings(&self) -> Vec<Finding> {
         let me = Subject::Node(self.cluster.who.node);
-        self.lasting_difference(me).into_iter().chain(self.scrubber.finding(me)).collect()
+        let cleanup = self.handoff.cleanup_failures.finding(me);
+        [self.lasting_difference(me), self.scrubber.finding(me), cleanup].into_iter().flatten().collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

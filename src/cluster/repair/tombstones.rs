@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ringfort_base::tick;
 
+use crate::cleanup::Job;
 use crate::repair::{Repair, count};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::time;
@@ -89,6 +90,7 @@ impl Repair {
         let lanes = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
         let mut sweeps: Vec<Sweep> = PartitionId::all().flat_map(lanes).collect();
         let mut load = Load::default();
+        let failures = &self.handoff.cleanup_failures;
 
         loop {
             load.note(self.store.journal().durable(), now_ms());
@@ -103,15 +105,25 @@ impl Repair {
                 if self.store.is_short_of_space() {
                     sweep.hurry(steady_ms);
                 }
-                if !sweep.is_due(wall_ms, steady_ms) || !self.leads_purges(&view, sweep.partition) {
+                if !sweep.is_due(wall_ms, steady_ms) {
+                    continue;
+                }
+
+                // An absent member has its own alarm.
+                let job = Job::Purge(sweep.partition, sweep.lane);
+                if !self.leads_purges(&view, sweep.partition) {
+                    failures.clear(job);
                     continue;
                 }
 
                 has_worked = true;
                 let Some(batch) = self.sweep_page(sweep).await else {
                     sweep.page_failed(now_ms());
+                    failures.record(job, now_ms());
                     continue;
                 };
+                failures.clear(job);
+
                 load.note(self.store.journal().durable(), now_ms());
                 if batch > 0 && load.is_high {
                     tokio::time::sleep(pause_after(batch)).await;

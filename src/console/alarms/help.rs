@@ -21,6 +21,7 @@ pub fn link(code: Code) -> &'static str {
         | Code::CorruptRecord
         | Code::CopiesDiffer
         | Code::ScrubFailed
+        | Code::CleanupFailing
         | Code::IndexFailed
         | Code::IndexSlow
         | Code::IndexBehind => "/manual/operation/alarms#disk",

@@ -49,6 +49,7 @@ fn row(code: Code) -> ((&'static str, &'static str), &'static str, &'static str)
         | Code::CorruptRecord
         | Code::CopiesDiffer
         | Code::ScrubFailed
+        | Code::CleanupFailing
         | Code::IndexFailed
         | Code::IndexSlow
         | Code::IndexBehind

@@ -105,6 +105,8 @@ pub enum Code {
     CopiesDiffer,
     /// The scrub cannot read a partition, or has found other data than was written.
     ScrubFailed,
+    /// Purges or other removals keep failing.
+    CleanupFailing,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -114,7 +116,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 60] = [
+pub const CODES: [Code; 61] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -172,6 +174,7 @@ pub const CODES: [Code; 60] = [
     Code::QueueUnattended,
     Code::CopiesDiffer,
     Code::ScrubFailed,
+    Code::CleanupFailing,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -402,6 +405,11 @@ impl Code {
                 Self::CorruptRecord,
                 Self::FilesGone,
                 Self::DiskFull,
+            ]),
+            Self::CleanupFailing => warning(60, "cleanup_failing", "cannot free the space of old data").causes(&[
+                Self::CorruptRecord,
+                Self::DiskFull,
+                Self::IndexFailed,
             ]),
             Self::AppAlarm => warning(51, "app_alarm", "has an alarm from its app"),
             Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),

@@ -1,0 +1,77 @@
+//! Tracks failures of the background jobs that remove data, for the alarm `cleanup_failing`.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use parking_lot::Mutex;
+
+use ringfort_base::id::PartitionId;
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::cluster::purge::sweep::Lane;
+use ringfort_proto::diagnostics::alarm_code::Code;
+
+/// A restart of a peer causes failures for less than a minute.
+const ALARM_AFTER_MS: u64 = 5 * 60_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Job {
+    RemovedBuckets,
+    MovedKeys,
+    Purge(PartitionId, Lane),
+}
+
+/// The times of each job's first and last failure since its last success, on the steady clock.
+#[derive(Default)]
+pub(crate) struct Failures(Mutex<BTreeMap<Job, Range<u64>>>);
+
+impl Failures {
+    pub fn record(&self, job: Job, now_ms: u64) {
+        self.0.lock().entry(job).or_insert(now_ms..now_ms).end = now_ms;
+    }
+
+    /// The job has succeeded, or this node no longer runs it.
+    pub fn clear(&self, job: Job) {
+        self.0.lock().remove(&job);
+    }
+
+    pub fn finding(&self, me: Subject) -> Option<Finding> {
+        let job = *self.0.lock().iter().find(|(_, failed)| failed.end - failed.start >= ALARM_AFTER_MS)?.0;
+
+        let check_here = "Check the disk. The machine's log has the details.";
+        let (cause, to_do) = match job {
+            Job::RemovedBuckets => ("The data of a removed bucket cannot be deleted.".to_owned(), check_here),
+            Job::MovedKeys => ("Data that has moved to other machines cannot be deleted here.".to_owned(), check_here),
+            Job::Purge(partition, _) => (
+                format!("Deleted and expired keys of partition {partition} cannot be purged."),
+                "A purge needs every machine. Check their disks and their other alarms.",
+            ),
+        };
+        Some(Finding::new(Code::CleanupFailing, me, cause, to_do))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringfort_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn only_uninterrupted_failures_of_one_job_raise_the_alarm() {
+        let failures = Failures::default();
+        let is_raised = || failures.finding(Subject::Node(NodeId(1))).is_some();
+        let [first, second] = [1, 2].map(|partition| Job::Purge(PartitionId(partition), Lane::Deleted));
+
+        failures.record(first, 0);
+        failures.record(second, ALARM_AFTER_MS);
+        failures.clear(second);
+        assert!(!is_raised());
+
+        failures.record(first, ALARM_AFTER_MS);
+        assert!(is_raised());
+
+        failures.clear(first);
+        failures.record(first, 2 * ALARM_AFTER_MS);
+        assert!(!is_raised());
+    }
+}
