@@ -80,7 +80,7 @@ def running(keys):
     cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib)
     try:
         cluster.start()
-        wait_for("the Merkle trees", lambda: None not in cluster.digests())
+        wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
         yield cluster
     finally:
         cluster.stop()
@@ -131,12 +131,13 @@ def measure_steady(keys):
 
 
 def steady():
-    small, large = map(measure_steady, options.keys)
-    report("large / small", {name: large.get(name, 0) / value for name, value in small.items() if value})
+    small, *larger = map(measure_steady, options.keys)
+    for large in larger:
+        report("large / small", {name: large.get(name, 0) / value for name, value in small.items() if value})
 
 
 def outage():
-    with running(options.keys[1]) as cluster:
+    with running(options.keys[-1]) as cluster:
         *peers, absent = cluster.nodes
         absent.stop()
         before = cluster.usage()
@@ -247,7 +248,7 @@ parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.R
 parser.add_argument("binary", type=lambda path: Path(path).resolve())
 parser.add_argument("part", nargs="?", default="steady", choices=[*PARTS, "fill"])
 parser.add_argument("--old", type=Path, help="the binary of release 0.4.0; it creates the clusters, so both can run on them")
-parser.add_argument("--keys", type=int, nargs=2, default=[3_000_000, 30_000_000])
+parser.add_argument("--keys", type=int, nargs="+", default=[3_000_000, 30_000_000])
 parser.add_argument("--resize-keys", type=int, default=10_000_000)
 parser.add_argument("--files-mb", type=int, default=1000)
 parser.add_argument("--memory-mib", type=int, default=1024, help="the cap of each node, with its page cache")
