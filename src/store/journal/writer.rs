@@ -27,6 +27,8 @@ type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How long the journal must be idle before a mark is written after the last group.
 pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
+/// The least time between two marks. One after each write would double what a quiet site writes.
+const JOURNAL_MARKS_APART: Duration = Duration::from_secs(1);
 
 /// The bytes of a record. The overlay, the cache and the index's memtable share them with the journal.
 pub type RecordBytes = byteview::ByteView;

@@ -327,6 +327,21 @@ fn room_that_was_made_is_still_there_when_the_disk_is_full() {
 }
 
 #[test]
+fn writes_with_pauses_get_at_most_one_mark_a_second() {
+    let rig = Rig::new(Sizes { first_segment: 64 * 1024, ..SIZES }, Faults::default());
+    let began = time::mono();
+    let first = rig.journal.durable_group();
+    for _ in 0..20 {
+        assert_eq!(rig.write(&[6; 60]), Some(Ok(())));
+        thread::park_timeout(3 * JOURNAL_MARK_IDLE);
+    }
+
+    let marks = rig.journal.durable_group() - first - 20;
+    assert!(marks <= 3 + began.elapsed().as_secs(), "{marks}");
+    rig.journal.close();
+}
+
+#[test]
 fn an_idle_journal_on_a_full_disk_tries_its_mark_once() {
     let record = [6; 60];
     // Exactly one group: neither another nor its mark fits behind it.

@@ -13,7 +13,9 @@ use std::{io, panic, thread};
 use parking_lot::{Condvar, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::{Follower, JOURNAL_MARK_IDLE, NotCommitted, OnPoison, Pending, Queue, Sequence, Shared};
+use super::{
+    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARKS_APART, NotCommitted, OnPoison, Pending, Queue, Sequence, Shared,
+};
 use crate::disk::Disk;
 use crate::journal::log::{Log, Segment};
 use crate::journal::{JournalError, Position, format, log};
@@ -46,6 +48,7 @@ pub(super) fn spawn<D: Disk>(
         ask,
         asked: 0,
         unmarkable: false,
+        next_mark: time::mono(),
         is_refusing: false,
         writers: 0,
         committed: 0,
@@ -84,6 +87,8 @@ struct Writer<D: Disk, W: Follower> {
     asked: u64,
     /// The last mark found no space. Each attempt fills the disk, so the next one waits for another group.
     unmarkable: bool,
+    /// The earliest time for the next mark.
+    next_mark: Instant,
     is_refusing: bool,
     /// The estimated number of concurrent writers.
     writers: usize,
@@ -207,7 +212,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             if queue.closed {
                 return Work::Close;
             }
-            let idle = (self.log.wants_mark() && !self.unmarkable).then_some(JOURNAL_MARK_IDLE);
+            let until_mark = || self.next_mark.saturating_duration_since(time::mono()).max(JOURNAL_MARK_IDLE);
+            let idle = (self.log.wants_mark() && !self.unmarkable).then(until_mark);
             wait(&self.shared.wake, &mut queue, idle);
             if idle.is_some()
                 && queue.waiting.is_empty()
@@ -243,6 +249,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             }
             other => {
                 other?;
+                self.next_mark = time::mono() + JOURNAL_MARKS_APART;
                 self.note_group();
                 Ok(())
             }
