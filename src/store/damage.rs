@@ -20,7 +20,7 @@ pub struct Met {
 
 impl Damage {
     /// Ignores errors other than `Corrupt`.
-    pub(super) fn note(&self, partition: PartitionId, error: &StoreError) {
+    pub fn note(&self, partition: PartitionId, error: &StoreError) {
         if let StoreError::Corrupt { detail } = error {
             let mut met = self.met.lock();
             met.times += 1;

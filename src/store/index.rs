@@ -16,6 +16,7 @@ pub mod memory;
 mod reclaim;
 pub mod salvage;
 mod settings;
+pub mod table_check;
 mod voice;
 
 #[derive(Debug, Clone, thiserror::Error)]

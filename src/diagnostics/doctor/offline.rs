@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::doctor::{Check, DamagedKey, Examination, Tally};
+use crate::doctor::{Check, DamagedKey, Examination, Tally, Verdict};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::DISK_RESERVE_BYTES;
 use ringfort_base::{rng, time};
@@ -144,7 +144,19 @@ impl Examining<'_, '_> {
             Err(error) => tally.unreadable.push(format!("all of it ({error})")),
         }
         let (objects, damaged) = tally.check();
+        let is_whole = objects.verdict == Verdict::Ok;
         self.done(objects);
+
+        // The walk reads no filters, and a damaged one fails reads of single keys.
+        if is_whole && !self.stopped {
+            let advice =
+                "a file is damaged outside its objects; `ringfort doctor --accept-loss` rebuilds it and loses nothing";
+            match salvage::has_damaged_table(dir) {
+                Ok(false) => {}
+                Ok(true) => self.done(Check::warn("tables", advice)),
+                Err(error) => self.done(Check::fail("tables", error.to_string())),
+            }
+        }
         damaged
     }
 

@@ -27,6 +27,7 @@ use crate::index::bulk::BulkReader;
 use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
 use crate::index::levels::Levels;
+use crate::index::table_check::TableCheck;
 use crate::index::{Change, FrozenScan, Index, IndexError, Visit, voice};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
@@ -116,6 +117,14 @@ impl FjallIndex {
             unsealed_garbage_bytes: AtomicU64::new(0),
             pause: (Mutex::new(()), Condvar::new()),
         })
+    }
+
+    /// A check for each table that may hold keys in `from..to`.
+    pub(crate) fn table_checks(&self, from: &[u8], to: &[u8]) -> Vec<TableCheck> {
+        let bounds = (Bound::Included(from), Bound::Excluded(to));
+        let version = self.objects.tree.current_version();
+        let tables = version.iter_tables().filter(|table| table.metadata.key_range.overlaps_with_bounds(&bounds));
+        tables.map(TableCheck::new).collect()
     }
 
     /// Returns whether the memtable is full.

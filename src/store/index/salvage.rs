@@ -15,11 +15,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 use fjall::{AbstractTree, SeqNo};
-use lsm_tree::SequenceNumberCounter;
+use lsm_tree::{AnyTree, SequenceNumberCounter};
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir;
 use crate::index::fjall::FjallIndex;
+use crate::index::table_check::TableCheck;
 use crate::index::{Change, Index, IndexError, fjall as engine};
 use ringfort_base::{codec, time};
 
@@ -108,13 +109,39 @@ pub fn ask_for_rebuild(dir: &Path, reason: &str) -> io::Result<()> {
     data_dir::write_whole(&dir.join(REBUILD_MARK), reason.as_bytes())
 }
 
+/// Whether the index that an earlier rebuild set aside is still there.
+#[must_use]
+pub fn has_set_aside(dir: &Path) -> bool {
+    aside(dir, 1).exists()
+}
+
+/// Whether the file of any table differs from its checksum. The index must be closed.
+pub fn has_damaged_table(dir: &Path) -> Result<bool, IndexError> {
+    let tree = open_tables(&tables_in_use(dir))?;
+    for table in tree.current_version().iter_tables() {
+        if !TableCheck::new(table).is_intact()? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// An index with a damaged block still opens, so its files are checked too.
+fn open_and_check(dir: &Path) -> Result<(), IndexError> {
+    drop(open(dir)?);
+    if has_damaged_table(dir)? {
+        rebuild(dir, &IndexError::Corrupt { detail: "a table does not match its checksum".to_owned() })?;
+    }
+    Ok(())
+}
+
 /// Accepts the loss of unreadable data and returns descriptions of it. Keys in lost ranges become absent. An index
 /// whose tables cannot be listed is replaced by an empty one. If the disk is only full or failing, it fails and
 /// discards nothing.
 pub fn accept_loss(dir: &Path) -> Result<Vec<String>, IndexError> {
     let mut lost = Vec::new();
-    match open(dir) {
-        Ok(_) => {}
+    match open_and_check(dir) {
+        Ok(()) => {}
         Err(error @ IndexError::Corrupt { .. }) => {
             lost.push(format!("the whole index ({error}); only what the journal still holds is left"));
             let unmarked = fs::remove_file(dir.join(REBUILD_MARK));
@@ -166,8 +193,12 @@ fn put_in_place(dir: &Path) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
+fn aside(dir: &Path, number: u32) -> PathBuf {
+    dir.join(format!("db.broken-{number}"))
+}
+
 fn set_aside(dir: &Path) -> io::Result<PathBuf> {
-    let name = |n: u32| dir.join(format!("db.broken-{n}"));
+    let name = |number| aside(dir, number);
     let free = (1..).map(name).find(|path| !path.exists()).unwrap_or_else(|| name(0));
     if dir.join(DB).exists() {
         fs::rename(dir.join(DB), &free)?;
@@ -204,39 +235,52 @@ fn copy_tables(old: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), Inde
 /// those already recorded. Fails if the list of tables is unreadable.
 pub fn walk(dir: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
     let mut all = read_unreadable(dir).map_err(from_io)?;
-    let in_use = if dir.join(FRESH).exists() { FRESH } else { DB };
-    all.0.extend(walk_tables(&dir.join(in_use).join(engine::KEYSPACE_DIR), visit)?.0);
+    all.0.extend(walk_tables(&tables_in_use(dir), visit)?.0);
     Ok(all)
+}
+
+fn tables_in_use(dir: &Path) -> PathBuf {
+    dir.join(if dir.join(FRESH).exists() { FRESH } else { DB }).join(engine::KEYSPACE_DIR)
 }
 
 /// Called with each key and object of a walk.
 pub type Walk<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
 
-/// Reads the newest entries one partition at a time, so damage loses only the rest of that partition.
-fn walk_tables(tables: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
+fn open_tables(tables: &Path) -> Result<AnyTree, IndexError> {
     engine::check_list(tables)?;
     let open =
         || lsm_tree::Config::new(tables, SequenceNumberCounter::default(), SequenceNumberCounter::default()).open();
-    let tree = std::panic::catch_unwind(AssertUnwindSafe(open))
+    std::panic::catch_unwind(AssertUnwindSafe(open))
         .map_err(|_panic| IndexError::Corrupt { detail: "the list of tables cannot be read".into() })?
-        .map_err(|error| engine::from_lsm(&error))?;
+        .map_err(|error| engine::from_lsm(&error))
+}
+
+/// Reads the newest entries one partition at a time. A damaged partition is read from both ends, so it loses only the keys
+/// from its first to its last damaged block.
+fn walk_tables(tables: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
+    let tree = open_tables(tables)?;
+    let entries = |from: &[u8], to: &[u8]| {
+        tree.range::<Vec<u8>, _>(from.to_vec()..to.to_vec(), SeqNo::MAX, None).map(lsm_tree::Guard::into_inner)
+    };
+
     let mut unreadable = Unreadable::default();
     for partition in 0..=u8::MAX {
-        let end = partition.checked_add(1).map_or_else(|| vec![u8::MAX; 2048], |next| vec![next]);
         let mut from = vec![partition];
-        for guard in tree.range::<Vec<u8>, _>(vec![partition]..end.clone(), SeqNo::MAX, None) {
-            match lsm_tree::Guard::into_inner(guard) {
-                Ok((key, object)) => {
-                    visit(&key, &object)?;
-                    from = [&key, &[0][..]].concat();
-                }
-                Err(error) => {
-                    tracing::warn!(%error, partition, "a part of an index table cannot be read");
-                    unreadable.0.push((from.clone(), end.clone()));
-                    break;
-                }
-            }
+        let mut to = partition.checked_add(1).map_or_else(|| vec![u8::MAX; 2048], |next| vec![next]);
+
+        let mut failure = None;
+        for (key, object) in entries(&from, &to).map_while(|entry| entry.map_err(|error| failure = Some(error)).ok()) {
+            visit(&key, &object)?;
+            from = [&key, &[0][..]].concat();
         }
+        let Some(error) = failure else { continue };
+
+        tracing::warn!(%error, partition, "a part of an index table cannot be read");
+        for (key, object) in entries(&from, &to).rev().map_while(Result::ok) {
+            visit(&key, &object)?;
+            to = key.to_vec();
+        }
+        unreadable.0.push((from, to));
     }
     Ok(unreadable)
 }
@@ -263,4 +307,34 @@ fn write_unreadable(dir: &Path, unreadable: &Unreadable) -> io::Result<()> {
     let ranges = unreadable.0.iter().map(|(from, to)| (codec::base64url(from), codec::base64url(to))).collect();
     let text = serde_json::to_vec_pretty(&UnreadableFile { ranges }).map_err(io::Error::other)?;
     data_dir::write_whole(&dir.join(UNREADABLE), &text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepting_a_damaged_block_drops_only_its_keys_and_uncovers_no_older_value() {
+        let dir = tempfile::tempdir().unwrap();
+        let keys = || (0..2000_u32).map(u32::to_be_bytes);
+        let index = create(dir.path()).unwrap().index;
+        for version in [1, 2] {
+            keys().for_each(|key| index.apply(&[Change { key: &key, object: Some(&[version; 1000]) }]).unwrap());
+            index.settle(time::mono() + SETTLE_TIMEOUT).unwrap();
+        }
+        let newest = index.files().into_iter().find(|path| path.parent().unwrap().ends_with("tables")).unwrap();
+        drop(index);
+        assert!(!has_damaged_table(dir.path()).unwrap());
+
+        let mut bytes = fs::read(&newest).unwrap();
+        let at = bytes.len() / 3;
+        bytes[at] ^= 1;
+        fs::write(newest, bytes).unwrap();
+        assert_eq!(accept_loss(dir.path()).unwrap().len(), 1);
+        assert!(!has_damaged_table(dir.path()).unwrap());
+
+        let index = open(dir.path()).unwrap().index;
+        let left: Vec<_> = keys().filter_map(|key| index.get(&key).unwrap()).collect();
+        assert!((1980..2000).contains(&left.len()) && left.iter().all(|object| *object == [2; 1000]));
+    }
 }

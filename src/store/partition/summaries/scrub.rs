@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::due::Rows;
 use super::{Delta, Summaries, Writer, footprint};
 use crate::disk::Disk;
+use crate::index::table_check::TableCheck;
 use crate::index::{FrozenScan, Index, IndexError};
+use crate::partition::open::DiskStore;
 use crate::partition::scan::{end_of_partition, misfiled};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
@@ -193,6 +195,14 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn save_summaries(&self) -> Result<(), StoreError> {
         let summaries = &self.shared.summaries;
         Ok(summaries.save(&mut summaries.writer.lock(), &self.shared.index)?)
+    }
+}
+
+impl DiskStore {
+    /// A check for each table that may hold keys of this partition.
+    #[must_use]
+    pub fn table_checks(&self, partition: PartitionId) -> Vec<TableCheck> {
+        self.shared.index.table_checks(&[partition.0], &end_of_partition(partition))
     }
 }
 

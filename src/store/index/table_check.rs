@@ -1,0 +1,87 @@
+//! Compares a table's file with the checksum in the list of tables. A scan is no substitute: it skips the filters, and the
+//! block cache or the kernel's page cache may serve it for years.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+
+use lsm_tree::Table;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use crate::index::IndexError;
+use crate::index::fjall::from_io;
+
+const PAGE_BYTES: usize = 1024 * 1024;
+/// Direct I/O needs a buffer that is aligned to the device's blocks.
+const ALIGNMENT: usize = 4096;
+
+pub struct TableCheck {
+    /// It keeps the file from being deleted.
+    table: Table,
+    offset: u64,
+    hasher: Box<Xxh3Default>,
+}
+
+impl TableCheck {
+    pub(super) fn new(table: &Table) -> Self {
+        Self { table: table.clone(), offset: 0, hasher: Box::default() }
+    }
+
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.table.id()
+    }
+
+    /// Reads the next page. Returns its size, and the check unless it has ended. Fails with `Corrupt` if the file is damaged.
+    pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
+        let mut buffer = vec![0; PAGE_BYTES + ALIGNMENT];
+        let padding = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+        let page = buffer.split_at_mut(padding).1.split_at_mut(PAGE_BYTES).0;
+
+        let length = self.read(page).map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::IO) => self.damaged(error),
+            _ => from_io(&error),
+        })?;
+        self.hasher.update(page.split_at(length).0);
+        self.offset += length as u64;
+
+        if length > 0 {
+            Ok((length as u64, Some(self)))
+        } else if self.hasher.digest128() == self.table.checksum().into_u128() {
+            Ok((0, None))
+        } else {
+            Err(self.damaged("its checksum does not match"))
+        }
+    }
+
+    /// Reads the whole file without a pause.
+    pub(super) fn is_intact(mut self) -> Result<bool, IndexError> {
+        loop {
+            match self.read_page() {
+                Ok((_, Some(rest))) => self = rest,
+                Ok((_, None)) => return Ok(true),
+                Err(IndexError::Corrupt { .. }) => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn read(&self, page: &mut [u8]) -> io::Result<usize> {
+        let mut read = |flags: OFlags| {
+            let file = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(&*self.table.path)?;
+            file.read_at(page, self.offset)
+        };
+
+        // Some file systems have no direct I/O, and the end of a file is not aligned.
+        match read(OFlags::DIRECT) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty()),
+            read => read,
+        }
+    }
+
+    fn damaged(&self, cause: impl std::fmt::Display) -> IndexError {
+        IndexError::Corrupt { detail: format!("{}: {cause}", self.table.path.display()) }
+    }
+}
