@@ -105,10 +105,14 @@ impl Activities {
             self.cluster.live().into_iter().map(|node| (node, Partitions::default())).collect();
         asked.entry(me).or_default();
         let all = PartitionId::all().count();
+
+        // Only the first owners of a partition hold every bucket.
+        let fewest = self.control.state().user_buckets().map(|(_, bucket)| usize::from(bucket.definition.n)).min();
         for (partition, assignment) in self.control.state().layout.assignments() {
             let owners = &assignment.now.owners;
             let counts = owners
                 .iter()
+                .take(fewest.unwrap_or(usize::MAX))
                 .find(|owner| **owner == me)
                 .or_else(|| owners.iter().find(|owner| asked.contains_key(owner)));
             if let Some(partitions) = counts.and_then(|owner| asked.get_mut(owner)) {
