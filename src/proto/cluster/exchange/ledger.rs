@@ -13,6 +13,8 @@ pub const THOROUGH_EVERY: u32 = 64;
 /// A search of so many pages is not repeated at once if it repaired nothing.
 pub const LONG_SEARCH_PAGES: u32 = 16;
 const BACKOFF_MS_MAX: u64 = 3_600_000;
+/// After so long without a root from the other owner, it is unknown whether the copies differ.
+pub const UNCOMPARED_AFTER_MS: u64 = 60_000;
 
 /// The state of one partition with respect to one other owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -21,6 +23,9 @@ pub struct CopyState {
     pub same_ms: Option<u64>,
     /// Since when the copies have differed by more than writes in flight.
     pub differs_since_ms: Option<u64>,
+    /// When the roots last differed, and when they first did after the other owner's last absence.
+    roots_ms: u64,
+    resumed_ms: u64,
     /// When the last comparison ended.
     compared_ms: Option<u64>,
     /// Complete comparisons since the roots last matched.
@@ -55,6 +60,11 @@ impl Ledger {
             *copy = CopyState { same_ms: Some(now_ms), comparing: copy.comparing, ..CopyState::default() };
             return None;
         }
+
+        if now_ms >= copy.roots_ms + UNCOMPARED_AFTER_MS {
+            copy.resumed_ms = now_ms;
+        }
+        copy.roots_ms = now_ms;
 
         let settled = mine.settled && theirs.settled;
         if settled {
@@ -111,10 +121,13 @@ impl Ledger {
         self.pairs.iter().map(|((partition, other), copy)| (*partition, *other, copy))
     }
 
-    /// The pairs that have differed for at least this long.
+    /// The pairs that have differed for at least this long while both owners took part in comparisons.
     #[must_use]
     pub fn differing_for(&self, ms: u64, now_ms: u64) -> Vec<(PartitionId, NodeId)> {
-        let lasting = self.pairs.iter().filter(|(_, copy)| copy.differs_since_ms.is_some_and(|at| now_ms >= at + ms));
+        let lasting = self.pairs.iter().filter(|(_, copy)| {
+            now_ms < copy.roots_ms + UNCOMPARED_AFTER_MS
+                && copy.differs_since_ms.is_some_and(|at| now_ms >= at.max(copy.resumed_ms) + ms)
+        });
         lasting.map(|(pair, _)| *pair).collect()
     }
 

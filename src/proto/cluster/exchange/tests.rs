@@ -85,6 +85,17 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
     }
 }
 
+#[test]
+fn the_absence_of_the_other_owner_does_not_count_as_failed_repair() {
+    let mut ledger = Ledger::default();
+    for second in 0..1000 {
+        if !(5..600).contains(&second) {
+            ledger.roots(ME, OTHER, mine_to_ask(), (root(1, true), root(2, true)), second * 1000);
+        }
+        assert_eq!(ledger.differing_for(120_000, second * 1000).is_empty(), second < 720, "{second}");
+    }
+}
+
 /// The other owner lacks these keys, each with its fingerprint.
 fn lacking(keys: &[(&str, u64)]) -> Difference {
     let mut tree = Tree::default();
