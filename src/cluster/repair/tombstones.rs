@@ -17,6 +17,7 @@ use ringfort_kv::mint::memory;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::sweep::{self, DueRow, Sweep};
 use ringfort_proto::cluster::purge::{Effect, Purge};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::message::{Request, Response, Why, WireKey};
@@ -97,12 +98,14 @@ impl Repair {
             let view = self.control.view();
             let wall_ms = time::wall_ms();
             let steady_ms = now_ms();
+            let is_space_short = self.store.is_short_of_space()
+                || self.cluster.live().into_iter().any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
             // Each lane gets one page in turn, so a backlog in one delays no other.
             let mut has_worked = false;
             for sweep in &mut sweeps {
                 sweep.include(self.store.summaries().due().take_earliest(sweep.partition, sweep.lane));
-                if self.store.is_short_of_space() {
+                if is_space_short {
                     sweep.hurry(steady_ms);
                 }
                 if !sweep.is_due(wall_ms, steady_ms) {

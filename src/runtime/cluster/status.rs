@@ -127,6 +127,14 @@ impl Cluster {
         if self.is_impaired() { alarms.impaired() } else { alarms }
     }
 
+    /// Whether a node's last report has this alarm.
+    #[must_use]
+    pub fn has_alarm(&self, node: NodeId, code: Code) -> bool {
+        let of_peer = || Some(self.peer_status().get(&node)?.news.as_ref()?.alarms);
+        let alarms = if node == self.who.node { self.own_alarms() } else { of_peer().unwrap_or_default() };
+        alarms.iter().any(|raised| raised == code)
+    }
+
     fn not_reached(&self) -> BTreeSet<NodeId> {
         self.report.lock().not_reached.clone()
     }
