@@ -29,6 +29,8 @@ const SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// A sweep starts to search no further partition after this time.
 const SEARCH_FOR: Duration = Duration::from_secs(50);
+/// One upload has all rows of its partition read again. More rows than this get the pace of the scrub.
+const URGENT_ROWS_MAX: u64 = 100;
 /// Failed deletions that a node remembers. Beyond that it searches.
 const UNDELETED_MAX: usize = 1024;
 
@@ -158,8 +160,11 @@ impl Files {
             Err(_) => Some(true),
         };
 
+        let is_large = totals.is_some_and(|totals| totals.size.keys > URGENT_ROWS_MAX);
+        let priority = if is_large && !self.store.is_short_of_space() { Priority::Routine } else { Priority::Urgent };
+
         let mut is_clean = true;
-        let mut scan = Scan { partition, bucket: bucket.rows, priority: Priority::Urgent, after: Some(Vec::new()) };
+        let mut scan = Scan { partition, bucket: bucket.rows, priority, after: Some(Vec::new()) };
         while let Some(keeping) = self.next_page(&mut scan, is_due).await? {
             is_clean &= keeping.is_empty();
             let keys: Vec<_> = keeping.into_iter().filter_map(|(key, is_due)| is_due.then_some(key)).collect();
