@@ -42,6 +42,7 @@ mod answer;
 mod compare;
 mod health;
 pub mod nodes;
+pub mod rebuild;
 pub mod scrub;
 mod tombstones;
 pub mod view;
@@ -85,6 +86,8 @@ pub struct Repair {
     handoff: Arc<Handoff>,
     pub scrubber: Arc<Scrubber>,
     ledger: Mutex<Ledger>,
+    /// For each live peer that shares partitions, since when no round has brought a root of it.
+    uncompared_since_ms: Mutex<BTreeMap<NodeId, u64>>,
     /// The time of the next round, on the steady clock.
     next_round_ms: AtomicU64,
     /// Cached digests of the control state.
@@ -106,6 +109,7 @@ impl Repair {
             budget: runtime.budget.clone(),
             scrubber: Arc::new(Scrubber::new(runtime)),
             ledger: Mutex::default(),
+            uncompared_since_ms: Mutex::default(),
             next_round_ms: AtomicU64::default(),
             digested: Mutex::default(),
             counts: Counts::default(),
@@ -139,6 +143,13 @@ impl Repair {
         let store = Arc::clone(&self.store);
         let wait = move || Ok(store.progress().wait_for(durable, time::mono() + ANSWER_BUDGET / 4));
         worker::block("waiting for the index", wait).await.ok()?.ok()
+    }
+
+    fn expect_roots(&self, peers: impl Iterator<Item = NodeId>) {
+        let live = self.cluster.live();
+        let mut since_ms = self.uncompared_since_ms.lock();
+        let with_time = |peer| (peer, since_ms.get(&peer).copied().unwrap_or_else(now_ms));
+        *since_ms = peers.filter(|peer| live.contains(peer)).map(with_time).collect();
     }
 
     /// Compares partitions with their other owners until the node stops.
@@ -186,9 +197,14 @@ impl Rounds {
             .ledger
             .lock()
             .keep(|partition, other| pairs.get(&other).is_some_and(|partitions| partitions.contains(&partition)));
+        repair.expect_roots(pairs.keys().copied());
+
         let there = pairs.into_iter().filter(|(other, _)| !repair.cluster.is_silent(*other));
         let asked = there.map(|(other, partitions)| ask_roots(repair, &view, other, partitions));
         for (other, roots) in join_all(asked).await {
+            if !roots.is_empty() {
+                repair.uncompared_since_ms.lock().remove(&other);
+            }
             self.compare(repair, &view, other, roots);
         }
 

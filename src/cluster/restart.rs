@@ -74,19 +74,28 @@ impl Restarts {
         done.map_err(|why| refused(format!("{name} does not restart: {why}")))
     }
 
+    /// Like the check of an ordered restart, but it also refuses in a cluster that has no spare copy.
+    pub(crate) fn can_spare_this_node(&self) -> bool {
+        let state = self.control.state();
+        let mut others = self.cluster.serving();
+        others.remove(&self.cluster.who.node);
+        self.is_enough(&state, &others) && self.check(&state, self.cluster.who.node, &self.cluster.who.name).is_ok()
+    }
+
+    fn is_enough(&self, state: &State, there: &BTreeSet<NodeId>) -> bool {
+        let voters = self.control.group.voters();
+        let has_majority = 2 * voters.iter().filter(|voter| there.contains(voter)).count() > voters.len();
+        has_majority && margin(state, there).is_none_or(|margin| margin.left.is_some())
+    }
+
     fn check(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
         if state.update.rollout.as_ref().is_some_and(|rollout| !rollout.is_complete(&state.members)) {
             return Err(refused("an update is under way; let it finish, or go back"));
         }
-        let voters = self.control.group.voters();
-        let is_enough = |there: &BTreeSet<NodeId>| {
-            let has_majority = 2 * voters.iter().filter(|voter| there.contains(voter)).count() > voters.len();
-            has_majority && margin(state, there).is_none_or(|margin| margin.left.is_some())
-        };
         let others: BTreeSet<NodeId> =
             state.members.keys().copied().filter(|it| *it != node && state.member(*it).is_some()).collect();
         let there: BTreeSet<NodeId> = others.intersection(&self.cluster.serving()).copied().collect();
-        if is_enough(&there) {
+        if self.is_enough(state, &there) {
             return Ok(());
         }
         let away: Vec<&str> =

@@ -373,7 +373,11 @@ impl Alarms {
             None if lost => "a part of the index".to_owned(),
             Some(_) | None => return None,
         };
-        let cause = format!("Stored data cannot be read ({place}). The other machines serve it.");
+        let copies = match self.control.state().layout.has_others(self.cluster.who.node) {
+            true => "The other machines serve it.",
+            false => "Only a backup has another copy.",
+        };
+        let cause = format!("Stored data cannot be read ({place}). {copies}");
         let to_do = "Look at the disk. `ringfort doctor` names what is damaged.";
         Some(Finding::new(Code::CorruptRecord, self.me(), cause, to_do))
     }

@@ -23,6 +23,7 @@ use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::join::Joins;
 use ringfort_cluster::last_words::Ends;
 use ringfort_cluster::members::Membership;
+use ringfort_cluster::repair::rebuild::Rebuilder;
 use ringfort_cluster::repair::{FindUnsent, Repair};
 use ringfort_cluster::restart::Restarts;
 use ringfort_cluster::ring::{FindLastLogged, Ring};
@@ -186,6 +187,8 @@ pub(crate) fn assemble(
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
     let updates = Arc::new(Updates::new(runtime));
+    let restarts = Arc::new(Restarts::new(runtime, updates.switches.clone()));
+    let rebuilder = Arc::new(Rebuilder::new(runtime, repair.scrubber.clone(), restarts.clone()));
     let trust = Arc::new(TrustService::new(runtime, identity.clone()));
     let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?);
     let sign_on = Arc::new(SignOn::new(runtime, access.clone()));
@@ -295,7 +298,8 @@ pub(crate) fn assemble(
         closing: runtime.closing.clone(),
         topics: Topics::open(runtime),
         exports: Exports::new(runtime, keys.clone()),
-        restarts: Restarts::new(runtime, updates.switches.clone()),
+        restarts,
+        rebuilder,
         uploads: Uploads::new(runtime),
         access,
         certificates: Arc::new(Certificates::new(runtime, identity)),

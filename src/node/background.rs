@@ -12,6 +12,7 @@ use ringfort_apps::workers::Workers;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
+use ringfort_cluster::repair::rebuild::Rebuilder;
 use ringfort_cluster::repair::scrub::Scrubber;
 use ringfort_diagnostics::availability::Availability;
 use ringfort_diagnostics::blackbox::BlackBox;
@@ -47,6 +48,7 @@ pub fn keep_all(node: &Node) {
     kept("availability", &node.availability, Availability::run);
     kept("removed buckets", &node.handoff, Handoff::run_bucket_removals);
     kept("scrub", &node.repair.scrubber, Scrubber::run);
+    kept("index rebuild", &node.rebuilder, Rebuilder::run);
     kept("repair", &node.repair, Repair::run);
     kept("events", &node.event_watcher, EventWatcher::run);
     kept("durability", &node.durability, Durability::run);

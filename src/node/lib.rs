@@ -24,6 +24,7 @@ use ringfort_cluster::join::Joins;
 use ringfort_cluster::last_words::Ends;
 use ringfort_cluster::members::Membership;
 use ringfort_cluster::repair::Repair;
+use ringfort_cluster::repair::rebuild::Rebuilder;
 use ringfort_cluster::restart::Restarts;
 use ringfort_cluster::ring::Ring;
 use ringfort_control::consensus::Consensus;
@@ -152,7 +153,8 @@ pub struct Parts {
     pub membership: Arc<Membership>,
     pub ring: Arc<Ring>,
     pub joins: Arc<Joins>,
-    pub restarts: Restarts,
+    pub restarts: Arc<Restarts>,
+    pub(crate) rebuilder: Arc<Rebuilder>,
 
     pub access: Arc<Access>,
     pub certificates: Arc<Certificates>,

@@ -14,9 +14,11 @@ use ringfort_base::release;
 use ringfort_observe::agree;
 use ringfort_observe::agree::{Judged, NodeClaim, Part, Verdict};
 use ringfort_proto::cluster::exchange::heals::Backlog;
+use ringfort_proto::cluster::exchange::ledger::UNCOMPARED_AFTER_MS;
 use ringfort_proto::cluster::member::message::Digests;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::view::{View, now_ms};
 
 /// A node's reported digests, and how they compare with the others'. A silent node shows its last report, and the
@@ -53,6 +55,11 @@ pub struct NodeConvergence {
     pub unsettled: Option<u32>,
     /// Its estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
+    /// Seconds for which the reporting node has failed to compare data with it; null below a minute. `verdict` ignores this.
+    pub uncompared_s: Option<u64>,
+    /// It has the alarm `scrub_failed`.
+    #[serde(default)]
+    pub scrub_failed: bool,
 }
 
 /// Digests that are cached until the state changes.
@@ -149,7 +156,35 @@ impl Repair {
             admitted(&state).map(|(id, name)| (id, name, self.heard_of(id, mine))).collect();
         let said: Vec<Option<NodeClaim<'_>>> = rows.iter().map(|(.., heard)| said(heard.as_ref())).collect();
         let judged = agree::judge(&said);
-        rows.iter().zip(judged).map(|((id, name, heard), judged)| row(*id, name, heard.as_ref(), judged)).collect()
+        rows.iter().zip(judged).map(|((id, name, heard), judged)| self.row(*id, name, heard.as_ref(), judged)).collect()
+    }
+
+    fn row(&self, id: NodeId, name: &str, heard: Option<&NodeDigests>, judged: Judged) -> NodeConvergence {
+        let digests = heard.map(|heard| heard.digests);
+        let Judged { verdict, differs_in, behind } = judged;
+        let uncompared_ms = self.uncompared_since_ms.lock().get(&id).map(|since_ms| now_ms().saturating_sub(*since_ms));
+
+        NodeConvergence {
+            id,
+            name: name.to_owned(),
+            verdict,
+            differs_in,
+            behind,
+            said_s: heard.and_then(|heard| heard.said_s),
+            applied: heard.map(|heard| heard.applied),
+            digested: digests.map(|digests| digests.applied),
+            control: digests.map(|digests| in_hex(digests.control)),
+            layout_version: heard.map(|heard| heard.layout_version),
+            layout: digests.map(|digests| in_hex(digests.layout)),
+            members: digests.map(|digests| in_hex(digests.members)),
+            data: digests.and_then(|digests| digests.data).map(in_hex),
+            differing: digests.map(|digests| digests.differing),
+            oldest_s: digests.and_then(|digests| digests.oldest_s),
+            unsettled: digests.map(|digests| digests.unsettled),
+            heals_s: digests.and_then(|digests| digests.heals_s),
+            uncompared_s: uncompared_ms.filter(|ms| *ms >= UNCOMPARED_AFTER_MS).map(|ms| ms / 1000),
+            scrub_failed: self.cluster.has_alarm(id, Code::ScrubFailed),
+        }
     }
 
     fn heard_of(&self, id: NodeId, mine: Digests) -> Option<NodeDigests> {
@@ -187,30 +222,6 @@ fn admitted(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
 fn said(heard: Option<&NodeDigests>) -> Option<NodeClaim<'_>> {
     let heard = heard.filter(|heard| heard.is_there)?;
     Some(NodeClaim { release: &heard.release, applied: heard.applied, digests: heard.digests })
-}
-
-fn row(id: NodeId, name: &str, heard: Option<&NodeDigests>, judged: Judged) -> NodeConvergence {
-    let digests = heard.map(|heard| heard.digests);
-    let Judged { verdict, differs_in, behind } = judged;
-    NodeConvergence {
-        id,
-        name: name.to_owned(),
-        verdict,
-        differs_in,
-        behind,
-        said_s: heard.and_then(|heard| heard.said_s),
-        applied: heard.map(|heard| heard.applied),
-        digested: digests.map(|digests| digests.applied),
-        control: digests.map(|digests| in_hex(digests.control)),
-        layout_version: heard.map(|heard| heard.layout_version),
-        layout: digests.map(|digests| in_hex(digests.layout)),
-        members: digests.map(|digests| in_hex(digests.members)),
-        data: digests.and_then(|digests| digests.data).map(in_hex),
-        differing: digests.map(|digests| digests.differing),
-        oldest_s: digests.and_then(|digests| digests.oldest_s),
-        unsettled: digests.map(|digests| digests.unsettled),
-        heals_s: digests.and_then(|digests| digests.heals_s),
-    }
 }
 
 /// A digest of the members, and of whether this node sees each as up.

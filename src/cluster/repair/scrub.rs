@@ -1,7 +1,7 @@
 //! Schedules the scrub (`store::partition::summaries::scrub`). It rebuilds missing summaries first, and otherwise checks all
 //! partitions once a day.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
@@ -22,6 +23,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
+use ringfort_store::index::table_check::TableCheck;
+use ringfort_store::partition::StoreError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::summaries::scrub::Outcome;
 
@@ -40,7 +43,7 @@ pub struct ScrubProgress {
     pub checked: Option<usize>,
     /// Partitions whose Merkle trees must be rebuilt, as after an update from 0.4.0. They are not compared meanwhile.
     pub rebuilding: usize,
-    /// Those of them that cannot be read.
+    /// Partitions that cannot be read, or that lie in a damaged file.
     pub unreadable: usize,
     /// When the last full pass ended.
     pub last_pass: Option<String>,
@@ -57,6 +60,10 @@ pub struct Scrubber {
     requested: Mutex<Partitions>,
     /// When each unreadable partition last failed.
     failed: Mutex<BTreeMap<PartitionId, Instant>>,
+    /// The tables that matched their checksums in this pass. One table can hold many partitions.
+    intact_tables: Mutex<BTreeSet<u64>>,
+    /// The last table that did not, and the error.
+    pub(super) damaged_table: watch::Sender<Option<(u64, String)>>,
     scrubbed: AtomicU64,
     scrubbed_bytes: AtomicU64,
     mismatches: AtomicU64,
@@ -71,6 +78,8 @@ impl Scrubber {
             store: runtime.store.clone(),
             requested: Mutex::default(),
             failed: Mutex::default(),
+            intact_tables: Mutex::default(),
+            damaged_table: watch::Sender::default(),
             scrubbed: AtomicU64::default(),
             scrubbed_bytes: AtomicU64::default(),
             mismatches: AtomicU64::default(),
@@ -91,6 +100,14 @@ impl Scrubber {
     }
 
     async fn keep_scrubbing(&self) {
+        let partitions = self.store.summaries().missing().len();
+        if partitions > 0 && self.store.index_bytes() > 0 {
+            tracing::info!(
+                partitions,
+                "rebuilding Merkle trees; comparisons and key counts omit these partitions meanwhile"
+            );
+        }
+
         let mut unsaved_since = None;
         loop {
             self.begin_pass_if_due().await;
@@ -121,6 +138,9 @@ impl Scrubber {
         // An unreadable partition must not stop the checks of the others.
         let has_ended = || pass.unchecked.iter().all(|partition| self.failed.lock().contains_key(&partition));
         if now_ms.abs_diff(pass.began_ms) >= PASS_EVERY_MS && has_ended() {
+            self.intact_tables.lock().clear();
+            self.damaged_table.send_replace(None);
+
             let store = Arc::clone(&self.store);
             let begin = worker::block("scrubbing", move || {
                 store.summaries().begin_pass(now_ms);
@@ -145,15 +165,13 @@ impl Scrubber {
 
     /// Returns whether the partition was read to its end.
     async fn scrub(&self, partition: PartitionId, priority: Priority) -> bool {
-        let outcome = loop {
-            match self.scrub_page(partition, priority).await {
-                Ok(Outcome::Unfinished) => {}
-                Ok(outcome) => break outcome,
-                Err(error) => {
-                    tracing::warn!(%partition, %error, "a partition cannot be read to its end; it is not compared with others");
-                    self.failed.lock().insert(partition, time::mono());
-                    return false;
+        let outcome = match self.read(partition, priority).await {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                if self.failed.lock().insert(partition, time::mono()).is_none() {
+                    tracing::warn!(%partition, %error, "the scrub cannot read a partition to its end");
                 }
+                return false;
             }
         };
 
@@ -161,10 +179,62 @@ impl Scrubber {
             tracing::error!(%partition, "the disk does not hold what was written; the other owners repair the partition");
             self.mismatches.fetch_add(1, Ordering::Relaxed);
         }
-        self.failed.lock().remove(&partition);
+        let mut failed = self.failed.lock();
+        // A compaction can replace a table whose only damage is in a filter.
+        if failed.remove(&partition).is_some() && failed.is_empty() {
+            self.damaged_table.send_replace(None);
+        }
         self.requested.lock().remove(partition);
         self.scrubbed.fetch_add(1, Ordering::Relaxed);
         true
+    }
+
+    async fn read(&self, partition: PartitionId, priority: Priority) -> Result<Outcome, NodeError> {
+        // A missing summary is needed sooner, so its files wait for the next pass.
+        if priority == Priority::Routine {
+            self.check_tables(partition).await?;
+        }
+
+        loop {
+            match self.scrub_page(partition, priority).await {
+                Ok(Outcome::Unfinished) => {}
+                ended => return ended,
+            }
+        }
+    }
+
+    async fn check_tables(&self, partition: PartitionId) -> Result<(), NodeError> {
+        for check in self.store.table_checks(partition) {
+            let id = check.id();
+            let known = self.damaged_table.borrow().clone();
+
+            // A failed scan may have met damage that is newer than the check of its table.
+            let is_suspect = known.is_none() && self.failed.lock().contains_key(&partition);
+            let checked = match known {
+                Some((damaged, detail)) if damaged == id => Err(NodeError::Corrupt { detail }),
+                _ if !is_suspect && self.intact_tables.lock().contains(&id) => continue,
+                _ => self.check_table(check).await,
+            };
+
+            if let Err(NodeError::Corrupt { detail }) = &checked {
+                self.store.damage().note(partition, &StoreError::Corrupt { detail: detail.clone() });
+                self.damaged_table.send_replace(Some((id, detail.clone())));
+            }
+            checked?;
+            self.intact_tables.lock().insert(id);
+        }
+        Ok(())
+    }
+
+    async fn check_table(&self, mut check: TableCheck) -> Result<(), NodeError> {
+        loop {
+            let page = move || Ok(check.read_page().map_err(StoreError::from)?);
+            let (bytes, rest) = self.budget.run(Priority::Routine, "scrubbing", page).await?;
+            self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
+
+            let Some(rest) = rest else { return Ok(()) };
+            check = rest;
+        }
     }
 
     async fn scrub_page(&self, partition: PartitionId, priority: Priority) -> Result<Outcome, NodeError> {
@@ -188,7 +258,7 @@ impl Scrubber {
         }
     }
 
-    pub(super) fn gauges(&self) -> [Gauge; 4] {
+    pub(super) fn gauges(&self) -> [Gauge; 5] {
         let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let completed_s = self.store.summaries().pass().completed_ms.map_or(0, |ms| ms / 1000);
         [
@@ -200,6 +270,11 @@ impl Scrubber {
                 total(&self.mismatches),
             ),
             ("ringfort_scrub_last_pass_timestamp_seconds", "When the last full scrub ended.", completed_s),
+            (
+                "ringfort_scrub_rebuilding_partitions",
+                "Partitions that have no Merkle tree yet.",
+                self.store.summaries().missing().len() as u64,
+            ),
         ]
         .map(|(name, help, value)| Gauge { name, help, value })
     }
@@ -208,13 +283,14 @@ impl Scrubber {
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         let mismatch = self.store.summaries().pass().mismatch;
         let cause = if let Some(partition) = self.failed.lock().keys().next() {
-            format!("The scrub cannot check partition {partition}, so it is not compared with other copies.")
+            format!("The scrub cannot read all files of partition {partition}.")
         } else {
             let (partition, _) = mismatch.filter(|(_, at_ms)| at_ms.abs_diff(time::wall_ms()) < PASS_EVERY_MS)?;
             format!(
                 "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
             )
         };
-        Some(Finding::new(Code::ScrubFailed, me, cause, "Check the disk. The machine's log has the details."))
+        let to_do = "Check the disk. The machine's log names the damage, and says what keeps it from being repaired.";
+        Some(Finding::new(Code::ScrubFailed, me, cause, to_do))
     }
 }

@@ -74,6 +74,8 @@ struct Row {
 pub fn light(row: &NodeConvergence) -> Light {
     let is_split = row.differs_in.iter().any(|part| matches!(part, Part::Control | Part::Layout));
     let (kind, icon, word) = match row.verdict {
+        Verdict::Same if row.scrub_failed => ("warn", "warn", "damage found"),
+        Verdict::Same if row.uncompared_s.is_some() => ("warn", "clock", "not compared"),
         Verdict::Same => ("ok", "ok", "equal"),
         Verdict::Behind => ("warn", "clock", "behind"),
         Verdict::Differs if is_split => ("bad", "bad", "differs"),
@@ -93,7 +95,10 @@ pub fn why(row: &NodeConvergence) -> String {
         Part::Data => "data",
     };
     match row.verdict {
-        Verdict::Same => String::new(),
+        Verdict::Same if row.scrub_failed => "see its alarms".to_owned(),
+        Verdict::Same => {
+            row.uncompared_s.map(|since_s| format!("for {}", units::duration(since_s))).unwrap_or_default()
+        }
         Verdict::Behind => format!("by {} of settings", show::plural(row.behind, "change", "changes")),
         Verdict::Differs => format!("in {}", row.differs_in.iter().map(in_words).collect::<Vec<_>>().join("; ")),
         Verdict::Silent => match row.said_s {
@@ -186,6 +191,12 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     if let Some(names) = named(&|row| row.verdict == Verdict::Silent) {
         let does = have(&names, "does not answer: its copies are", "do not answer: their copies are");
         return ("warn", format!("{names} {does} not compared."));
+    }
+    if let Some(names) = named(&|row| row.scrub_failed) {
+        return ("warn", format!("{names} {} found damaged data on the disk.", have(&names, "has", "have")));
+    }
+    if let Some(names) = named(&|row| row.uncompared_s.is_some()) {
+        return ("warn", format!("{names} cannot be compared with this one, so the copies may differ."));
     }
     if let Some(sentence) = of_data(nodes) {
         return ("warn", sentence);

@@ -25,6 +25,8 @@ fn row(id: u64, name: &str) -> NodeConvergence {
         oldest_s: None,
         unsettled: Some(0),
         heals_s: None,
+        uncompared_s: None,
+        scrub_failed: false,
     }
 }
 
@@ -41,6 +43,10 @@ fn the_worst_is_said_first() {
     assert_eq!(sentence(&[row(1, "a")]).0, "ok");
     let looking = three(|rows| rows[1].data = None);
     assert_eq!(looking, said("info", "Machine b is still comparing its data."));
+    let damaged = three(|rows| (rows[1].data, rows[1].scrub_failed) = (None, true));
+    assert_eq!(damaged, said("warn", "Machine b has found damaged data on the disk."));
+    let cut_off = three(|rows| rows[2].uncompared_s = Some(300));
+    assert_eq!(cut_off, said("warn", "Machine c cannot be compared with this one, so the copies may differ."));
     let behind = |rows: &mut [NodeConvergence]| (rows[1].verdict, rows[1].behind) = (Verdict::Behind, 3);
     assert_eq!(three(behind), said("warn", "Machine b does not have the last 3 changes of settings yet."));
     let differ = |row: &mut NodeConvergence, pairs| {
