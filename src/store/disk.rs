@@ -94,7 +94,11 @@ impl Disk for FsDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<fs::File> {
-        fs::OpenOptions::new().read(true).write(true).open(self.dir.join(name))
+        let file = fs::OpenOptions::new().read(true).write(true).open(self.dir.join(name))?;
+
+        // Readahead would cache the file in large folios, and each small write would then dirty up to 2 MiB.
+        let _only_advice = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        Ok(file)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -125,5 +129,32 @@ impl DiskFile for fs::File {
 
     fn sync_data(&self) -> io::Result<()> {
         fs::File::sync_data(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn dirtied_bytes() -> u64 {
+        let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counts.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap().parse().unwrap()
+    }
+
+    #[test]
+    fn a_small_write_dirties_little_of_a_segment_that_was_read_from_disk() {
+        const BYTES: usize = 32 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FsDisk::new(dir.path().to_owned());
+        let created = disk.create("segment").unwrap();
+        write_all_at(&created, &vec![0; BYTES], 0).unwrap();
+        created.sync_all().unwrap();
+        rustix::fs::fadvise(&created, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+
+        let file = disk.open("segment").unwrap();
+        read_exact_at(&file, 0, BYTES).unwrap();
+        let before = dirtied_bytes();
+        write_all_at(&file, b"group", 20 << 20).unwrap();
+        assert!(dirtied_bytes() - before <= 256 * 1024);
     }
 }
