@@ -17,9 +17,11 @@ const CACHE_BYTES_MIN: u64 = 16 << 20;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// Larger than a memtable gets: we rotate it ourselves.
 const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
-/// By level, whether a table's block index and filter come in small pieces; the last entry holds for all deeper levels. fjall
-/// begins one level later. Whole ones of level 2 have up to 2 MB each and outgrow the cache, so each lookup would read them anew.
-const PARTITIONED: [bool; 3] = [false, false, true];
+/// By level, whether a table's filter comes in small pieces; the last entry holds for all deeper levels. fjall begins one
+/// level later. Whole ones of level 2 have up to 2 MB each and outgrow the cache, so each lookup would read them anew.
+const FILTER_PARTITIONED: [bool; 3] = [false, false, true];
+/// The same for the block index. Most lookups end at the filter, so even level 1 uses its indexes too rarely to keep them cached.
+const INDEX_PARTITIONED: [bool; 2] = [false, true];
 /// A temporary empty database whose settings are copied.
 const TEMPLATE_DIR: &str = "template";
 
@@ -31,8 +33,8 @@ pub(super) fn wanted() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(MEMTABLE_NEVER_FULL)
         .manual_journal_persist(true)
-        .index_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED))
-        .filter_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED))
+        .index_block_partitioning_policy(PartitioningPolicy::new(INDEX_PARTITIONED))
+        .filter_block_partitioning_policy(PartitioningPolicy::new(FILTER_PARTITIONED))
 }
 
 pub(super) fn are_wanted(stored: &KeyspaceCreateOptions) -> bool {
