@@ -92,11 +92,14 @@ impl WallClock {
     /// Checks the clock and saves its state until the node stops.
     pub async fn run(self: Arc<Self>, stopping: Stopping) {
         let mut kept = None;
+        let mut was_trusted = false;
         loop {
             let is_due = kept.is_none_or(|at| time::mono().saturating_duration_since(at) >= CLOCK_KEPT_EVERY);
             let stops = stopping.has_begun();
             let clock = self.look();
-            if is_due || stops {
+            let is_trusted = clock.trusted_ms().is_some();
+
+            if std::mem::replace(&mut was_trusted, is_trusted) != is_trusted || is_due || stops {
                 let this = Arc::clone(&self);
                 let written = worker::block(KEEPING, move || {
                     let kept = store::clock::write(&this.dir, &clock);
