@@ -1,16 +1,19 @@
 //! Background work follows what changed, not what is stored. `tests/run --bench aged` measures that at scale.
 
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use ringfort::base::id::{BucketId, PartitionId};
 use ringfort::proto::cluster::ring::partition_of;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
+use crate::support::console::Browser;
 use crate::support::copies::{cluster, convergence, equal, stop, write};
 use crate::support::metrics::{metric, metric_sum};
-use crate::support::timing::until;
-use crate::support::{Node, call, eventually, members};
+use crate::support::queues::until_alarm;
+use crate::support::timing::{PATIENCE, eventually_within, until};
+use crate::support::{Node, call, damage, eventually, members};
 
 const SCRUBBED: &str = "ringfort_survey_bytes_total";
 const SEARCHED: &str = "ringfort_repair_searched_bytes_total";
@@ -122,22 +125,29 @@ async fn keys_that_a_node_gives_up_share_their_syncs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pause_after_a_few_writes_flushes_nothing_and_a_joined_node_trusts_the_time() {
+async fn a_pause_after_a_few_writes_flushes_nothing() {
     let cluster = cluster().await;
     let list_of_tables = || std::fs::read(cluster.data(0).join("index/db/keyspaces/1/current")).unwrap();
     let mut lists = Vec::new();
     for key in 0..3 {
         put(&cluster, &format!("t/{key}"), 1).await;
+        // The pause is the input: the index counts as idle after 5 s.
         tokio::time::sleep(Duration::from_secs(7)).await;
         lists.push(list_of_tables());
     }
     // The first pause after a start does flush.
     lists.dedup();
     assert!(lists.len() < 3);
+}
 
-    stop(&cluster, 2).await;
-    let clock = ringfort::store::clock::read(&cluster.data(2).join("journal")).unwrap().unwrap();
-    assert!(clock.trusted_ms().unwrap().abs_diff(ringfort::base::time::wall_ms()) < 600_000);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joined_node_trusts_the_time_of_the_others() {
+    let cluster = cluster().await;
+    eventually("a trusted time", async || {
+        let clock = ringfort::store::clock::read(&cluster.data(2).join("journal")).unwrap()?;
+        clock.trusted_ms().filter(|ms| ms.abs_diff(ringfort::base::time::wall_ms()) < 600_000)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,4 +165,187 @@ async fn all_moved_partitions_are_dropped_after_a_fourth_node_has_joined() {
     let clients: Vec<_> = nodes.iter().map(Node::owner).collect();
     until("the new node has its share", async || metric(&clients[3], "ringfort_stored_keys").await > 650).await;
     until("three copies are left", async || metric_sum(&clients, "ringfort_stored_keys").await == 3000).await;
+
+    let browser = Browser::signed_in(&nodes[0], "admin", &["admin"]).await;
+    let cell = format!(r#"data-label="Keys" class="num">{}<"#, ringfort::base::units::count(1000));
+    eventually("the cluster's count in the console", async || browser.page("/data").await.find(&cell)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hints_on_a_restored_disk_bring_no_purged_value_back() {
+    const KEYS: u64 = 900;
+    const BALLAST_BUCKETS: u64 = 16;
+    const BALLAST_KEYS: u64 = BALLAST_BUCKETS * KEYS;
+
+    let mut cluster = cluster().await;
+    cluster.bucket("b", json!({ "kind": "lww" })).await;
+    let batch = async |cluster: &Cluster, op: Value| {
+        let keyed = |key: u64| {
+            let mut op = op.clone();
+            op["key"] = key.to_string().into();
+            op
+        };
+        let ops: Vec<_> = (0..KEYS).map(keyed).collect();
+        let body = json!({ "ops": ops }).to_string();
+        eventually("a batch", async || {
+            let response = call(&cluster.client(0), "POST", "/v1/batch", &[], body.clone()).await.json();
+            response["results"].as_array()?.iter().all(|result| result["error"].is_null()).then_some(())
+        })
+        .await;
+    };
+    let until_stored = async |cluster: &Cluster, keys| {
+        let is_reached = async || (total(cluster, "ringfort_stored_keys").await == keys).then_some(());
+        eventually_within(3 * PATIENCE, &format!("{keys} stored keys"), is_reached).await;
+    };
+
+    // The restored node must still be dropping its old keys when it retries the hints.
+    let ballast = || (0..BALLAST_BUCKETS).map(|number| format!("ballast-{number}"));
+    for name in ballast() {
+        cluster.bucket(&name, json!({ "kind": "lww" })).await;
+        batch(&cluster, json!({ "op": "put", "bucket": name, "value": 1 })).await;
+    }
+    until_stored(&cluster, 3 * BALLAST_KEYS).await;
+
+    stop(&cluster, 2).await;
+    batch(&cluster, json!({ "op": "put", "bucket": "b", "value": 1 })).await;
+    until("hints", async || metric(&cluster.client(0), "ringfort_hints_bytes").await > 8000).await;
+    stop(&cluster, 0).await;
+    let snapshot = cluster.dir.path().join("snapshot");
+    damage::copy(&cluster.data(0), &snapshot);
+    restart(&mut cluster, &[0, 2]).await;
+    until_stored(&cluster, 3 * (KEYS + BALLAST_KEYS)).await;
+
+    // With two copies, the first node no longer owns a third of the keys.
+    let fewer = json!({ "kind": "lww", "n": 2, "r": 2, "w": 2 }).to_string();
+    for name in ballast().chain(["b".to_owned()]) {
+        let path = format!("/v1/buckets/{name}");
+        let change =
+            async || (call(&cluster.client(0), "PUT", &path, &[], fewer.clone()).await.status == 200).then_some(());
+        eventually("fewer copies", change).await;
+    }
+    until_stored(&cluster, 2 * (KEYS + BALLAST_KEYS)).await;
+    batch(&cluster, json!({ "op": "delete", "bucket": "b" })).await;
+    until_stored(&cluster, 2 * BALLAST_KEYS).await;
+
+    stop(&cluster, 0).await;
+    damage::damage("put back from a copy", &cluster.data(0), &snapshot);
+    restart(&mut cluster, &[0]).await;
+    until("no hints", async || metric(&cluster.client(0), "ringfort_hints_bytes").await == 0).await;
+    until_stored(&cluster, 2 * BALLAST_KEYS).await;
+    for key in 0..KEYS {
+        assert_ne!(call(&cluster.client(1), "GET", &format!("/v1/kv/b/{key}"), &[], "").await.status, 200, "{key}");
+    }
+}
+
+/// Fills the tables of the first node, and flips a bit in one after a read has cached its blocks.
+async fn damage_a_table(cluster: &mut Cluster) {
+    write(cluster, &[0], 0..300, 2000).await;
+    stop(cluster, 0).await;
+    restart(cluster, &[0]).await;
+    until("a list", async || call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await.status == 200).await;
+
+    let tables = cluster.data(0).join("index/db/keyspaces/1/tables").read_dir().unwrap().map(Result::unwrap);
+    let largest = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap().path();
+    let bytes = std::fs::read(&largest).unwrap();
+    let at = bytes.len() / 3;
+    let file = std::fs::File::options().write(true).open(largest).unwrap();
+    file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+}
+
+async fn damaged_lone_node() -> Cluster {
+    let mut cluster = Cluster::start(1).await;
+    cluster.bucket("t", json!({})).await;
+    damage_a_table(&mut cluster).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
+    let cluster = damaged_lone_node().await;
+    cluster.cut("clock=86500");
+    until_alarm(&cluster.client(0), "scrub_failed", true).await;
+    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
+    eventually("a refused rebuild", async || log().find("the cluster cannot do without this machine")).await;
+
+    stop(&cluster, 0).await;
+    assert!(damage::doctor(&cluster.data(0), &["--accept-loss"], "accept loss\n").status.success());
+    let examined = damage::doctor(&cluster.data(0), &[], "");
+    assert!(examined.status.success(), "{}", damage::text(&examined));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_replaces_a_damaged_table_by_itself() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    cluster.cut("clock=86500");
+
+    let set_aside = cluster.data(0).join("index/db.broken-1");
+    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
+    cluster.ready(0).await;
+    equal(&cluster).await;
+    assert_eq!(total(&cluster, "ringfort_stored_keys").await, 900);
+    until_alarm(&cluster.client(0), "scrub_failed", false).await;
+}
+
+/// These reports take minutes. `tests/run --converge` runs their tests.
+mod long {
+    use super::*;
+    use crate::support::disk::{SmallDisk, has_alarm};
+    use crate::support::site;
+
+    const TIMEOUT: Duration = Duration::from_secs(600);
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_removed_bucket_that_cannot_be_deleted_raises_an_alarm() {
+        let mut cluster = damaged_lone_node().await;
+        stop(&cluster, 0).await;
+        restart(&mut cluster, &[0]).await;
+
+        let client = cluster.client(0);
+        assert!(call(&client, "DELETE", "/v1/buckets/t", &[], "").await.status < 300);
+        eventually_within(TIMEOUT, "the alarm", async || {
+            site::has_alarm(&client, "cleanup_failing").await.then_some(())
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn peers_that_cannot_be_compared_are_reported() {
+        let cluster = cluster().await;
+        for (lanes, count) in [("bulk", 2), ("", 0)] {
+            cluster.cut(lanes);
+            eventually_within(TIMEOUT, "the report", async || {
+                let report = convergence(&cluster, 0).await?;
+                let uncompared = report["nodes"].as_array()?.iter().filter(|node| node["uncompared_s"].is_u64());
+                (uncompared.count() == count).then_some(())
+            })
+            .await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_copy_that_cannot_be_repaired_raises_an_alarm_until_it_is() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = SmallDisk::new(dir.path(), 200);
+        let nodes = members::cluster(dir.path(), 2).await;
+        let invitation = members::invite(&nodes[0]).await;
+        let flags =
+            ["--name", "n3", "--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--join", &invitation];
+        let full = Node::start_saying(&disk.data(), &["env", "RINGFORT_DISK_RESERVE=32MiB"], &flags).await;
+        members::owned_by(&nodes[0], &[1, 2, 3]).await;
+        assert_eq!(call(&nodes[0].owner(), "PUT", "/v1/buckets/t", &[], "{}").await.status, 201);
+
+        disk.fill(1 << 20);
+        until_alarm(&full.owner(), "disk_full", true).await;
+        for key in 0..200 {
+            let path = format!("/v1/kv/t/{key}");
+            assert_eq!(call(&nodes[0].owner(), "PUT", &path, &[], "v".repeat(200_000)).await.status, 200);
+        }
+        eventually_within(TIMEOUT, "the alarm", async || has_alarm(&nodes[0], "copies_differ").await.then_some(()))
+            .await;
+
+        disk.make_room();
+        until_alarm(&nodes[0].owner(), "copies_differ", false).await;
+        until("the repair", async || metric(&full.owner(), "ringfort_stored_keys").await == 200).await;
+    }
 }
