@@ -119,7 +119,7 @@ pub fn has_set_aside(dir: &Path) -> bool {
 pub fn has_damaged_table(dir: &Path) -> Result<bool, IndexError> {
     let tree = open_tables(&tables_in_use(dir))?;
     for table in tree.current_version().iter_tables() {
-        if !TableCheck::new(table).is_intact()? {
+        if !TableCheck::new(table).read_to_end()? {
             return Ok(true);
         }
     }

@@ -56,8 +56,8 @@ impl TableCheck {
         }
     }
 
-    /// Reads the whole file without a pause.
-    pub(super) fn is_intact(mut self) -> Result<bool, IndexError> {
+    /// Reads without a pause, and returns whether the file is intact.
+    pub(super) fn read_to_end(mut self) -> Result<bool, IndexError> {
         loop {
             match self.read_page() {
                 Ok((_, Some(rest))) => self = rest,
