@@ -31,7 +31,8 @@ async fn put(cluster: &Cluster, path: &str, bytes: usize) {
 }
 
 async fn total(cluster: &Cluster, name: &str) -> u64 {
-    metric_sum(&[0, 1, 2].map(|node| cluster.client(node)), name).await
+    let clients: Vec<_> = (0..cluster.urls().len()).map(|node| cluster.client(node)).collect();
+    metric_sum(&clients, name).await
 }
 
 async fn restart(cluster: &mut Cluster, nodes: &[usize]) {
@@ -174,11 +175,12 @@ async fn all_moved_partitions_are_dropped_after_a_fourth_node_has_joined() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hints_on_a_restored_disk_bring_no_purged_value_back() {
     const KEYS: u64 = 900;
-    const BALLAST_BUCKETS: u64 = 16;
+    const BALLAST_BUCKETS: u64 = 8;
     const BALLAST_KEYS: u64 = BALLAST_BUCKETS * KEYS;
 
-    let mut cluster = cluster().await;
-    cluster.bucket("b", json!({ "kind": "lww" })).await;
+    let mut cluster = Cluster::start(4).await;
+    let copies = |n: u8| json!({ "kind": "lww", "n": n, "r": 2, "w": n - 1 });
+    cluster.bucket("b", copies(4)).await;
     let batch = async |cluster: &Cluster, op: Value| {
         let keyed = |key: u64| {
             let mut op = op.clone();
@@ -201,10 +203,10 @@ async fn hints_on_a_restored_disk_bring_no_purged_value_back() {
     // The restored node must still be dropping its old keys when it retries the hints.
     let ballast = || (0..BALLAST_BUCKETS).map(|number| format!("ballast-{number}"));
     for name in ballast() {
-        cluster.bucket(&name, json!({ "kind": "lww" })).await;
+        cluster.bucket(&name, copies(4)).await;
         batch(&cluster, json!({ "op": "put", "bucket": name, "value": 1 })).await;
     }
-    until_stored(&cluster, 3 * BALLAST_KEYS).await;
+    until_stored(&cluster, 4 * BALLAST_KEYS).await;
 
     stop(&cluster, 2).await;
     batch(&cluster, json!({ "op": "put", "bucket": "b", "value": 1 })).await;
@@ -213,25 +215,25 @@ async fn hints_on_a_restored_disk_bring_no_purged_value_back() {
     let snapshot = cluster.dir.path().join("snapshot");
     damage::copy(&cluster.data(0), &snapshot);
     restart(&mut cluster, &[0, 2]).await;
-    until_stored(&cluster, 3 * (KEYS + BALLAST_KEYS)).await;
+    until_stored(&cluster, 4 * (KEYS + BALLAST_KEYS)).await;
 
-    // With two copies, the first node no longer owns a third of the keys.
-    let fewer = json!({ "kind": "lww", "n": 2, "r": 2, "w": 2 }).to_string();
+    // With three copies, a refill of the first node skips a quarter of the partitions.
+    let fewer = copies(3).to_string();
     for name in ballast().chain(["b".to_owned()]) {
         let path = format!("/v1/buckets/{name}");
         let change =
             async || (call(&cluster.client(0), "PUT", &path, &[], fewer.clone()).await.status == 200).then_some(());
         eventually("fewer copies", change).await;
     }
-    until_stored(&cluster, 2 * (KEYS + BALLAST_KEYS)).await;
+    until_stored(&cluster, 3 * (KEYS + BALLAST_KEYS)).await;
     batch(&cluster, json!({ "op": "delete", "bucket": "b" })).await;
-    until_stored(&cluster, 2 * BALLAST_KEYS).await;
+    until_stored(&cluster, 3 * BALLAST_KEYS).await;
 
     stop(&cluster, 0).await;
     damage::damage("put back from a copy", &cluster.data(0), &snapshot);
     restart(&mut cluster, &[0]).await;
     until("no hints", async || metric(&cluster.client(0), "ringfort_hints_bytes").await == 0).await;
-    until_stored(&cluster, 2 * BALLAST_KEYS).await;
+    until_stored(&cluster, 3 * BALLAST_KEYS).await;
     for key in 0..KEYS {
         assert_ne!(call(&cluster.client(1), "GET", &format!("/v1/kv/b/{key}"), &[], "").await.status, 200, "{key}");
     }
