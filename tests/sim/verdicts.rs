@@ -45,7 +45,7 @@ fn keeps_the_promises_in(seed: u64, situations: fn(&Report) -> u64) {
 #[test]
 fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
     // In this run a deletion meets a higher stamp after its coordinator has given the key up.
-    keeps_the_promises_in(4809, |report| report.outlived_ownership);
+    keeps_the_promises_in(4961, |report| report.outlived_ownership);
 }
 
 #[test]
