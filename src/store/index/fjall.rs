@@ -67,10 +67,14 @@ impl FjallIndex {
     /// Creates an empty index in a directory that must not exist. A failure may leave files that block the next
     /// attempt.
     pub fn create(dir: &Path) -> Result<Self, IndexError> {
+        Self::create_with_cache(dir, settings::cache_bytes(cgroup::memory_total()))
+    }
+
+    pub(crate) fn create_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         if dir.exists() {
             return Err(IndexError::Io { detail: format!("{} is there already", dir.display()) });
         }
-        let made = Self::start(dir)?;
+        let made = Self::start(dir, cache_bytes)?;
         let keyspaces = std::fs::File::open(dir.join("keyspaces"));
         keyspaces.and_then(|keyspaces| keyspaces.sync_all()).map_err(|error| from_io(&error))?;
         Ok(made)
@@ -78,9 +82,14 @@ impl FjallIndex {
 
     /// A missing index is `Corrupt`. An error changes no stored value.
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
+        Self::open_with_cache(dir, settings::cache_bytes(cgroup::memory_total()))
+    }
+
+    pub(crate) fn open_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         check_list(&dir.join(NAMES_DIR))?;
         check_list(&dir.join(KEYSPACE_DIR))?;
-        let start = || discard_journal(dir).map_err(|error| from_io(&error)).and_then(|()| Self::start(dir));
+        let start =
+            || discard_journal(dir).map_err(|error| from_io(&error)).and_then(|()| Self::start(dir, cache_bytes));
         let index = start()?;
         if settings::are_wanted(&index.objects.config) {
             settings::remove_leftover(dir);
@@ -93,12 +102,12 @@ impl FjallIndex {
         start()
     }
 
-    fn start(dir: &Path) -> Result<Self, IndexError> {
+    fn start(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         voice::listen();
         let guard = Arc::new(Guard::new(dir));
         let filter: Arc<dyn Factory> = guard.clone();
         let database = Database::builder(dir)
-            .cache_size(cache_size::scaled(settings::cache_bytes(cgroup::memory_total())))
+            .cache_size(cache_size::scaled(cache_bytes))
             .worker_threads_unchecked(0)
             .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
             .manual_journal_persist(true)

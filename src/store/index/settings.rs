@@ -13,28 +13,30 @@ use super::fjall::{KEYSPACE, NAMES_DIR};
 /// The block cache takes one part in so many of the memory. It is there for filters and block indexes, which need about
 /// 2 MiB for a million small keys. Values come from the kernel's page cache, which takes all free memory.
 const CACHE_SHARE: u64 = 512;
+/// A small machine gives a larger share, up to this size. Compactions push the filters out of its page cache.
+const SMALL_CACHE_BYTES: u64 = 64 << 20;
+const SMALL_CACHE_SHARE: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// Larger than a memtable gets: we rotate it ourselves.
 const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
-/// By level, whether a table's filter comes in small pieces; the last entry holds for all deeper levels. fjall begins one
-/// level later. Whole ones of level 2 have up to 2 MB each and outgrow the cache, so each lookup would read them anew.
-const FILTER_PARTITIONED: [bool; 3] = [false, false, true];
-/// The same for the block index. Most lookups end at the filter, so even level 1 uses its indexes too rarely to keep them cached.
-const INDEX_PARTITIONED: [bool; 2] = [false, true];
 /// A temporary empty database whose settings are copied.
 const TEMPLATE_DIR: &str = "template";
 
 pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {
-    (memory.unwrap_or(0) / CACHE_SHARE).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
+    let memory = memory.unwrap_or(0);
+    let small = (memory / SMALL_CACHE_SHARE).min(SMALL_CACHE_BYTES);
+    (memory / CACHE_SHARE).max(small).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
 }
 
+/// Filters and block indexes come in small pieces. A whole one can have 3 MB, more than a shard of the cache admits, and each
+/// lookup would read it anew. Level 0 is no exception, because its tables can move down unchanged.
 pub(super) fn wanted() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(MEMTABLE_NEVER_FULL)
         .manual_journal_persist(true)
-        .index_block_partitioning_policy(PartitioningPolicy::new(INDEX_PARTITIONED))
-        .filter_block_partitioning_policy(PartitioningPolicy::new(FILTER_PARTITIONED))
+        .index_block_partitioning_policy(PartitioningPolicy::all(true))
+        .filter_block_partitioning_policy(PartitioningPolicy::all(true))
 }
 
 pub(super) fn are_wanted(stored: &KeyspaceCreateOptions) -> bool {
@@ -62,8 +64,11 @@ pub(super) fn remove_leftover(dir: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use fjall::{Database, KeyspaceCreateOptions};
-    use lsm_tree::AbstractTree;
+    use lsm_tree::compaction::MoveDown;
+    use lsm_tree::{AbstractTree, SeqNo};
 
     use super::{KEYSPACE, TEMPLATE_DIR, are_wanted, cache_bytes};
     use crate::index::Index;
@@ -72,9 +77,35 @@ mod tests {
     #[test]
     fn the_cache_follows_the_memory_within_bounds() {
         assert_eq!(
-            [None, Some(1 << 30), Some(32 << 30), Some(4 << 40)].map(|memory| cache_bytes(memory) >> 20),
-            [16, 16, 64, 1024]
+            [None, Some(512 << 20), Some(1 << 30), Some(32 << 30), Some(64 << 30), Some(4 << 40)]
+                .map(|memory| cache_bytes(memory) >> 20),
+            [16, 32, 64, 64, 128, 1024]
         );
+    }
+
+    #[test]
+    fn lookups_read_little_although_the_filter_is_larger_than_the_cache() {
+        let bytes_read = || -> u64 {
+            let io = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+            io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+        };
+
+        let dir = tempfile::tempdir().unwrap();
+        let open = || {
+            let database = Database::builder(dir.path()).cache_size(1).worker_threads_unchecked(0).open().unwrap();
+            (database.keyspace(KEYSPACE, super::wanted).unwrap(), database)
+        };
+        let first = open();
+        (0..50_000_u32).for_each(|key| _ = first.0.tree.insert(key.to_be_bytes(), "", 1));
+        first.0.tree.flush_active_memtable(0).unwrap();
+        first.0.tree.compact(Arc::new(MoveDown(0, 6)), 0).unwrap();
+        drop(first);
+
+        let (keyspace, _database) = open();
+        let before = bytes_read();
+        assert!(keyspace.tree.get(7_u32.to_be_bytes(), SeqNo::MAX).unwrap().is_some());
+        let bytes = bytes_read() - before;
+        assert!(bytes < 32 * 1024, "{bytes}");
     }
 
     #[test]

@@ -30,6 +30,8 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
 const DIR: &str = "due";
+/// Sweeps read only a few blocks at the front of each partition, however large the tree is.
+const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// So many bytes of new rows start a flush.
 const UNSEALED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long a save waits for the flush that would spare it the rows.
@@ -140,7 +142,9 @@ impl DueIndex {
         // A tree that is younger than the saved summaries gets all its rows from the replay.
         let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else { return self.remove().is_ok() };
 
-        let Ok(Ok(tree)) = std::panic::catch_unwind(|| FjallIndex::open(dir)) else { return false };
+        let Ok(Ok(tree)) = std::panic::catch_unwind(|| FjallIndex::open_with_cache(dir, CACHE_BYTES)) else {
+            return false;
+        };
         tree.restore_garbage(garbage_bytes);
         let applied = self.unflushed.lock().apply(&tree, unflushed);
         *self.tree.lock() = Some(Arc::new(tree));
@@ -164,7 +168,7 @@ impl DueIndex {
         let tree = match (self.tree(), &self.dir) {
             (Some(tree), _) => tree,
             (None, Some(dir)) if !rows.is_empty() => {
-                let tree = Arc::new(FjallIndex::create(dir)?);
+                let tree = Arc::new(FjallIndex::create_with_cache(dir, CACHE_BYTES)?);
                 self.tree.lock().insert(tree).clone()
             }
             (None, _) => return Ok(()),
