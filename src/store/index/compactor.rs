@@ -150,6 +150,11 @@ impl Worker {
                 };
             } else if self.reclaim_at().is_some_and(|at| at <= time::mono()) {
                 self.reclaim()?;
+
+                // A long step flushes meanwhile.
+                if self.levels.is_level_0_full() {
+                    self.compact_at.get_or_insert_with(time::mono);
+                }
             }
         }
         Ok(())

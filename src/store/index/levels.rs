@@ -84,6 +84,10 @@ impl Levels {
         Ok(self.level(0).into_iter().filter(|table| table.id() >= first_new).collect())
     }
 
+    pub(super) fn is_level_0_full(&self) -> bool {
+        self.level(0).len() >= FLUSHED_TABLES_MAX
+    }
+
     /// Runs the engine's next ordinary compaction, or a smaller one if the disk has no room for it.
     pub(super) fn compact(&self) -> Result<Outcome> {
         let strategy = Leveled::default();
@@ -213,9 +217,9 @@ impl Levels {
         self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS)
     }
 
-    /// Runs a merge while a second thread flushes. A merge of deep levels can take a minute, and a checkpoint that waited for
+    /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a minute, and a checkpoint that waited for
     /// it would stall the index. The merge must not write to level 0, where its output would hide the newer tables.
-    fn with_flushes(&self, merge: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(super) fn with_flushes<T>(&self, merge: impl FnOnce() -> Result<T>) -> Result<T> {
         thread::scope(|scope| {
             let (running, ended) = mpsc::sync_channel::<()>(0);
             let flusher = thread::Builder::new().name("flusher".to_owned()).spawn_scoped(scope, move || {

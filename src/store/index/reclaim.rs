@@ -62,7 +62,8 @@ impl Pass {
     /// Measures or rewrites one table. Returns the outcome when the pass has ended.
     pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
         if let Some(id) = self.unmeasured.pop() {
-            match levels.with_newer(id).map(|(table, newer)| measure(&table, &newer)).transpose() {
+            let scan = || levels.with_newer(id).map(|(table, newer)| measure(&table, &newer)).transpose();
+            match levels.with_flushes(|| Ok(scan()))? {
                 Ok(garbage) => self.garbage.extend(garbage.map(|garbage| (id, garbage))),
                 Err(error) => {
                     // A merge could meet this table too, and its error would stop the index.
