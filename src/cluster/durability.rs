@@ -92,6 +92,8 @@ pub struct Durability {
     woken: watch::Sender<()>,
     /// The refill's progress at the last check: merged and total partitions.
     refilled: Mutex<(usize, usize)>,
+    /// The layout version under which this refill has dropped the keys that the node does not own.
+    pruned_at: Mutex<Option<u64>>,
 }
 
 impl Durability {
@@ -129,6 +131,7 @@ impl Durability {
             }),
             woken: watch::Sender::new(()),
             refilled: Mutex::default(),
+            pruned_at: Mutex::default(),
         })
     }
 
@@ -178,6 +181,14 @@ impl Durability {
     /// Whether this node must merge its partitions again.
     pub(crate) fn is_refilling(&self) -> bool {
         !self.cluster.is_whole() && self.cluster.memory.read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
+    }
+
+    pub(crate) fn is_pruned(&self, view: &View) -> bool {
+        *self.pruned_at.lock() == Some(view.state.layout.version)
+    }
+
+    pub(crate) fn set_pruned(&self, view: &View) {
+        *self.pruned_at.lock() = Some(view.state.layout.version);
     }
 
     /// `None` unless this node's data is in doubt or lost.
@@ -417,6 +428,7 @@ impl Checker {
                 marks.synced.clear();
                 marks.floors.clear();
             };
+            *self.durability.pruned_at.lock() = None;
             self.durability.cluster.change_marks(forget).await?;
             self.durability.change_memory(|known| known.loss = Some(Loss { begun: true, ..loss })).await?;
         }
@@ -438,7 +450,7 @@ impl Checker {
         }
         let (merged, partitions) = refilled(durability, &view);
         *self.durability.refilled.lock() = (merged, partitions);
-        if merged == partitions { self.is_refilled().await } else { Ok(()) }
+        if merged == partitions && durability.is_pruned(&view) { self.is_refilled().await } else { Ok(()) }
     }
 
     async fn say_lost(&self) {

@@ -97,6 +97,8 @@ struct Mover {
     /// The view, whether this node refilled, and its synced partitions, when it last found no work.
     nothing_to_pull: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     turns: Arc<Turns>,
+    /// Drops unowned keys before a refill.
+    pruning: Option<JoinHandle<()>>,
     telling: BTreeMap<NodeId, JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
     reported: Option<Instant>,
@@ -236,6 +238,7 @@ impl Mover {
             had: BTreeSet::new(),
             nothing_to_pull: None,
             turns: Arc::new(Turns::new()),
+            pruning: None,
             telling: BTreeMap::new(),
             report: None,
             reported: None,
@@ -253,7 +256,7 @@ impl Mover {
         }
         if !handoff.cluster.is_serving() {
             if handoff.durability.is_refilling() && view.state.layout.is_lost(handoff.cluster.who.node) {
-                self.pull(handoff, &view);
+                self.refill(handoff, &view);
             }
             return;
         }
@@ -261,6 +264,28 @@ impl Mover {
         self.report(handoff, &view);
         self.forget(handoff, &view).await;
         self.tell(handoff, &view);
+    }
+
+    /// Drops unowned keys, and then pulls. A pull under a newer layout must wait, or its keys could be dropped too.
+    fn refill(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
+        if self.pruning.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        if handoff.durability.is_pruned(view) {
+            return self.pull(handoff, view);
+        }
+
+        let handoff = handoff.clone();
+        let view = Arc::clone(view);
+        self.pruning = Some(worker::spawn("giving up partitions", async move {
+            match anew::drop_unowned(&handoff, &view).await {
+                Ok(()) => handoff.durability.set_pruned(&view),
+                Err(error) => {
+                    tracing::warn!(%error, "the refill cannot drop the keys that other nodes own");
+                    tokio::time::sleep(FORGET_AGAIN).await;
+                }
+            }
+        }));
     }
 
     /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no longer needed.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::handoff::Handoff;
-use ringfort_base::id::PartitionId;
+use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 
@@ -26,14 +26,8 @@ pub(super) async fn begin(
     let me = handoff.cluster.who.node;
     let mut dropped = 0;
     for bucket in view.state.buckets.values() {
-        if !assignment.is_elsewhere(me, bucket.numbers) {
-            continue;
-        }
-
-        let mut keys = handoff.page_of_keys(partition, bucket.id, None).await?;
-        while let Some(last) = keys.last().cloned() {
-            dropped += handoff.remove_keys(keys, |_, _| true).await?;
-            keys = handoff.page_of_keys(partition, bucket.id, Some(last)).await?;
+        if assignment.is_elsewhere(me, bucket.numbers) {
+            dropped += drop_bucket(handoff, partition, bucket.id).await?;
         }
     }
     if dropped > 0 {
@@ -45,4 +39,28 @@ pub(super) async fn begin(
         marks.floors.insert(partition, floor);
     });
     noted.await
+}
+
+/// Drops the keys that this node does not own. No refill covers them, and purges have not waited for these copies. If the
+/// node became their owner again, repairs would spread them.
+pub(super) async fn drop_unowned(handoff: &Arc<Handoff>, view: &View) -> Result<(), NodeError> {
+    let me = handoff.cluster.who.node;
+    for (partition, assignment) in view.state.layout.assignments() {
+        for bucket in view.state.buckets.values() {
+            if !assignment.is_owner(me, bucket.numbers) && assignment.is_elsewhere(me, bucket.numbers) {
+                drop_bucket(handoff, partition, bucket.id).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn drop_bucket(handoff: &Arc<Handoff>, partition: PartitionId, bucket: BucketId) -> Result<usize, NodeError> {
+    let mut dropped = 0;
+    let mut keys = handoff.page_of_keys(partition, bucket, None).await?;
+    while let Some(last) = keys.last().cloned() {
+        dropped += handoff.remove_keys(keys, |_, _| true).await?;
+        keys = handoff.page_of_keys(partition, bucket, Some(last)).await?;
+    }
+    Ok(dropped)
 }
