@@ -135,7 +135,7 @@ impl Node {
             Request::PageOfDigests { partition, after } => {
                 Box::pin(self.handoff.page(&view, from, partition, after, false)).await
             }
-            Request::These { partition, keys } => self.handoff.these(&view, partition, &keys),
+            Request::These { partition, keys } => Box::pin(self.handoff.these(&view, partition, keys)).await,
             Request::Where { key } => self.replica.show(&view, &key),
             Request::Rows(request) => Box::pin(self.keys.rows(&view, question.epoch, *request)).await,
             Request::Roots { partitions } => Box::pin(self.repair.handle_roots(&view, from, &partitions)).await,
@@ -147,7 +147,9 @@ impl Node {
             Request::PageOfLeaves { partition, leaves, after } => {
                 Box::pin(self.repair.tell_page_of_leaves(&view, from, partition, leaves, after)).await
             }
-            Request::DigestsOf { partition, keys } => self.repair.tell_digests_of(&view, partition, keys),
+            Request::DigestsOf { partition, keys } => {
+                Box::pin(self.repair.tell_digests_of(&view, partition, keys)).await
+            }
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
             Request::Call(revision, call) => Box::pin(self.objects.answer(revision, *call)).await,
             Request::Queue(id, asked) => Response::Queue(Box::new(Box::pin(self.queues.answer(id, asked)).await)),

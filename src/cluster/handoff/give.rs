@@ -97,10 +97,17 @@ impl Handoff {
     }
 
     /// The objects of these keys, up to one page.
-    pub fn these(&self, view: &View, partition: PartitionId, keys: &[WireKey]) -> Response {
+    pub async fn these(self: &Arc<Self>, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
         if !self.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
+
+        let this = Arc::clone(self);
+        let page = worker::block("reading a page of a partition", move || Ok(this.objects_of(&keys)));
+        page.await.unwrap_or(Response::Refused(Why::NotYet))
+    }
+
+    fn objects_of(&self, keys: &[WireKey]) -> Response {
         let mut objects = Vec::new();
         let mut bytes = 0;
         let mut more = false;

@@ -1,5 +1,6 @@
 //! Pulls one partition to this node by driving `proto::cluster::handoff`.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
 use ringfort_runtime::cluster::view::{Lane, View, now_ms};
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Pending, StoreError};
 
@@ -88,6 +90,7 @@ impl Read {
 }
 
 /// Fetches objects of one partition from other nodes, under one view.
+#[derive(Clone)]
 pub(crate) struct Transfer {
     handoff: Arc<Handoff>,
     view: Arc<View>,
@@ -176,11 +179,12 @@ impl Transfer {
                 match answer.map(|answer| (Read::of(&answer), answer.response)) {
                     Some((read, Response::Objects { objects, more })) => {
                         let last = objects.last().and_then(|(key, _)| key.get());
-                        pull.objects(question, objects.len(), last, more, now_ms());
-                        match self.store(&objects, read, until).await {
+                        let count = objects.len();
+                        pull.objects(question, count, last, more, now_ms());
+                        match self.store(objects, read, until).await {
                             Some(bytes) => {
                                 self.count(bytes);
-                                objects.iter().for_each(|_| pull.stored(question, now_ms()));
+                                (0..count).for_each(|_| pull.stored(question, now_ms()));
                             }
                             None => pull.refused(question, now_ms()),
                         }
@@ -192,11 +196,10 @@ impl Transfer {
                 match self.ask_page(from, Request::PageOfDigests { partition, after: behind(after) }).await {
                     Some(ResponseFrame { response: Response::Digests { digests, more }, .. }) => {
                         let last = digests.last().and_then(|(key, _)| key.get());
-                        let store = &self.handoff.store;
-                        let differing = digests
-                            .into_iter()
-                            .filter_map(|(key, theirs)| key.get().filter(|key| !store.holds(key, theirs)));
-                        pull.digests(question, differing.collect(), last, more, now_ms());
+                        match self.differing(digests).await {
+                            Ok(keys) => pull.digests(question, keys, last, more, now_ms()),
+                            Err(_) => pull.refused(question, now_ms()),
+                        }
                     }
                     _ => pull.refused(question, now_ms()),
                 }
@@ -210,6 +213,13 @@ impl Transfer {
             },
             Effect::Merged { .. } => pull.go_on(now_ms()),
         }
+    }
+
+    /// Each key may cost a disk read, which must not hold up a thread that serves requests.
+    async fn differing(&self, digests: Vec<(WireKey, u64)>) -> Result<Vec<IndexKey>, NodeError> {
+        let store = Arc::clone(&self.handoff.store);
+        let differs = move |(key, theirs): (WireKey, u64)| key.get().filter(|key| !store.holds(key, theirs));
+        worker::block("merging a partition", move || Ok(digests.into_iter().filter_map(differs).collect())).await
     }
 
     fn count(&self, bytes: u64) {
@@ -227,7 +237,7 @@ impl Transfer {
             let read = Read::of(&answer);
             let Response::Objects { objects, more } = answer.response else { return None };
             let last = objects.last().and_then(|(key, _)| key.get());
-            bytes += self.store(&objects, read, until).await?;
+            bytes += self.store(objects, read, until).await?;
             let at = last.and_then(|last| left.iter().position(|key| *key == last));
             match at.and_then(|at| left.get(at + 1..)).filter(|rest| more && !rest.is_empty()) {
                 Some(_) if until.has_changed().is_err() => return None,
@@ -264,14 +274,26 @@ impl Transfer {
     }
 
     /// Merges the objects durably, within the rate limit of handoff. Returns their bytes, or `None` on failure.
-    async fn store(&self, objects: &[(WireKey, Sealed)], read: Read, until: &watch::Receiver<()>) -> Option<u64> {
+    async fn store(&self, objects: Vec<(WireKey, Sealed)>, read: Read, until: &watch::Receiver<()>) -> Option<u64> {
         let began = time::mono();
-        let mut bytes = 0_u64;
-        let mut pendings = Vec::with_capacity(objects.len());
-        for (key, object) in objects {
-            bytes += object.len() as u64;
-            pendings.extend(self.merge(key, object, read, until).await?);
+        let bytes: u64 = objects.iter().map(|(_, object)| object.len() as u64).sum();
+
+        // Retry while the store is busy, so that the page need not be fetched again.
+        let mut left = VecDeque::from(objects);
+        let mut pendings = Vec::new();
+        while !left.is_empty() {
+            let this = self.clone();
+            let merge = move || Ok((this.merge(&mut left, read), left));
+            let (submitted, rest) = worker::block("merging a partition", merge).await.ok()?;
+            pendings.extend(submitted?);
+
+            left = rest;
+            if !left.is_empty() {
+                until.has_changed().ok()?;
+                tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
+            }
         }
+
         for pending in pendings {
             pending.durable().await.ok()?;
         }
@@ -280,29 +302,26 @@ impl Transfer {
         Some(bytes)
     }
 
-    /// Returns the write to wait for, if any. The outer `None` is a failure. Retries while the store is busy, so that
-    /// the page need not be fetched again.
-    async fn merge(
-        &self,
-        key: &WireKey,
-        object: &Sealed,
-        read: Read,
-        until: &watch::Receiver<()>,
-    ) -> Option<Option<Pending>> {
-        let key = key.get().filter(|key| key.partition() == self.partition)?;
-        // The bucket was removed.
-        let Some(known) = self.handoff.control.view().bucket(key.bucket()) else { return Some(None) };
-        let mut object = object.open(&key).ok()?;
-        object.rebase(read.steady_ms, now_ms());
-        loop {
-            // An answer may come after this node has given the key up. Nothing would remove that copy.
-            if super::may_give_up(&self.handoff.control.view(), self.handoff.cluster.who.node, &key) {
-                return Some(None);
+    /// Takes objects from the front until the store is busy. Returns the writes to wait for, or `None` on failure. Blocks.
+    fn merge(&self, objects: &mut VecDeque<(WireKey, Sealed)>, read: Read) -> Option<Vec<Pending>> {
+        let mut pendings = Vec::new();
+        while let Some((key, object)) = objects.front() {
+            let key = key.get().filter(|key| key.partition() == self.partition)?;
+            let view = self.handoff.control.view();
+
+            // A response may come after the bucket was removed or the key given up. Nothing would remove that copy.
+            if let Some(bucket) = view.bucket(key.bucket())
+                && !super::may_give_up(&view, self.handoff.cluster.who.node, &key)
+            {
+                let mut object = object.open(&key).ok()?;
+                object.rebase(read.steady_ms, now_ms());
+                match self.handoff.store.merge(&key, &object, bucket.kind, read.floor) {
+                    Err(StoreError::Busy) => break,
+                    merged => pendings.extend(merged.ok()?),
+                }
             }
-            match self.handoff.store.merge(&key, &object, known.kind, read.floor) {
-                Err(StoreError::Busy) if until.has_changed().is_ok() => tokio::time::sleep(HANDOFF_BUSY_PAUSE).await,
-                merged => return merged.ok(),
-            }
+            objects.pop_front();
         }
+        Some(pendings)
     }
 }

@@ -15,6 +15,8 @@ use ringfort_proto::message::{RangeSum, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::StoreError;
 
 /// A page ends after it has visited so many bytes, about 20,000 small keys, or after this time on a slow disk.
 const VISITED_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -101,17 +103,26 @@ impl Repair {
 
     /// The fingerprints of the newest versions of these keys. A version that is not durable yet can only make the
     /// comparison wait.
-    pub fn tell_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
+    pub async fn tell_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
         if !self.handoff.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
+        let Some(parsed) = keys.iter().map(WireKey::get).collect() else { return Response::Refused(Why::NotYet) };
+        let Some(fingerprints) = self.fingerprints(parsed).await else { return Response::Refused(Why::NotYet) };
+
         let mut digests = Vec::new();
-        for index_key in keys {
-            let Some(key) = index_key.get() else { return Response::Refused(Why::NotYet) };
-            let Ok(newest) = self.store.newest(&key) else { return Response::Refused(Why::NotYet) };
-            digests.extend(newest.map(|object| (index_key, object.fingerprint())));
+        for (key, fingerprint) in keys.into_iter().zip(fingerprints) {
+            let Ok(fingerprint) = fingerprint else { return Response::Refused(Why::NotYet) };
+            digests.extend(fingerprint.map(|fingerprint| (key, fingerprint)));
         }
         Response::Digests { digests, more: false }
+    }
+
+    /// Those of the newest local versions. Each key may cost a disk read, so this uses a blocking thread.
+    pub(super) async fn fingerprints(&self, keys: Vec<IndexKey>) -> Option<Vec<Result<Option<u64>, StoreError>>> {
+        let store = Arc::clone(&self.store);
+        let read = move |key: &IndexKey| store.newest(key).map(|newest| newest.map(|object| object.fingerprint()));
+        worker::block("comparing keys", move || Ok(keys.iter().map(read).collect())).await.ok()
     }
 
     /// The current trees of the buckets that both nodes own.

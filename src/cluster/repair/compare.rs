@@ -178,26 +178,31 @@ impl Comparing {
                 Request::DigestsOf { partition: self.partition, keys: some.iter().map(WireKey::from).collect() };
             let Response::Digests { digests, .. } = self.ask(request).await? else { return None };
             let theirs: BTreeMap<IndexKey, u64> = self.read(digests)?.into_iter().collect();
-            for key in some {
-                let mine = self.repair.store.newest(key).ok()?.map(|object| object.fingerprint());
-                now.insert(key.clone(), Pair { mine, theirs: theirs.get(key).copied() });
+            for (key, mine) in some.iter().zip(self.repair.fingerprints(some.to_vec()).await?) {
+                now.insert(key.clone(), Pair { mine: mine.ok()?, theirs: theirs.get(key).copied() });
             }
         }
         Some(now)
     }
 
+    /// A damaged object has none, so that it does not stop the repair of the other keys.
+    async fn readable_fingerprints(&self, keys: Vec<IndexKey>) -> Option<Vec<Option<u64>>> {
+        Some(self.repair.fingerprints(keys).await?.into_iter().map(Result::unwrap_or_default).collect())
+    }
+
     /// Merges the peer's copies of these keys. Returns how many changed here.
     async fn bring(&self, keys: &[IndexKey]) -> Option<usize> {
         let counts = &self.repair.counts;
-        let here = |key: &IndexKey| self.repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
         // Nothing cancels this fetch.
         let (_goes_on, until) = watch::channel(());
         let transfer = Transfer::new(&self.repair.handoff, &self.view, self.partition);
         let mut changed = 0;
         for some in keys.chunks(HANDOFF_PAGE_OBJECTS) {
-            let before: Vec<_> = some.iter().map(here).collect();
+            let before = self.readable_fingerprints(some.to_vec()).await?;
             let bytes = transfer.fetch(self.other, some, &until).await?;
-            let now = some.iter().zip(before).filter(|(key, before)| here(key) != *before).count();
+            let after = self.readable_fingerprints(some.to_vec()).await?;
+
+            let now = before.iter().zip(&after).filter(|(before, after)| before != after).count();
             count(&counts.brought, now);
             counts.bytes.fetch_add(bytes, Ordering::Relaxed);
             changed += now;
@@ -209,8 +214,9 @@ impl Comparing {
     async fn send(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
         let repair = &self.repair;
         let counts = &self.repair.counts;
-        let here = |key: &IndexKey| repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
-        let differing: Vec<_> = keys.iter().filter(|(key, theirs)| here(key) != *theirs).map(|(key, _)| key).collect();
+        let mine = self.readable_fingerprints(keys.iter().map(|(key, _)| key.clone()).collect()).await?;
+        let differing: Vec<_> =
+            keys.iter().zip(mine).filter_map(|((key, theirs), mine)| (mine != *theirs).then_some(key)).collect();
 
         let mut done = 0;
         while done < differing.len() {
