@@ -16,6 +16,7 @@ import shutil
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
@@ -96,13 +97,13 @@ def memory_samples(cluster):
         while not ended.wait(1):
             samples.append([node.usage()["anonymous MiB"] for node in cluster.nodes[:3]])
 
-    thread = threading.Thread(target=sample)
-    thread.start()
-    try:
-        yield samples
-    finally:
-        ended.set()
-        thread.join()
+    with ThreadPoolExecutor() as pool:
+        sampler = pool.submit(sample)
+        try:
+            yield samples
+        finally:
+            ended.set()
+        sampler.result()
 
 
 def report(title, figures):
