@@ -34,6 +34,7 @@ use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
+use ringfort_store::index::salvage;
 use ringfort_store::journal::writer::OnPoison;
 
 mod heartbeat;
@@ -331,7 +332,8 @@ async fn serve(
         () = node.updates.switches_release() => Exit::Switched,
     };
     node.tasks.finish_calls().await;
-    if exit == Exit::Switched {
+    // A rebuild can take hours. Clients try another machine if they are refused, but would wait in the socket's queue.
+    if exit == Exit::Switched && !salvage::is_rebuild_requested(&dir.sub("index")) {
         handover::leave(&spare);
     }
     drop(spare);

@@ -59,19 +59,42 @@ impl Restarts {
         let missing = || NodeError::NotFound { what: "node", name: node.to_string() };
         let name = &state.member(node).ok_or_else(missing)?.name;
         self.check(&state, node, name)?;
-        let what = format!("{ASKS}{node} ({name}) to restart");
-        check_turn(&state, &what, u64::MAX)?;
-        self.control.order_in_words(caller, what.clone(), Command::Note).await?;
-        // The audit has one order on all machines. Of two restarts that were asked for at once, the later one gives way.
-        let state = self.control.state();
-        let own = state.audit.entries().rev().find(|entry| entry.what == what).map_or(u64::MAX, |entry| entry.seq);
-        check_turn(&state, &what, own)?;
+        self.take_turn(caller, &format!("{node} ({name}) to restart")).await?;
+
         let done = if node == self.cluster.who.node {
             self.here().await
         } else {
             self.cluster.ask_json(node, Question::Restart, ASK_WITHIN).await.map(drop)
         };
         done.map_err(|why| refused(format!("{name} does not restart: {why}")))
+    }
+
+    /// Records the restart in the audit log, unless another machine is restarting.
+    async fn take_turn(&self, caller: &Caller, order: &str) -> Result<(), NodeError> {
+        let what = format!("{ASKS}{order}");
+        check_turn(&self.control.state(), &what, u64::MAX)?;
+        self.control.order_in_words(caller, what.clone(), Command::Note).await?;
+
+        // The audit has one order on all machines. Of two restarts that were asked for at once, the later one gives way.
+        let state = self.control.state();
+        let own = state.audit.entries().rev().find(|entry| entry.what == what).map_or(u64::MAX, |entry| entry.seq);
+        check_turn(&state, &what, own)
+    }
+
+    /// Restarts this machine by its own decision, after the caller has made the checks. `prepare` runs when nothing else can
+    /// refuse the restart.
+    pub(crate) async fn order_own(
+        &self,
+        purpose: &str,
+        prepare: impl Future<Output = Result<(), NodeError>>,
+    ) -> Result<(), NodeError> {
+        let who = &self.cluster.who;
+        let caller = Caller { name: who.name.as_str().into(), ..Caller::local() };
+        self.take_turn(&caller, &format!("{} ({}) to restart and {purpose}", who.node, who.name)).await?;
+
+        prepare.await?;
+        self.switch.send_replace(true);
+        Ok(())
     }
 
     /// Like the check of an ordered restart, but it also refuses in a cluster that has no spare copy.
@@ -125,16 +148,18 @@ impl Restarts {
 
     /// Restarts this machine, unless its configuration would keep it from starting again.
     pub async fn here(&self) -> Result<(), String> {
-        match self.configuration.reload(Reload::Check).await {
-            Ok(_) => {}
-            Err(NodeError::BadConfig(why)) => {
-                return Err(format!("it would not start again with its configuration ({why})"));
-            }
-            Err(error) => return Err(error.to_string()),
-        }
+        self.check_configuration().await?;
         tracing::info!("this machine restarts by order");
         self.switch.send_replace(true);
         Ok(())
+    }
+
+    pub(crate) async fn check_configuration(&self) -> Result<(), String> {
+        match self.configuration.reload(Reload::Check).await {
+            Ok(_) => Ok(()),
+            Err(NodeError::BadConfig(why)) => Err(format!("it would not start again with its configuration ({why})")),
+            Err(error) => Err(error.to_string()),
+        }
     }
 }
 

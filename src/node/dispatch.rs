@@ -223,6 +223,7 @@ impl Node {
             Question::Locks => answer(&self.configuration.locks()),
             Question::Outcomes(part) => answer(&self.trends.part(part)),
             Question::TrustedTime => answer(&self.clock.trusted_ms()),
+            Question::TablesIntact { max_age_ms } => answer(&self.repair.scrubber.are_tables_intact(max_age_ms)),
             Question::Load => answer(&self.trends.own_load()),
             Question::Contacts => answer(&self.contacts.here().await),
             Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,

@@ -2,21 +2,28 @@
 //! The start salvages what is readable (`store::index::salvage`), and the other owners refill the rest.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::repair::scrub::Scrubber;
 use crate::restart::Restarts;
+use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::index::salvage;
 use ringfort_store::partition::open::DiskStore;
 
-/// Long enough for two nodes that find damage together to see each other's alarms.
-const DELAY: Duration = Duration::from_secs(15);
+/// Between two checks of the conditions.
+const DELAY: Duration = Duration::from_secs(5);
+/// A peer responds from memory.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Each attempt to restart adds an entry to the audit log.
+const RETRY_AFTER: Duration = Duration::from_secs(600);
 
 pub struct Rebuilder {
     cluster: Arc<Cluster>,
@@ -52,28 +59,59 @@ impl Rebuilder {
     async fn keep_watching(&self) {
         let mut damage = self.scrubber.damaged_table.subscribe();
         let mut logged = None;
+        let mut possible_since = None;
 
         while damage.wait_for(Option::is_some).await.is_ok() {
             tokio::time::sleep(DELAY).await;
-            let Some((_, detail)) = damage.borrow().clone() else { continue };
+            let Some((_, detail)) = damage.borrow().clone() else {
+                possible_since = None;
+                continue;
+            };
 
-            if let Err(reason) = self.restart(detail).await
-                && logged.as_ref() != Some(&reason)
-            {
+            let Err(reason) = self.try_restart(detail, &mut possible_since).await else { return };
+            if logged.as_ref() != Some(&reason) {
                 tracing::warn!(reason, "the damaged index is not rebuilt now");
                 logged = Some(reason);
             }
         }
     }
 
-    async fn restart(&self, detail: String) -> Result<(), String> {
+    /// The peers' checks count only if they began after `possible_since`, when the last other obstacle ended.
+    async fn try_restart(&self, detail: String, possible_since: &mut Option<Instant>) -> Result<(), String> {
+        let since = possible_since.take().unwrap_or_else(time::mono);
         self.check()?;
+        self.restarts.check_configuration().await?;
 
-        tracing::error!(detail, "a table of the index is damaged; this node restarts and rebuilds the index");
+        *possible_since = Some(since);
+        self.check_peers(since).await?;
+
         let index = self.disk.dir().join("index");
-        let marked = worker::block("requesting a rebuild", move || Ok(salvage::ask_for_rebuild(&index, &detail)));
-        marked.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        self.restarts.here().await
+        let request = move || {
+            tracing::error!(detail, "a table of the index is damaged; this node restarts and rebuilds the index");
+            salvage::ask_for_rebuild(&index, &detail)
+                .map_err(|source| NodeError::Io { doing: "requesting a rebuild", source })
+        };
+        let prepare = async { worker::block("requesting a rebuild", request).await };
+        if let Err(error) = self.restarts.order_own("rebuild its damaged index", prepare).await {
+            tracing::warn!(%error, "the restart for a rebuild failed");
+            tokio::time::sleep(RETRY_AFTER).await;
+            return Err(error.to_string());
+        }
+        Ok(())
+    }
+
+    /// A peer may have damage that its own scrub has not reached, and the refill reads all its data.
+    async fn check_peers(&self, since: Instant) -> Result<(), String> {
+        let question = Question::TablesIntact { max_age_ms: time::millis(since.elapsed()) };
+        let (are_intact, unanswered) = self.cluster.ask_all(question, TIMEOUT, async { true }).await;
+
+        if let Some(peer) = unanswered.first() {
+            return Err(format!("{} cannot check its disk: {}", peer.machine, peer.why));
+        }
+        if are_intact.contains(&false) {
+            return Err("the other machines have not yet found their disks intact".to_owned());
+        }
+        Ok(())
     }
 
     fn check(&self) -> Result<(), &'static str> {

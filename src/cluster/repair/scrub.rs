@@ -51,6 +51,17 @@ pub struct ScrubProgress {
     pub last_mismatch: Option<String>,
 }
 
+/// A check of all tables, for a peer that is about to depend on them.
+#[derive(Clone, Copy, Default)]
+enum Verification {
+    #[default]
+    None,
+    Requested,
+    Ended {
+        began: Instant,
+    },
+}
+
 pub struct Scrubber {
     budget: Arc<Budget>,
     control: Arc<Control>,
@@ -64,6 +75,7 @@ pub struct Scrubber {
     intact_tables: Mutex<BTreeSet<u64>>,
     /// The last table that did not, and the error.
     pub(super) damaged_table: watch::Sender<Option<(u64, String)>>,
+    verification: Mutex<Verification>,
     scrubbed: AtomicU64,
     scrubbed_bytes: AtomicU64,
     mismatches: AtomicU64,
@@ -80,6 +92,7 @@ impl Scrubber {
             failed: Mutex::default(),
             intact_tables: Mutex::default(),
             damaged_table: watch::Sender::default(),
+            verification: Mutex::default(),
             scrubbed: AtomicU64::default(),
             scrubbed_bytes: AtomicU64::default(),
             mismatches: AtomicU64::default(),
@@ -89,6 +102,17 @@ impl Scrubber {
     /// Checks a partition next.
     pub(super) fn request(&self, partition: PartitionId) {
         self.requested.lock().insert(partition);
+    }
+
+    /// Whether a check that began within this time found no damage. Requests one if there was none.
+    pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
+        let mut verification = self.verification.lock();
+        if matches!(*verification, Verification::Ended { began } if time::millis(began.elapsed()) <= max_age_ms) {
+            return self.failed.lock().is_empty();
+        }
+
+        *verification = Verification::Requested;
+        false
     }
 
     /// Scrubs until the node stops.
@@ -111,6 +135,7 @@ impl Scrubber {
         let mut unsaved_since = None;
         loop {
             self.begin_pass_if_due().await;
+            self.verify_if_requested().await;
 
             let next = self.next_partition();
             if let Some((partition, priority)) = next
@@ -150,6 +175,28 @@ impl Scrubber {
         }
     }
 
+    async fn verify_if_requested(&self) {
+        if !matches!(*self.verification.lock(), Verification::Requested) {
+            return;
+        }
+
+        let began = time::mono();
+        self.intact_tables.lock().clear();
+        for partition in PartitionId::all() {
+            if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
+                self.record_failure(partition, &error);
+                break;
+            }
+        }
+        *self.verification.lock() = Verification::Ended { began };
+    }
+
+    fn record_failure(&self, partition: PartitionId, error: &NodeError) {
+        if self.failed.lock().insert(partition, time::mono()).is_none() {
+            tracing::warn!(%partition, %error, "the scrub cannot read a partition to its end");
+        }
+    }
+
     fn next_partition(&self) -> Option<(PartitionId, Priority)> {
         let failed = self.failed.lock();
         let first = |partitions: Partitions| partitions.iter().find(|partition| !failed.contains_key(partition));
@@ -168,9 +215,7 @@ impl Scrubber {
         let outcome = match self.read(partition, priority).await {
             Ok(outcome) => outcome,
             Err(error) => {
-                if self.failed.lock().insert(partition, time::mono()).is_none() {
-                    tracing::warn!(%partition, %error, "the scrub cannot read a partition to its end");
-                }
+                self.record_failure(partition, &error);
                 return false;
             }
         };
@@ -192,7 +237,7 @@ impl Scrubber {
     async fn read(&self, partition: PartitionId, priority: Priority) -> Result<Outcome, NodeError> {
         // A missing summary is needed sooner, so its files wait for the next pass.
         if priority == Priority::Routine {
-            self.check_tables(partition).await?;
+            self.check_tables(partition, priority).await?;
         }
 
         loop {
@@ -203,7 +248,7 @@ impl Scrubber {
         }
     }
 
-    async fn check_tables(&self, partition: PartitionId) -> Result<(), NodeError> {
+    async fn check_tables(&self, partition: PartitionId, priority: Priority) -> Result<(), NodeError> {
         for check in self.store.table_checks(partition) {
             let id = check.id();
             let known = self.damaged_table.borrow().clone();
@@ -213,7 +258,7 @@ impl Scrubber {
             let checked = match known {
                 Some((damaged, detail)) if damaged == id => Err(NodeError::Corrupt { detail }),
                 _ if !is_suspect && self.intact_tables.lock().contains(&id) => continue,
-                _ => self.check_table(check).await,
+                _ => self.check_table(check, priority).await,
             };
 
             if let Err(NodeError::Corrupt { detail }) = &checked {
@@ -226,10 +271,19 @@ impl Scrubber {
         Ok(())
     }
 
-    async fn check_table(&self, mut check: TableCheck) -> Result<(), NodeError> {
+    /// A table is damaged only if two reads fail. A glitch of the controller must not cause a rebuild.
+    async fn check_table(&self, check: TableCheck, priority: Priority) -> Result<(), NodeError> {
+        let Err(error) = self.read_table(check.clone(), priority).await else { return Ok(()) };
+
+        tracing::warn!(%error, "a table of the index failed its check, and is read again");
+        tokio::time::sleep(TICK).await;
+        self.read_table(check, priority).await
+    }
+
+    async fn read_table(&self, mut check: TableCheck, priority: Priority) -> Result<(), NodeError> {
         loop {
             let page = move || Ok(check.read_page().map_err(StoreError::from)?);
-            let (bytes, rest) = self.budget.run(Priority::Routine, "scrubbing", page).await?;
+            let (bytes, rest) = self.budget.run(priority, "scrubbing", page).await?;
             self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
 
             let Some(rest) = rest else { return Ok(()) };

@@ -95,6 +95,11 @@ pub enum Question {
     Load,
     /// The wall time that the node trusts. It must understand format level 3.
     TrustedTime,
+    /// Whether a check that began at most so long ago found all tables of the index intact. Starts one if there was none.
+    /// The node must understand format level 3.
+    TablesIntact {
+        max_age_ms: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -109,6 +109,12 @@ pub fn ask_for_rebuild(dir: &Path, reason: &str) -> io::Result<()> {
     data_dir::write_whole(&dir.join(REBUILD_MARK), reason.as_bytes())
 }
 
+/// Whether the next start rebuilds the index.
+#[must_use]
+pub fn is_rebuild_requested(dir: &Path) -> bool {
+    dir.join(REBUILD_MARK).exists()
+}
+
 /// Whether the index that an earlier rebuild set aside is still there.
 #[must_use]
 pub fn has_set_aside(dir: &Path) -> bool {

@@ -17,6 +17,7 @@ const PAGE_BYTES: usize = 1024 * 1024;
 /// Direct I/O needs a buffer that is aligned to the device's blocks.
 const ALIGNMENT: usize = 4096;
 
+#[derive(Clone)]
 pub struct TableCheck {
     /// It keeps the file from being deleted.
     table: Table,

@@ -173,7 +173,7 @@ async fn all_moved_partitions_are_dropped_after_a_fourth_node_has_joined() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hints_on_a_restored_disk_bring_no_purged_value_back() {
+async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_back() {
     const KEYS: u64 = 900;
     const BALLAST_BUCKETS: u64 = 8;
     const BALLAST_KEYS: u64 = BALLAST_BUCKETS * KEYS;
@@ -232,6 +232,13 @@ async fn hints_on_a_restored_disk_bring_no_purged_value_back() {
     stop(&cluster, 0).await;
     damage::damage("put back from a copy", &cluster.data(0), &snapshot);
     restart(&mut cluster, &[0]).await;
+
+    // The node owns its old keys again as soon as it serves.
+    let more = copies(4).to_string();
+    until("more copies", async || {
+        call(&cluster.client(0), "PUT", "/v1/buckets/b", &[], more.clone()).await.status == 200
+    })
+    .await;
     until("no hints", async || metric(&cluster.client(0), "ringfort_hints_bytes").await == 0).await;
     until_stored(&cluster, 3 * BALLAST_KEYS).await;
     for key in 0..KEYS {
@@ -246,7 +253,11 @@ async fn damage_a_table(cluster: &mut Cluster) {
     restart(cluster, &[0]).await;
     until("a list", async || call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await.status == 200).await;
 
-    let tables = cluster.data(0).join("index/db/keyspaces/1/tables").read_dir().unwrap().map(Result::unwrap);
+    flip_a_bit(cluster, 0);
+}
+
+fn flip_a_bit(cluster: &Cluster, node: usize) {
+    let tables = cluster.data(node).join("index/db/keyspaces/1/tables").read_dir().unwrap().map(Result::unwrap);
     let largest = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap().path();
     let bytes = std::fs::read(&largest).unwrap();
     let at = bytes.len() / 3;
@@ -287,6 +298,33 @@ async fn a_member_replaces_a_damaged_table_by_itself() {
     equal(&cluster).await;
     assert_eq!(total(&cluster, "ringfort_stored_keys").await, 900);
     until_alarm(&cluster.client(0), "scrub_failed", false).await;
+
+    let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.json().to_string();
+    assert!(audit.contains("to restart and rebuild its damaged index"), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_keeps_serving_if_a_peer_has_damage_that_no_scrub_has_found() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    stop(&cluster, 1).await;
+    restart(&mut cluster, &[1]).await;
+
+    // The rebuild waits while a node is down, and the second node is damaged after its scrub.
+    stop(&cluster, 2).await;
+    let last_pass = async || Some(convergence(&cluster, 1).await?["scrub"]["last_pass"].take());
+    let first = last_pass().await.unwrap();
+    cluster.cut("clock=86500");
+    eventually("a pass", async || last_pass().await.filter(|pass| *pass != first)).await;
+    flip_a_bit(&cluster, 1);
+    restart(&mut cluster, &[2]).await;
+
+    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
+    until("two refused rebuilds", async || log().matches("has damaged data too").count() >= 2).await;
+    for node in 0..3 {
+        assert!(!cluster.data(node).join("index/db.broken-1").exists());
+        cluster.ready(node).await;
+    }
 }
 
 /// These reports take minutes. `tests/run --converge` runs their tests.
