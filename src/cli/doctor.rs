@@ -76,7 +76,7 @@ async fn accept_loss(data: &std::path::Path) -> Done {
     if line.trim() != offline::CONFIRMATION {
         return Err(Failure::new(Exit::Denied, "not confirmed; nothing was changed"));
     }
-    for given_up in offline::accept_loss(data).await.map_err(failed)? {
+    for given_up in offline::accept_loss(data, &examination).await.map_err(failed)? {
         output::line(given_up);
     }
     output::note("the node can be started again");

@@ -1,5 +1,5 @@
-//! The doctor of a stopped node checks its directory without changing it, and on request gives up the lost data. That
-//! is for a lone node only: in a cluster, peers refill a damaged node.
+//! The doctor of a stopped node checks its directory without changing it, and on request gives up the lost data. A
+//! member of a cluster then gets it back from its peers, if they are complete.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -28,6 +28,7 @@ use ringfort_store::index::{Change, Index, IndexError, salvage};
 use ringfort_store::journal::recovery::Birth;
 use ringfort_store::journal::{JournalError, Report, recovery, salvage as journal_salvage};
 use ringfort_store::marks::{Marks, MarksError, MarksFile};
+use ringfort_store::memory::{Loss, MemoryFile};
 use ringfort_store::partition::open::SIZES;
 use ringfort_store::partition::record;
 use ringfort_store::partition::record::Record;
@@ -212,7 +213,7 @@ fn check_journal(name: &'static str, report: Result<&Report, &JournalError>) -> 
 }
 
 /// Gives up the lost data and returns a description of each loss. Damaged files are kept under other names.
-pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
+pub async fn accept_loss(data: &Path, examination: &Examination) -> Result<Vec<String>, OfflineError> {
     let dir = hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
     let identity = identity.ok_or_else(|| failed("there is no node here"))?;
@@ -239,6 +240,9 @@ pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
     if let Err(reason) = end_fences(&dir, identity.node).await {
         lost.push(format!("the fences of registers could not be ended: {reason}"));
     }
+
+    // Before data is dropped, or an interruption would leave a node that serves with gaps.
+    let refill = request_refill(&dir, identity.node, examination)?;
     lost.extend(salvage::accept_loss(&dir.sub("index")).map_err(failed)?);
     if recovery::examine(&FsDisk::new(dir.sub("journal")), &mut |_, _| Ok(())).is_err() {
         lost.extend(rebuild_journal(&dir, &identity)?);
@@ -247,7 +251,35 @@ pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
     if let Err(reason) = tell_audit(&dir, identity.node, lost.len()).await {
         lost.push(format!("the audit could not be told of it: {reason}"));
     }
+
+    if let Some(memory) = refill {
+        // The journal's directory may have been replaced.
+        memory.write_again().map_err(failed)?;
+        lost.push("before it serves again, this node recovers what the other machines have".to_owned());
+    }
     Ok(lost)
+}
+
+/// Records a loss of data, so that the node counts in no quorum until it is refilled. Records none if a source has lost
+/// data too, because each would wait for the other.
+fn request_refill(dir: &DataDir, me: NodeId, examination: &Examination) -> Result<Option<MemoryFile>, OfflineError> {
+    let is_loss = |check: &Check| check.verdict == Verdict::Fail && !matches!(check.name.as_str(), "disk" | "control");
+    if !examination.checks.iter().any(is_loss) {
+        return Ok(None);
+    }
+
+    let (state, _) = recover::examine(&dir.sub("control")).map_err(failed)?;
+    let peers = state.layout.shares_with(me);
+    let numbers = state.numbers();
+    let has_sources = state.layout.assignments().all(|(_, it)| it.refill(me, &numbers).enough(&peers));
+    if peers.is_empty() || !has_sources {
+        return Ok(None);
+    }
+
+    let (memory, _) = MemoryFile::open(&dir.sub("journal")).map_err(failed)?;
+    let loss = Loss { why: "`ringfort doctor` has dropped damaged data".to_owned(), begun: false };
+    memory.change(|known| known.loss = Some(loss)).map_err(failed)?;
+    Ok(Some(memory))
 }
 
 async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {

@@ -3,7 +3,9 @@
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+use hyper::Method;
 use ringfort::base::id::{BucketId, PartitionId};
+use ringfort::net::client::full;
 use ringfort::proto::cluster::ring::partition_of;
 use serde_json::{Value, json};
 
@@ -33,6 +35,11 @@ async fn put(cluster: &Cluster, path: &str, bytes: usize) {
 async fn total(cluster: &Cluster, name: &str) -> u64 {
     let clients: Vec<_> = (0..cluster.urls().len()).map(|node| cluster.client(node)).collect();
     metric_sum(&clients, name).await
+}
+
+async fn is_ready(cluster: &Cluster, node: usize) -> bool {
+    let response = cluster.client(node).send(Method::GET, "/readyz", &[], full("")).await;
+    response.is_ok_and(|response| response.head.status == 200)
 }
 
 async fn restart(cluster: &mut Cluster, nodes: &[usize]) {
@@ -231,7 +238,8 @@ async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_
 
     stop(&cluster, 0).await;
     damage::damage("put back from a copy", &cluster.data(0), &snapshot);
-    restart(&mut cluster, &[0]).await;
+    cluster.start_again(0);
+    eventually_within(3 * PATIENCE, "the refill", async || is_ready(&cluster, 0).await.then_some(())).await;
 
     // The node owns its old keys again as soon as it serves.
     let more = copies(4).to_string();
@@ -325,6 +333,24 @@ async fn a_member_keeps_serving_if_a_peer_has_damage_that_no_scrub_has_found() {
         assert!(!cluster.data(node).join("index/db.broken-1").exists());
         cluster.ready(node).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_recovers_what_the_doctor_has_dropped_before_it_serves() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    stop(&cluster, 0).await;
+    stop(&cluster, 1).await;
+    assert!(damage::doctor(&cluster.data(0), &["--accept-loss"], "accept loss\n").status.success());
+
+    // The stopped node may have the only other copy of a dropped key.
+    cluster.start_again(0);
+    until_alarm(&cluster.client(2), "recovering", true).await;
+    assert!(!is_ready(&cluster, 0).await);
+
+    restart(&mut cluster, &[1]).await;
+    cluster.ready(0).await;
+    until("all keys", async || metric(&cluster.client(0), "ringfort_stored_keys").await == 300).await;
 }
 
 /// These reports take minutes. `tests/run --converge` runs their tests.
