@@ -148,7 +148,7 @@ impl Node {
                 Box::pin(self.repair.tell_page_of_leaves(&view, from, partition, leaves, after)).await
             }
             Request::DigestsOf { partition, keys } => {
-                Box::pin(self.repair.tell_digests_of(&view, partition, keys)).await
+                Box::pin(self.repair.handle_digests_of(&view, partition, keys)).await
             }
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
             Request::Call(revision, call) => Box::pin(self.objects.answer(revision, *call)).await,

@@ -103,7 +103,7 @@ impl Repair {
 
     /// The fingerprints of the newest versions of these keys. A version that is not durable yet can only make the
     /// comparison wait.
-    pub async fn tell_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
+    pub async fn handle_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
         if !self.handoff.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
