@@ -15,7 +15,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use fjall::{AbstractTree, SeqNo};
-use lsm_tree::{AnyTree, SequenceNumberCounter};
+use lsm_tree::{AnyTree, SequenceNumberCounter, UserKey};
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir;
@@ -32,6 +32,8 @@ const UNREADABLE: &str = "unreadable.json";
 
 /// Flushing a rebuilt index may take this long; longer means the disk hangs.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Failures in a row. A table's iterator skips a damaged block, but retries an unpartitioned block index for ever.
+const FAILED_BLOCKS_MAX: usize = 4096;
 
 /// Lost key ranges, each `from..to`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -141,7 +143,7 @@ fn open_and_check(dir: &Path) -> Result<(), IndexError> {
     Ok(())
 }
 
-/// Accepts the loss of unreadable data and returns descriptions of it. Keys in lost ranges become absent. An index
+/// Accepts the loss of unreadable data and returns descriptions of it. Unreadable keys become absent. An index
 /// whose tables cannot be listed is replaced by an empty one. If the disk is only full or failing, it fails and
 /// discards nothing.
 pub fn accept_loss(dir: &Path) -> Result<Vec<String>, IndexError> {
@@ -261,8 +263,8 @@ fn open_tables(tables: &Path) -> Result<AnyTree, IndexError> {
         .map_err(|error| engine::from_lsm(&error))
 }
 
-/// Reads the newest entries one partition at a time. A damaged partition is read from both ends, so it loses only the keys
-/// from its first to its last damaged block.
+/// Reads the newest entries one partition at a time. A damaged partition is read from both ends, and the range between its
+/// first and last damaged block key by key.
 fn walk_tables(tables: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
     let tree = open_tables(tables)?;
     let entries = |from: &[u8], to: &[u8]| {
@@ -281,14 +283,43 @@ fn walk_tables(tables: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexE
         }
         let Some(error) = failure else { continue };
 
-        tracing::warn!(%error, partition, "a part of an index table cannot be read");
+        if unreadable.is_empty() {
+            tracing::warn!(%error, partition, "a part of an index table cannot be read");
+        }
         for (key, object) in entries(&from, &to).rev().map_while(Result::ok) {
             visit(&key, &object)?;
             to = key.to_vec();
         }
+        walk_damaged_range(&tree, &from, &to, visit)?;
         unreadable.0.push((from, to));
     }
     Ok(unreadable)
+}
+
+/// One block of a sparse table can span many keys of other tables. A lookup still finds those, and fails only if the
+/// damaged block may have a newer version.
+fn walk_damaged_range(tree: &AnyTree, from: &[u8], to: &[u8], visit: &mut Walk<'_>) -> Result<(), IndexError> {
+    for table in tree.current_version().iter_tables() {
+        let mut failures = 0;
+        for entry in table.range(UserKey::from(from)..UserKey::from(to)) {
+            let Ok(entry) = entry else {
+                failures += 1;
+                if failures == FAILED_BLOCKS_MAX {
+                    break;
+                }
+                continue;
+            };
+            failures = 0;
+
+            if let Ok(Some(newest)) = tree.get_internal_entry(&entry.key.user_key, SeqNo::MAX)
+                && newest.key.seqno == entry.key.seqno
+                && !newest.is_tombstone()
+            {
+                visit(&newest.key.user_key, &newest.value)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn read_unreadable(dir: &Path) -> io::Result<Unreadable> {
@@ -342,5 +373,42 @@ mod tests {
         let index = open(dir.path()).unwrap().index;
         let left: Vec<_> = keys().filter_map(|key| index.get(&key).unwrap()).collect();
         assert!((1980..2000).contains(&left.len()) && left.iter().all(|object| *object == [2; 1000]));
+    }
+
+    #[test]
+    fn a_rebuild_keeps_every_key_that_a_lookup_could_read() {
+        for damaged_version in [1, 2, 3] {
+            let dir = tempfile::tempdir().unwrap();
+            let keys = || (0..3000_u32).map(u32::to_be_bytes);
+            let index = create(dir.path()).unwrap().index;
+            let mut damaged = None;
+            for (version, step) in [(1, 1), (2, 25), (3, 2)] {
+                let before = index.files();
+                for key in keys().step_by(step) {
+                    index.apply(&[Change { key: &key, object: Some(&[version; 1000]) }]).unwrap();
+                }
+                index.settle(time::mono() + SETTLE_TIMEOUT).unwrap();
+
+                let is_new = |path: &PathBuf| path.parent().unwrap().ends_with("tables") && !before.contains(path);
+                damaged = damaged.or(index.files().into_iter().find(is_new).filter(|_| version == damaged_version));
+            }
+            drop(index);
+
+            let damaged = damaged.unwrap();
+            let mut bytes = fs::read(&damaged).unwrap();
+            for at in [bytes.len() / 8, bytes.len() / 3] {
+                bytes[at] ^= 1;
+            }
+            fs::write(damaged, bytes).unwrap();
+
+            let read_all = || {
+                let index = open(dir.path()).unwrap().index;
+                keys().map(|key| index.get(&key).ok().flatten().map(|object| object[0])).collect::<Vec<_>>()
+            };
+            let before = read_all();
+            assert!(before.contains(&None));
+            accept_loss(dir.path()).unwrap();
+            assert!(read_all() == before, "damage in table {damaged_version}");
+        }
     }
 }
