@@ -152,7 +152,7 @@ impl Handoff {
                 }
                 Err(error) => {
                     self.cleanup_failures.record(Job::RemovedBuckets, now_ms());
-                    tracing::warn!(%error, "the data of removed buckets cannot be deleted yet");
+                    tracing::warn!(%error, "the pass that looks for data of removed buckets failed");
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
             }

@@ -35,6 +35,7 @@ const PASS_EVERY_MS: u64 = 24 * 3_600_000;
 const SAVE_EVERY: Duration = Duration::from_secs(600);
 /// The wait after a partition failed. Damage does not go away by itself.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+const LOGGED_FAILURES_MAX: usize = 3;
 
 /// How far this node has checked its disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -133,7 +134,9 @@ impl Scrubber {
         }
 
         let mut unsaved_since = None;
+        let mut followed_up = None;
         loop {
+            self.follow_up_damage(&mut followed_up);
             self.begin_pass_if_due().await;
             self.verify_if_requested().await;
 
@@ -153,6 +156,22 @@ impl Scrubber {
             if next.is_none() {
                 tick::next(TICK).await;
             }
+        }
+    }
+
+    /// Checks a partition in which another read has failed, so that its repair does not wait for the next pass. `last` has
+    /// the number of failed reads and the time of the previous check.
+    fn follow_up_damage(&self, last: &mut Option<(u64, Instant)>) {
+        let met = self.store.damage().met();
+        let is_due = last.is_none_or(|(times, at)| met.times > times && at.elapsed() >= RETRY_AFTER);
+
+        if let Some((partition, _)) = met.last
+            && is_due
+            && self.failed.lock().is_empty()
+        {
+            *last = Some((met.times, time::mono()));
+            self.intact_tables.lock().clear();
+            self.request(partition);
         }
     }
 
@@ -192,7 +211,9 @@ impl Scrubber {
     }
 
     fn record_failure(&self, partition: PartitionId, error: &NodeError) {
-        if self.failed.lock().insert(partition, time::mono()).is_none() {
+        // One damaged table can fail all partitions.
+        let mut failed = self.failed.lock();
+        if failed.insert(partition, time::mono()).is_none() && failed.len() <= LOGGED_FAILURES_MAX {
             tracing::warn!(%partition, %error, "the scrub cannot read a partition to its end");
         }
     }
@@ -335,16 +356,19 @@ impl Scrubber {
 
     /// It does not quote the error, which may name a key.
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
+        if !self.failed.lock().is_empty() {
+            let cause =
+                "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
+            let to_do = "Check the disk. If the machine does not repair itself, its log says why. To give the damaged data \
+                         up, stop the machine and run `ringfort doctor --accept-loss`.";
+            return Some(Finding::new(Code::ScrubFailed, me, cause.to_owned(), to_do));
+        }
+
         let mismatch = self.store.summaries().pass().mismatch;
-        let cause = if let Some(partition) = self.failed.lock().keys().next() {
-            format!("The scrub cannot read all files of partition {partition}.")
-        } else {
-            let (partition, _) = mismatch.filter(|(_, at_ms)| at_ms.abs_diff(time::wall_ms()) < PASS_EVERY_MS)?;
-            format!(
-                "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
-            )
-        };
-        let to_do = "Check the disk. The machine's log names the damage, and says what keeps it from being repaired.";
-        Some(Finding::new(Code::ScrubFailed, me, cause, to_do))
+        let (partition, _) = mismatch.filter(|(_, at_ms)| at_ms.abs_diff(time::wall_ms()) < PASS_EVERY_MS)?;
+        let cause = format!(
+            "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
+        );
+        Some(Finding::new(Code::ScrubFailed, me, cause, "Check the disk."))
     }
 }
