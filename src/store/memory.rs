@@ -4,8 +4,12 @@
 //!
 //! If the file is missing or damaged, the journals get new numbers. Peers remember the old ones and report the
 //! difference.
+//!
+//! The empty file `journal/loss-accepted` lets the current refill end with incomplete sources. It is separate so that older
+//! releases can still read `memory`.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -17,6 +21,7 @@ use ringfort_base::{codec, rng};
 use ringfort_proto::cluster::durability::{DurablePositions, Memory, Remembered};
 
 pub const NAME: &str = "memory";
+const LOSS_ACCEPTED: &str = "loss-accepted";
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"memory";
 
@@ -56,6 +61,16 @@ pub struct MemoryFile {
     known: Mutex<Known>,
     /// Serializes writers and holds the last written state.
     writing: Mutex<Option<Known>>,
+    is_loss_accepted: AtomicBool,
+}
+
+/// What a stopped node has recorded. Changes nothing. Without a valid file, the node's next start asks its peers.
+pub fn read(dir: &Path) -> io::Result<Option<Known>> {
+    match fs::read(dir.join(NAME)) {
+        Ok(bytes) => Ok(codec::unseal(VERSION, CONTEXT, &bytes).ok()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 impl MemoryFile {
@@ -77,7 +92,19 @@ impl MemoryFile {
                 Known { data: own()?, control: own()?, loss: None, pledge_broken: false, others: Memory::default() }
             }
         };
-        Ok((Self { path, known: Mutex::new(known), writing: Mutex::new(found) }, aside))
+        let is_loss_accepted = dir.join(LOSS_ACCEPTED).try_exists()?.into();
+        Ok((Self { path, known: Mutex::new(known), writing: Mutex::new(found), is_loss_accepted }, aside))
+    }
+
+    /// Holds until the recorded loss is refilled. Blocks.
+    pub fn accept_loss(&self) -> io::Result<()> {
+        data_dir::write_whole(&self.path.with_file_name(LOSS_ACCEPTED), &[])?;
+        self.is_loss_accepted.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub fn is_loss_accepted(&self) -> bool {
+        self.is_loss_accepted.load(Ordering::Relaxed)
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
@@ -104,6 +131,13 @@ impl MemoryFile {
     pub fn write(&self) -> io::Result<()> {
         let mut written = self.writing.lock();
         let known = self.lock().clone();
+        if known.loss.is_none() && self.is_loss_accepted() {
+            match fs::remove_file(self.path.with_file_name(LOSS_ACCEPTED)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => self.is_loss_accepted.store(false, Ordering::Relaxed),
+            }
+        }
+
         if written.as_ref() != Some(&known) {
             data_dir::write_whole(&self.path, &codec::seal(VERSION, CONTEXT, &known))?;
             *written = Some(known);

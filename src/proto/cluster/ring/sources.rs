@@ -85,6 +85,35 @@ impl Assignment {
         self.sources_with(list, needs.collect())
     }
 
+    /// What is left to merge if [`refill`](Self::refill) can never end, because its sources are removed or need a refill
+    /// themselves. `None` if it can end. These copies may lack acked writes, so an operator must accept that loss.
+    #[must_use]
+    pub fn partial_refill(
+        &self,
+        node: NodeId,
+        numbers: &[BucketNumbers],
+        is_member: impl Fn(NodeId) -> bool,
+        is_lost: impl Fn(NodeId) -> bool,
+    ) -> Option<Sources> {
+        let mut is_blocked = false;
+        let mut needs = BTreeSet::new();
+
+        for numbers in distinct(numbers).into_iter().filter(|&numbers| self.is_owner(node, numbers)) {
+            let rule = self.now.rule(numbers);
+            let others = || rule.owners.iter().copied().filter(|&owner| owner != node);
+            let members = || others().filter(|&owner| is_member(owner));
+
+            // One synced owner can sync all that are not lost.
+            let has_synced = members().any(|owner| self.now.is_synced(owner));
+            let can_sync = members().filter(|&owner| has_synced && !is_lost(owner)).count();
+            is_blocked |= can_sync < rule.merge.min(others().count());
+
+            let of: Vec<_> = members().filter(|&owner| self.now.is_synced(owner) || is_lost(owner)).collect();
+            needs.insert(Need { count: of.len(), of });
+        }
+        is_blocked.then(|| Sources { needs: needs.into_iter().collect(), ..self.refill(node, numbers) })
+    }
+
     /// Whether the sources of [`refill`](Self::refill) hold every acked write of a bucket, so that the node can drop
     /// its own copy first without loss.
     #[must_use]

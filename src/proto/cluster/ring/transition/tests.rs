@@ -471,6 +471,29 @@ fn a_node_that_lost_its_data_counts_for_nothing_until_it_has_them_again() {
 }
 
 #[test]
+fn a_refill_is_partial_only_if_it_cannot_end_otherwise() {
+    let sources = |w, lost: &[NodeId], unsynced: &[NodeId], removed: &[NodeId]| {
+        let mut assignment = first().assignment(P).clone();
+        assignment.now.owners = nodes(&[1, 2, 3]);
+        assignment.now.synced = nodes(&[2, 3]);
+        assignment.now.synced.retain(|node| !lost.contains(node) && !unsynced.contains(node));
+
+        let is_member = |node| !removed.contains(&node);
+        let partial = assignment.partial_refill(NodeId(1), &[numbers(3, 2, w)], is_member, |it| lost.contains(&it))?;
+        assert_eq!(partial.needs[0].count, partial.from().len(), "every remaining copy is merged");
+        Some(partial.from())
+    };
+    let second = [NodeId(2)];
+
+    assert_eq!(sources(2, &[], &[], &[]), None);
+    assert_eq!(sources(2, &[], &second, &[]), None, "the third owner syncs the second");
+    assert_eq!(sources(3, &second, &[], &[]), None, "the third owner has every acked write");
+    assert_eq!(sources(2, &second, &[], &[]), Some(nodes(&[2, 3])));
+    assert_eq!(sources(2, &[], &[], &second), Some(nodes(&[3])));
+    assert_eq!(sources(3, &second, &[NodeId(3)], &[]), Some(nodes(&[2])), "no owner can sync the third");
+}
+
+#[test]
 fn what_a_node_holds_is_elsewhere_only_where_the_others_have_all_that_was_acked() {
     let owners = nodes(&[1, 2, 3]);
     let mut assignment = first().assignment(P).clone();
