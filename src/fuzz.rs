@@ -179,6 +179,7 @@ pub fn control(bytes: &[u8]) {
             | Request::HearLeader { .. }
             | Request::ReadIndex
             | Request::Contact
+            | Request::HasLostVote
             | Request::Status
             | Request::StillLeads(_) => {}
         }

@@ -69,11 +69,16 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
                 survey.lost.iter().map(|node| format!("ringfort remove {node} --accept-loss")).collect();
             output::note(format_args!(
                 "settings can be changed again, by this machine alone (generation {generation}); the old state is kept as \
-                 {}\nnow start this machine; then remove the lost machines, and with them the data that only they had: \
-                 {}\nthen add new machines with `ringfort invite`",
+                 {}\nnow start this machine",
                 survey.kept_as.as_deref().unwrap_or("?"),
-                lost.join("; "),
             ));
+            if !lost.is_empty() {
+                output::note(format_args!(
+                    "then remove the lost machines, and with them the data that only they had: {}\n\
+                     then add new machines with `ringfort invite`",
+                    lost.join("; "),
+                ));
+            }
             Ok(())
         }
     }

@@ -19,7 +19,7 @@ use crate::level_mark::LevelMark;
 use crate::log::Log;
 use crate::machine::{Machine, View};
 use crate::match_index::Matched;
-use crate::message::{Request, Response, Role, Status};
+use crate::message::{Response, Role, Status};
 use crate::snapshot;
 use crate::snapshot::Writer;
 use crate::types::{Ballot, Id, Members, Types};
@@ -280,7 +280,7 @@ impl Group {
 
     /// Asks another node for its status. Recovery uses this to find a reachable node with a longer log.
     pub async fn status_of(&self, node: NodeId, within: Duration) -> Result<Status, LaneError> {
-        let Response::Status(status) = self.0.link.ask(node, Request::Status, within).await? else {
+        let Response::Status(status) = self.0.link.ask_status(node, within).await? else {
             return Err(LaneError::NoAnswer);
         };
         Ok(*status)

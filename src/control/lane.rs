@@ -74,7 +74,16 @@ impl Link {
 
     /// An invalid response, or one from an older generation, counts as `NoAnswer`.
     pub async fn ask(&self, to: NodeId, ask: Request, within: Duration) -> Result<Response, LaneError> {
-        let body = RequestFrame { generation: self.generation(), ask }.seal();
+        self.call(to, RequestFrame { generation: self.generation(), ask }, within).await
+    }
+
+    /// A peer of a later generation responds too. A voter that has lost entries needs its term before it can follow it.
+    pub async fn ask_status(&self, to: NodeId, within: Duration) -> Result<Response, LaneError> {
+        self.call(to, RequestFrame { generation: u64::MAX, ask: Request::Status }, within).await
+    }
+
+    async fn call(&self, to: NodeId, request: RequestFrame, within: Duration) -> Result<Response, LaneError> {
+        let body = request.seal();
         let call = tokio::time::timeout(within, self.lane.call(to, body, within));
         let bytes = call.await.unwrap_or(Err(LaneError::NoAnswer))?;
         let reply = ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)?;

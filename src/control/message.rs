@@ -65,6 +65,8 @@ pub enum Request {
     Status,
     /// A heartbeat from a leader whose disk is slow.
     StillLeads(Ballot),
+    /// Asks whether the receiver has lost its vote with a part of its journal. Releases before 0.5.0 respond `Unable`.
+    HasLostVote,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,6 +108,7 @@ pub enum Response {
     Over,
     /// The request cannot be served now, for this reason.
     Unable(String),
+    HasLostVote(bool),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -124,8 +124,16 @@ pub async fn ask(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Durat
         | Response::ReadIndex(_)
         | Response::Contact { .. }
         | Response::Heard
+        | Response::HasLostVote(_)
         | Response::Unable(_) => Err(LaneError::NoAnswer),
     }
+}
+
+/// Whether a peer confirms that it has lost its vote. Without that it counts as a voter, which can only prevent a recovery.
+pub async fn confirms_lost_vote(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Duration) -> bool {
+    let request = RequestFrame { generation, ask: Request::HasLostVote }.seal();
+    let response = lane.call(to, request, within).await.ok().and_then(|bytes| ResponseFrame::unseal(&bytes));
+    response.is_some_and(|response| matches!(response.answer, Response::HasLostVote(true)))
 }
 
 /// Makes this node the only voter of its group, with all its entries, after the majority is permanently lost. The old

@@ -1,5 +1,5 @@
 //! `ringfort recover control` lets a stopped survivor continue alone after a majority of the voters is lost for good.
-//! It first asks all reachable nodes. It does nothing if one of them has a later log, or if a majority is still up.
+//! It first asks all reachable nodes. It does nothing if one of them has a later log, or if a majority can still vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,9 +31,9 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_runtime::join::join_all;
 use ringfort_store::data_dir::DataDir;
-use ringfort_store::identity;
 use ringfort_store::identity::peer::PeerFiles;
 use ringfort_store::identity::{Identity, peer};
+use ringfort_store::{identity, memory};
 
 #[cfg(test)]
 mod tests;
@@ -82,6 +82,8 @@ pub enum Outcome {
 enum PeerAnswer {
     /// It is up, and this is its last entry.
     Here(Option<Id>),
+    /// Like `Here`, but it has lost its vote with a part of its journal.
+    NotVoting(Option<Id>),
     /// It belongs to a later generation.
     Later,
     /// It reports that this node was removed.
@@ -107,7 +109,8 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
     }
     let known = recover::known(&dir.sub("control")).map_err(failed)?;
     let said = ask_all(&dir, &identity, &known.state).await?;
-    let lost = match judge(identity.node, &known, &said) {
+    let may_vote = !memory::read(&dir.sub("journal")).map_err(failed)?.is_some_and(|memory| memory.pledge_broken);
+    let lost = match judge(identity.node, may_vote, &known, &said) {
         Ok(lost) => lost,
         Err(reason) => return Ok(Outcome::Refused(reason)),
     };
@@ -123,7 +126,12 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
 }
 
 /// Whether this node may continue alone, and without which voters.
-fn judge(me: NodeId, known: &Known, said: &BTreeMap<NodeId, PeerAnswer>) -> Result<BTreeSet<NodeId>, String> {
+fn judge(
+    me: NodeId,
+    may_vote: bool,
+    known: &Known,
+    said: &BTreeMap<NodeId, PeerAnswer>,
+) -> Result<BTreeSet<NodeId>, String> {
     let members = &known.members;
     if known.state.member(me).is_none() {
         return Err(format!("node {me} is no member of this cluster any more, so that it cannot go on for it"));
@@ -141,14 +149,17 @@ fn judge(me: NodeId, known: &Known, said: &BTreeMap<NodeId, PeerAnswer>) -> Resu
                     "the cluster may have gone on without this node: {why}; if that machine is the outdated one, stop it"
                 ));
             }
-            PeerAnswer::Here(last) if *last > known.last => {
+            PeerAnswer::Here(last) | PeerAnswer::NotVoting(last) if *last > known.last => {
                 return Err(format!("node {node} can be reached and knows more than this one; recover there instead"));
             }
-            PeerAnswer::Here(_) | PeerAnswer::Nothing(_) => {}
+            PeerAnswer::Here(_) | PeerAnswer::NotVoting(_) | PeerAnswer::Nothing(_) => {}
         }
     }
-    let is_there = |node: u64| NodeId(node) == me || matches!(said.get(&NodeId(node)), Some(PeerAnswer::Here(_)));
-    if members.is_majority(is_there) {
+
+    let answer = |node: u64| said.get(&NodeId(node));
+    let is_there = |node| node == me.0 || matches!(answer(node), Some(PeerAnswer::Here(_) | PeerAnswer::NotVoting(_)));
+    let votes = |node| if node == me.0 { may_vote } else { matches!(answer(node), Some(PeerAnswer::Here(_))) };
+    if members.is_majority(votes) || members.is_majority(|node| node == me.0) {
         let reason = "a majority of the voters is there, this node included: nothing is lost; start this node";
         return Err(reason.to_owned());
     }
@@ -168,6 +179,7 @@ fn survey(
     let found = |node: &NodeId| match said.get(node) {
         _ if *node == identity.node => "this node".to_owned(),
         Some(PeerAnswer::Here(_)) => "is there, and knows no more".to_owned(),
+        Some(PeerAnswer::NotVoting(_)) => "is there, but has lost its vote; it stays a member".to_owned(),
         // A node that was up a moment ago may only be restarting.
         Some(PeerAnswer::Nothing(why) | PeerAnswer::Untrusted(why)) => match heard.get(node) {
             Some(at) => format!("not reached: {why}; it last said something at {at}"),
@@ -201,13 +213,13 @@ fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
         .assignments()
         .filter(|(_, assignment)| assignment.lists().any(|list| list.owners.iter().any(listed)))
         .count();
-    let mut given_up = vec![
-        format!(
-            "every change of buckets, tokens, users, nodes and owners that nodes {names} took and this node did not hear \
-             of; the last one it knows is {last}"
-        ),
-        format!("nodes {names} themselves: they are refused for ever, whatever they still have"),
-    ];
+    let mut given_up = vec![format!(
+        "every change of buckets, tokens, users, nodes and owners that other nodes took and this node did not hear of; the \
+         last one it knows is {last}"
+    )];
+    if !lost.is_empty() {
+        given_up.push(format!("nodes {names} themselves: they are refused for ever, whatever they still have"));
+    }
     if open > 0 {
         given_up
             .push(format!("certainty: the last {open} entries it has may never have been confirmed; they take effect"));
@@ -283,7 +295,10 @@ async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId,
     loop {
         let left = deadline.saturating_duration_since(time::mono());
         match recover::ask(lanes, node, generation, left).await {
-            Ok(recover::PeerStatus::Status(status)) => return PeerAnswer::Here(status.last),
+            Ok(recover::PeerStatus::Status(status)) => {
+                let is_lost = recover::confirms_lost_vote(lanes, node, generation, RECOVERY_ASK).await;
+                return if is_lost { PeerAnswer::NotVoting(status.last) } else { PeerAnswer::Here(status.last) };
+            }
             Ok(recover::PeerStatus::Later) => return PeerAnswer::Later,
             Err(_none) => {}
         }

@@ -103,6 +103,7 @@ impl Inner {
             Request::Append { .. } | Request::Piece { .. } | Request::StillLeads(_) => {
                 unable("nobody leads for somebody else")
             }
+            Request::HasLostVote => Response::HasLostVote(self.vote_guard().is_lost()),
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Vote { .. }
             | Request::HearLeader { .. }

@@ -23,7 +23,7 @@ fn known(voters: &[u64]) -> Known {
 
 fn verdict(known: &Known, said: &[(u64, PeerAnswer)]) -> Result<Vec<u64>, String> {
     let said: BTreeMap<_, _> = said.iter().map(|(node, said)| (NodeId(*node), said.clone())).collect();
-    Ok(judge(NodeId(1), known, &said)?.into_iter().map(|node| node.0).collect())
+    Ok(judge(NodeId(1), true, known, &said)?.into_iter().map(|node| node.0).collect())
 }
 
 fn silent() -> PeerAnswer {
@@ -58,4 +58,17 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
     assert!(refused.contains("later generation"), "{refused}");
     let refused = verdict(&three, &[(2, PeerAnswer::Removed("gone".to_owned())), (3, silent())]).unwrap_err();
     assert!(refused.contains("node 2 says: gone"), "{refused}");
+}
+
+#[test]
+fn a_voter_that_has_lost_its_vote_makes_no_majority_and_stays_a_member() {
+    let three = known(&[1, 2, 3]);
+    let not_voting = |index| PeerAnswer::NotVoting(id(index));
+    assert_eq!(verdict(&three, &[(2, not_voting(4)), (3, not_voting(4))]), Ok(vec![]));
+    assert_eq!(verdict(&three, &[(2, not_voting(4)), (3, silent())]), Ok(vec![3]));
+    assert!(verdict(&three, &[(2, not_voting(6)), (3, silent())]).unwrap_err().contains("knows more"));
+    assert!(verdict(&three, &[(2, not_voting(4)), (3, PeerAnswer::Here(id(5)))]).unwrap_err().contains("a majority"));
+
+    let one_votes = [(NodeId(2), PeerAnswer::Here(id(5))), (NodeId(3), silent())].into();
+    assert_eq!(judge(NodeId(1), false, &three, &one_votes), Ok([NodeId(3)].into()));
 }

@@ -242,6 +242,12 @@ impl VoteGuard {
         self == Self::Kept
     }
 
+    /// Whether it votes again only after the others have elected a leader.
+    #[must_use]
+    pub fn is_lost(self) -> bool {
+        matches!(self, Self::Broken | Self::CatchingUp { .. })
+    }
+
     /// Whether it may take entries of a leader of this term.
     #[must_use]
     pub fn may_take(self, term: u64) -> bool {

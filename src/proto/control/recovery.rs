@@ -41,10 +41,12 @@ impl State {
         }
         self.leave_out();
         let names: Vec<String> = lost.iter().map(ToString::to_string).collect();
-        let what = format!(
-            "recovers the control plane as generation {generation}, without the voters {} and what only they knew",
-            names.join(", ")
-        );
+        let without = if names.is_empty() {
+            "what the other voters have lost".to_owned()
+        } else {
+            format!("the voters {} and what only they knew", names.join(", "))
+        };
+        let what = format!("recovers the control plane as generation {generation}, without {without}");
         self.access_audit.push(by.clone(), what.clone(), Outcome::Changed);
         self.audit.push(by, what, Outcome::Changed);
         Ok(())
