@@ -13,7 +13,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{GONE_AFTER, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::MayReturn;
-use ringfort_proto::cluster::ring::layout::Candidate;
+use ringfort_proto::cluster::ring::layout::{Assignment, Candidate};
 use ringfort_proto::cluster::ring::survives::Survives;
 use ringfort_proto::cluster::ring::what_if;
 use ringfort_proto::control::members::{Change, LayoutCommit, MemberState};
@@ -219,6 +219,11 @@ impl Ring {
         let Removal { accept_loss, gone_for_good } = removal;
         if self.control.state().member(node).is_some() {
             self.check_gone(node, gone_for_good).await?;
+
+            let partitions = refills_that_need(&self.control.state(), node);
+            if partitions > 0 && !accept_loss {
+                return Err(NodeError::Control(Refused::WouldLose { node, partitions }));
+            }
         }
         self.depart(caller, node, Part::Remove { node, accept_loss }).await
     }
@@ -351,4 +356,19 @@ fn removed(state: &State) -> Vec<NodeId> {
         .collect();
     let gone = |node: &NodeId| state.member(*node).is_none() && !state.gone.contains(node);
     listed.into_iter().filter(gone).collect()
+}
+
+/// The number of partitions that a lost owner cannot refill without this node. The control state cannot check that
+/// itself, because all releases must apply a removal alike.
+fn refills_that_need(state: &State, node: NodeId) -> usize {
+    let numbers = state.numbers();
+    let stays = |owner| owner != node && state.member(owner).is_some();
+    let is_lost = |owner| state.layout.is_lost(owner);
+
+    let needs_it = |assignment: &Assignment| {
+        let owners = &assignment.now.owners;
+        let mut lost = owners.iter().copied().filter(|&owner| stays(owner) && is_lost(owner));
+        owners.contains(&node) && lost.any(|owner| assignment.partial_refill(owner, &numbers, stays, is_lost).is_some())
+    };
+    state.layout.assignments().filter(|(_, assignment)| needs_it(assignment)).count()
 }
