@@ -76,7 +76,7 @@ pub async fn readyz(State(node): State<Node>) -> Response {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", detail).into_response()
     } else if !node.cluster.is_serving() || !node.cluster.has_met() {
         let detail = match node.durability.loss() {
-            Some(LossView { why: Some(why), merged, partitions }) => format!(
+            Some(LossView { why: Some(why), merged, partitions, .. }) => format!(
                 "this node gets back what it lost ({why}): {merged} of {partitions} partitions are merged; use another"
             ),
             Some(LossView { why: None, .. }) => {

@@ -70,6 +70,10 @@ async fn accept_loss(data: &std::path::Path) -> Done {
         return Ok(());
     }
     let _shown = report(&json!(examination), false);
+    output::note(
+        "\nA member of a cluster recovers what the other machines have, even if they have lost data too. In that case\n\
+         acknowledged writes may be missing, and deleted values may return.",
+    );
     output::note(format_args!("\nWhat is listed above is lost. To go on without it, type: {}", offline::CONFIRMATION));
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("standard input", &error))?;

@@ -23,6 +23,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPORT_AGAIN;
 use ringfort_base::{rng, time};
 use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::cluster::durability::{
     ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
 };
@@ -30,6 +31,7 @@ use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms};
@@ -75,6 +77,8 @@ pub struct LossView {
     /// Partitions refilled so far.
     pub merged: usize,
     pub partitions: usize,
+    /// The refill cannot end until an operator accepts a loss.
+    pub is_blocked: bool,
 }
 
 fn reach(own: Own, opened: u64, group: u64) -> Reach {
@@ -199,7 +203,35 @@ impl Durability {
         }
         let why = self.cluster.memory.read(|known| known.loss.as_ref().map(|loss| loss.why.clone()));
         let (merged, partitions) = *self.refilled.lock();
-        Some(LossView { why, merged, partitions })
+        let view = self.control.view();
+        let is_blocked = why.is_some()
+            && view.state.layout.assignments().any(|(_, assignment)| {
+                !self.is_loss_accepted(&view, assignment) && self.partial_refill(&view, assignment).is_some()
+            });
+        Some(LossView { why, merged, partitions, is_blocked })
+    }
+
+    /// The sources for refilling a partition. `None` if this node does not own it.
+    pub(crate) fn refill_of(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
+        let me = self.cluster.who.node;
+        if !assignment.lists().any(|list| list.owners.contains(&me)) {
+            return None;
+        }
+
+        let partial = self.is_loss_accepted(view, assignment).then(|| self.partial_refill(view, assignment)).flatten();
+        partial.or_else(|| Some(assignment.refill(me, &view.state.numbers())))
+    }
+
+    pub(crate) fn partial_refill(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
+        let state = &view.state;
+        let is_member = |node| state.member(node).is_some();
+        assignment.partial_refill(self.cluster.who.node, &state.numbers(), is_member, |node| state.layout.is_lost(node))
+    }
+
+    /// By `doctor --accept-loss` on this node, or by `remove --accept-loss` of another owner.
+    fn is_loss_accepted(&self, view: &View, assignment: &Assignment) -> bool {
+        self.cluster.memory.is_loss_accepted()
+            || assignment.now.owners.iter().any(|owner| view.state.gone.contains(owner))
     }
 
     /// Resolves doubts, refills lost data and saves the peers' positions, until the node stops.
@@ -450,7 +482,36 @@ impl Checker {
         }
         let (merged, partitions) = refilled(durability, &view);
         *self.durability.refilled.lock() = (merged, partitions);
-        if merged == partitions && durability.is_pruned(&view) { self.is_refilled().await } else { Ok(()) }
+        if merged < partitions || !durability.is_pruned(&view) {
+            return Ok(());
+        }
+
+        let is_partial = |it| durability.is_loss_accepted(&view, it) && durability.partial_refill(&view, it).is_some();
+        if view.state.layout.assignments().any(|(_, assignment)| is_partial(assignment)) {
+            self.end_fences(&view).await?;
+            self.audit_partial_refill().await?;
+        }
+        self.is_refilled().await
+    }
+
+    /// A register's row may have gone back, and its fence would then be issued twice.
+    async fn end_fences(&self, view: &View) -> Result<(), NodeError> {
+        for (name, bucket) in view.state.user_buckets() {
+            if bucket.definition.kind == Kind::Register {
+                let command = Command::RaiseFences { register: name.clone(), floor: 0 };
+                self.durability.control.group.propose(command).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn audit_partial_refill(&self) -> Result<(), NodeError> {
+        let name = self.durability.cluster.who.name.clone();
+        let by = By { name, via: Via::Local, from: None, at_ms: time::wall_ms() };
+        let what = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
+        let entry = Command::Ordered { by, what, command: Box::new(Command::NoteAccess) };
+        self.durability.control.group.propose(entry).await?;
+        Ok(())
     }
 
     async fn say_lost(&self) {
@@ -488,21 +549,14 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     due
 }
 
-/// The sources for refilling a partition. `None` if this node does not own it.
-pub(crate) fn refill_of(assignment: &Assignment, view: &View, me: NodeId) -> Option<Sources> {
-    let owns = assignment.lists().any(|list| list.owners.contains(&me));
-    owns.then(|| assignment.refill(me, &view.state.numbers()))
-}
-
 /// Returns the number of merged partitions and the total.
 fn refilled(durability: &Durability, view: &View) -> (usize, usize) {
-    let me = durability.cluster.who.node;
     let done = durability.cluster.marks.read(|marks| marks.synced.clone());
     let wanted: Vec<_> = view
         .state
         .layout
         .assignments()
-        .filter_map(|(partition, assignment)| Some((partition, refill_of(assignment, view, me)?.since)))
+        .filter_map(|(partition, assignment)| Some((partition, durability.refill_of(view, assignment)?.since)))
         .collect();
     let is_done = |(partition, since): &&(_, u64)| done.get(partition).is_some_and(|done| done >= since);
     (wanted.iter().filter(is_done).count(), wanted.len())

@@ -11,7 +11,6 @@ use ringfort_base::tick;
 use tokio::task::JoinHandle;
 
 use crate::cleanup::{Failures, Job};
-use crate::durability;
 use crate::durability::Durability;
 use crate::handoff::pull::{Pulling, Transfer, Turns};
 use ringfort_base::id::{NodeId, PartitionId};
@@ -47,6 +46,8 @@ mod removal;
 const RING_TICK: Duration = Duration::from_millis(250);
 /// The wait after dropping partitions failed. The cause, a full disk or a damaged object, lasts a while.
 const FORGET_AGAIN: Duration = Duration::from_secs(5);
+/// Handoff is stalled if no partition arrives for this long beyond ten times the average.
+const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// The longest pause of handoff: a weekend. A forgotten pause leaves the cluster degraded.
 const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 
@@ -57,7 +58,7 @@ pub struct Progress {
     pub partitions: usize,
     /// Bytes of objects received since the start.
     pub bytes: u64,
-    /// The time left at the pace so far. `None` until a partition is merged.
+    /// The time left at the pace so far. `None` until a partition is merged, and while the rest is stalled.
     pub eta: Option<Duration>,
 }
 
@@ -67,6 +68,7 @@ pub struct Pace {
     /// The start of the measurement, and the partitions left at that time.
     since: Option<(Instant, usize)>,
     left: usize,
+    changed_at: Option<Instant>,
 }
 
 impl Pace {
@@ -77,14 +79,19 @@ impl Pace {
             // The count rose, so this is a new plan with an unknown pace.
             Some(_) | None => Some((now, left)),
         };
-        self.left = left;
+        if std::mem::replace(&mut self.left, left) != left {
+            self.changed_at = Some(now);
+        }
     }
 
     #[must_use]
     pub fn eta(&self, now: Instant) -> Option<Duration> {
         let (since, all) = self.since?;
         let done = u32::try_from(all.saturating_sub(self.left)).ok().filter(|done| *done > 0)?;
-        Some(now.saturating_duration_since(since) / done * u32::try_from(self.left).ok()?)
+        let each = now.saturating_duration_since(since) / done;
+
+        let is_stalled = now.saturating_duration_since(self.changed_at?) > STALLED_AFTER + each * 10;
+        (!is_stalled).then_some(each * u32::try_from(self.left).ok()?)
     }
 }
 
@@ -307,7 +314,7 @@ impl Mover {
                 self.had.insert(partition);
             }
             let wanted = if refills {
-                durability::refill_of(assignment, view, me).filter(|sources| sources.since > since)
+                handoff.durability.refill_of(view, assignment).filter(|sources| sources.since > since)
             } else {
                 assignment.sources(me, &numbers).into_iter().find(|sources| sources.since > since)
             };
@@ -502,6 +509,19 @@ mod tests {
     use ringfort_proto::kv::bucket::Definition;
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_runtime::cluster::view::View;
+
+    #[test]
+    fn a_stalled_handoff_has_no_estimate() {
+        let start = time::mono();
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let mut pace = Pace::default();
+        pace.left(101, start);
+        pace.left(1, after(100));
+        assert_eq!(pace.eta(after(100)), Some(Duration::from_secs(1)));
+
+        pace.left(1, after(200));
+        assert_eq!(pace.eta(after(200)), None);
+    }
 
     /// Has all nodes adopt and sync until the layout is at rest.
     fn finish(state: &mut State) {

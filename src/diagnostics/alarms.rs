@@ -374,7 +374,7 @@ impl Alarms {
             Some(_) | None => return None,
         };
         let copies = match self.control.state().layout.has_others(self.cluster.who.node) {
-            true => "The other machines serve it.",
+            true => "The other machines serve it, unless its bucket has only one copy.",
             false => "Only a backup has another copy.",
         };
         let cause = format!("Stored data cannot be read ({place}). {copies}");
@@ -385,12 +385,22 @@ impl Alarms {
     fn findings_of_this_node(&self) -> Vec<Finding> {
         let me = self.me();
         let mut found = self.findings_of_twins();
-        if let Some(LossView { why: Some(why), merged, partitions }) = self.durability.loss() {
+        if let Some(LossView { why: Some(why), merged, partitions, is_blocked }) = self.durability.loss() {
             let cause = format!(
                 "This machine lost data that it had confirmed: {why}. It copies the data back from the other machines, and \
                  answers no requests until then: {merged} of {partitions} parts are back."
             );
-            found.push(Finding::new(Code::Recovering, me, cause, "Leave it running, and check its disk."));
+            let to_do = if self.control.group.vote_guard().is_lost() {
+                "Leave it running; it waits for the other machines to elect a leader. If one of them is recovering too, or \
+                 is gone for ever, stop a machine that is intact and run `ringfort recover control` there."
+            } else if is_blocked {
+                "It cannot finish, because another owner has lost data too or was removed. To go on with the copies that \
+                 are left, stop it and run `ringfort doctor --accept-loss`."
+            } else {
+                "Leave it running, and check its disk. It waits while another machine is down or has damaged data. If \
+                 that one is gone for ever, run `ringfort remove NODE --accept-loss`."
+            };
+            found.push(Finding::new(Code::Recovering, me, cause, to_do));
         }
         if let Some(why) = self.control.cast_out.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");

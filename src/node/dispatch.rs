@@ -41,6 +41,11 @@ fn is_about_no_data(request: &Request) -> bool {
     )
 }
 
+/// Handoff decides itself whether a node that is not serving answers these.
+fn is_for_handoff(request: &Request) -> bool {
+    matches!(request, Request::PageOfObjects { .. } | Request::PageOfDigests { .. } | Request::These { .. })
+}
+
 impl Node {
     /// Answers a request of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
@@ -102,8 +107,10 @@ impl Node {
             return Response::Refused(Why::NotYet);
         }
         let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
+        let may_answer = self.cluster.is_serving()
+            || (is_for_handoff(&question.request) && question.view <= self.control.view().index);
         // A request from a newer view waits until this node has that view.
-        if !self.cluster.is_serving() || !self.control.reach(question.view, until_ms).await {
+        if !may_answer || !self.control.reach(question.view, until_ms).await {
             if let Request::Merges(merges) = question.request {
                 return Response::Merged(vec![Merged::Refused; merges.len()]);
             }

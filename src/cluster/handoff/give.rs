@@ -37,6 +37,15 @@ impl Handoff {
         view.assignment(partition).may_give(self.cluster.who.node, adopted)
     }
 
+    /// A lost node sends what it has left to a partial refill. A request that takes it for synced has a stale epoch.
+    fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
+        if self.cluster.is_serving() {
+            self.may_give(view, partition)
+        } else {
+            self.durability.is_refilling() && view.state.layout.is_lost(self.cluster.who.node)
+        }
+    }
+
     /// A page of the objects that `to` should have, or of their digests if `whole` is false.
     pub async fn page(
         self: &Arc<Self>,
@@ -46,7 +55,7 @@ impl Handoff {
         after: Option<WireKey>,
         whole: bool,
     ) -> Response {
-        if !self.may_give(view, partition) {
+        if !self.may_send_pages(view, partition) {
             return Response::Refused(Why::NotYet);
         }
         let after = match after.as_ref().map(WireKey::get) {
@@ -98,7 +107,7 @@ impl Handoff {
 
     /// The objects of these keys, up to one page.
     pub async fn these(self: &Arc<Self>, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
-        if !self.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
+        if !self.may_send_pages(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::task::JoinHandle;
 
-use crate::handoff::{Handoff, anew};
+use crate::handoff::Handoff;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
 use ringfort_base::time;
@@ -43,6 +43,45 @@ impl Turns {
     /// A pull pauses after its current page.
     pub(super) fn pause(&self, pause: bool) {
         self.paused.send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
+    }
+}
+
+/// One pull's place among the [`Turns`].
+pub(super) struct Slot<'a> {
+    turns: &'a Turns,
+    turn: Option<SemaphorePermit<'a>>,
+    /// Its sender is dropped to cancel the pull.
+    until: watch::Receiver<()>,
+}
+
+impl Slot<'_> {
+    /// Waits for a turn, unless it has one. `None` if the pull is cancelled.
+    pub(super) async fn acquire(&mut self) -> Option<()> {
+        self.until.has_changed().ok()?;
+
+        let mut paused = self.turns.paused.subscribe();
+        if *paused.borrow() {
+            self.turn = None;
+            tokio::select! {
+                _goes_on = paused.wait_for(|paused| !*paused) => {}
+                _ended = self.until.changed() => return None,
+            }
+        }
+
+        if self.turn.is_none() {
+            self.turn = tokio::select! {
+                // The semaphore is never closed.
+                turn = self.turns.free.acquire() => turn.ok(),
+                _ended = self.until.changed() => return None,
+            };
+        }
+        Some(())
+    }
+
+    /// Leaves the turn to other partitions meanwhile.
+    pub(super) async fn sleep(&mut self, duration: Duration) {
+        self.turn = None;
+        let _over = tokio::time::timeout(duration, self.until.changed()).await;
     }
 }
 
@@ -92,9 +131,9 @@ impl Read {
 /// Fetches objects of one partition from other nodes, under one view.
 #[derive(Clone)]
 pub(crate) struct Transfer {
-    handoff: Arc<Handoff>,
-    view: Arc<View>,
-    partition: PartitionId,
+    pub(super) handoff: Arc<Handoff>,
+    pub(super) view: Arc<View>,
+    pub(super) partition: PartitionId,
 }
 
 impl Transfer {
@@ -104,56 +143,34 @@ impl Transfer {
 
     /// Merges the partition from enough of its owners, then marks it synced. Ends early when the sender of `until` is
     /// dropped. If the assignment changes, a new pull starts and skips what this one fetched.
-    async fn merge_in_turn(
-        mut self,
-        sources: Sources,
-        turns: &Turns,
-        here: Here,
-        mut until: watch::Receiver<()>,
-    ) -> Here {
+    async fn merge_in_turn(self, sources: Sources, turns: &Turns, here: Here, until: watch::Receiver<()>) -> Here {
         let me = self.handoff.cluster.who.node;
-        let from = self.handoff.cluster.nearest(sources.from());
         let is_source = self.view.assignment(self.partition).now.is_synced(me);
-        let mut pull = Pull::new(me, from, if is_source { Here::All } else { here });
-        let mut turn = None;
-        let mut paused = turns.paused.subscribe();
+        let here = if is_source { Here::All } else { here };
+        let mut slot = Slot { turns, turn: None, until };
+
+        if self.handoff.durability.is_refilling() && !self.drop_stale_keys(&sources, &mut slot).await {
+            return here;
+        }
+
+        let mut pull = Pull::new(me, self.handoff.cluster.nearest(sources.from()), here);
         while !sources.enough(pull.merged()) {
-            if until.has_changed().is_err() {
+            if slot.acquire().await.is_none() {
                 return pull.here();
             }
-            if *paused.borrow() {
-                turn = None;
-                tokio::select! {
-                    _goes_on = paused.wait_for(|paused| !*paused) => {}
-                    _ended = until.changed() => return pull.here(),
-                }
-            }
-            if turn.is_none() {
-                turn = tokio::select! {
-                    // The semaphore is never closed.
-                    turn = turns.free.acquire() => turn.ok(),
-                    _ended = until.changed() => return pull.here(),
-                };
-                // Only after the wait, so that the request's timeout starts here.
-                pull.handle_timeout(now_ms());
-            }
+
+            // Only after the wait, so that the request's timeout starts here.
+            pull.handle_timeout(now_ms());
             match pull.poll_effect() {
-                Some(effect) => self.perform(&mut pull, effect, &until).await,
+                Some(effect) => self.perform(&mut pull, effect, &slot.until).await,
                 None => {
-                    if pull.rests() {
-                        // Too few sources are up. Release the turn so that other partitions need not wait.
-                        turn = None;
-                    }
-                    let rest = pull.poll_timeout().saturating_sub(now_ms()).min(PAGE_MS);
-                    let _over = tokio::time::timeout(Duration::from_millis(rest), until.changed()).await;
-                    if turn.is_some() {
-                        pull.handle_timeout(now_ms());
-                    }
+                    slot.sleep(Duration::from_millis(pull.poll_timeout().saturating_sub(now_ms()).min(PAGE_MS))).await
                 }
             }
         }
+
         // Writing the marks takes two syncs. Other pulls go on meanwhile, and the next write notes all that have ended.
-        drop(turn);
+        drop(slot);
         let partition = self.partition;
         let purged = self.handoff.store.purged(partition);
         self.handoff.merged.lock().push((partition, sources.since, purged));
@@ -170,12 +187,12 @@ impl Transfer {
         Here::Some
     }
 
-    async fn perform(&mut self, pull: &mut Pull<IndexKey>, effect: Effect<IndexKey>, until: &watch::Receiver<()>) {
+    async fn perform(&self, pull: &mut Pull<IndexKey>, effect: Effect<IndexKey>, until: &watch::Receiver<()>) {
         let partition = self.partition;
         let behind = |after: Option<IndexKey>| after.as_ref().map(WireKey::from);
         match effect {
             Effect::AskObjects { from, question, after } => {
-                let answer = self.ask_page(from, Request::PageOfObjects { partition, after: behind(after) }).await;
+                let answer = self.ask(from, Request::PageOfObjects { partition, after: behind(after) }).await;
                 match answer.map(|answer| (Read::of(&answer), answer.response)) {
                     Some((read, Response::Objects { objects, more })) => {
                         let last = objects.last().and_then(|(key, _)| key.get());
@@ -193,7 +210,7 @@ impl Transfer {
                 }
             }
             Effect::AskDigests { from, question, after } => {
-                match self.ask_page(from, Request::PageOfDigests { partition, after: behind(after) }).await {
+                match self.ask(from, Request::PageOfDigests { partition, after: behind(after) }).await {
                     Some(ResponseFrame { response: Response::Digests { digests, more }, .. }) => {
                         let last = digests.last().and_then(|(key, _)| key.get());
                         match self.differing(digests).await {
@@ -211,7 +228,7 @@ impl Transfer {
                 }
                 None => pull.refused(question, now_ms()),
             },
-            Effect::Merged { .. } => pull.go_on(now_ms()),
+            Effect::Merged { .. } => {}
         }
     }
 
@@ -248,7 +265,7 @@ impl Transfer {
     }
 
     /// Fails at once if the node was recently silent. Otherwise every partition would wait for its own timeout.
-    async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
+    pub(super) async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
         if self.handoff.cluster.is_silent(from) {
             return None;
         }
@@ -256,20 +273,6 @@ impl Transfer {
         let answer = self.handoff.cluster.ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS)).await.ok()?;
         // Raise the purge stamp before anything is minted for a purged key.
         self.handoff.store.raise_purged(self.partition, answer.purged);
-        Some(answer)
-    }
-
-    /// Requests a page. During a refill, local keys may have been deleted and purged elsewhere. They are dropped before
-    /// the page is compared or stored.
-    async fn ask_page(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
-        let answer = self.ask(from, request).await?;
-        if self.handoff.durability.is_refilling()
-            && let Err(error) = anew::begin(&self.handoff, &self.view, self.partition, answer.floor).await
-        {
-            let partition = self.partition;
-            tracing::warn!(%partition, %error, "what may be deleted since could not be given up; the merge waits for it");
-            return None;
-        }
         Some(answer)
     }
 

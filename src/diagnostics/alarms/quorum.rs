@@ -66,11 +66,18 @@ fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
         [_] => (format!("While {} is missing, ", named(state, &missing)), "some", "the"),
         _ => (format!("While {} are missing, ", named(state, &missing)), "some", "the"),
     };
-    let to_do = "Start the machines that are down, or repair the network to them.";
+    let (safe, to_do) = if owners_of_it.iter().any(|owner| state.layout.is_lost(*owner)) {
+        ("", "Start any machine that is down, and see the alarm `recovering`.")
+    } else {
+        (
+            " Confirmed writes are safe on their disks.",
+            "Start the machines that are down, or repair the network to them.",
+        )
+    };
     if left.is_none() {
         let cause = format!(
             "{lead}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs {need} complete \
-             copies and has only {owners}. Confirmed writes are safe on their disks."
+             copies and has only {owners}.{safe}"
         );
         return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
     }

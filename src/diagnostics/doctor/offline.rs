@@ -1,5 +1,5 @@
 //! The doctor of a stopped node checks its directory without changing it, and on request gives up the lost data. A
-//! member of a cluster then gets it back from its peers, if they are complete.
+//! member of a cluster then gets it back from its peers, as far as they have it.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -32,7 +32,7 @@ use ringfort_store::memory::{Loss, MemoryFile};
 use ringfort_store::partition::open::SIZES;
 use ringfort_store::partition::record;
 use ringfort_store::partition::record::Record;
-use ringfort_store::{identity, space};
+use ringfort_store::{identity, memory, space};
 
 /// What an operator types to give up the lost data.
 pub const CONFIRMATION: &str = "accept loss";
@@ -119,6 +119,11 @@ impl Examining<'_, '_> {
             Ok(_) => Check::ok("marks", "whole".to_owned()),
             Err(error) => Check::fail("marks", error.to_string()),
         });
+        match memory::read(&data.join("journal")).map(|known| known?.loss) {
+            Ok(None) => {}
+            Ok(Some(loss)) => self.done(Check::warn("recovery", format!("unfinished; it began because {}", loss.why))),
+            Err(error) => self.done(Check::fail("recovery", error.to_string())),
+        }
         self.objects(&data.join("index"), &state)
     }
 
@@ -236,50 +241,46 @@ pub async fn accept_loss(data: &Path, examination: &Examination) -> Result<Vec<S
         MarksFile::open(&marks).map_err(failed)?.change(forget).map_err(failed)?;
         lost.push(format!("the damaged control journal is kept as {}", aside.display()));
     }
-    // Do this first, so that an interruption cannot leave lost rows under the old fences.
-    if let Err(reason) = end_fences(&dir, identity.node).await {
+
+    // Before data is dropped, or an interruption would leave gaps, or lost rows under the old fences. A stopped member has
+    // no control majority, so its refill ends the fences if it must.
+    let refill = request_refill(&dir, identity.node, examination)?;
+    if refill.is_none()
+        && let Err(reason) = end_fences(&dir, identity.node).await
+    {
         lost.push(format!("the fences of registers could not be ended: {reason}"));
     }
 
-    // Before data is dropped, or an interruption would leave a node that serves with gaps.
-    let refill = request_refill(&dir, identity.node, examination)?;
     lost.extend(salvage::accept_loss(&dir.sub("index")).map_err(failed)?);
     if recovery::examine(&FsDisk::new(dir.sub("journal")), &mut |_, _| Ok(())).is_err() {
         lost.extend(rebuild_journal(&dir, &identity)?);
     }
     lost.extend(remove_damaged(&dir)?);
-    if let Err(reason) = tell_audit(&dir, identity.node, lost.len()).await {
-        lost.push(format!("the audit could not be told of it: {reason}"));
-    }
 
     if let Some(memory) = refill {
         // The journal's directory may have been replaced.
-        memory.write_again().map_err(failed)?;
+        memory.write_again().and_then(|()| memory.accept_loss()).map_err(failed)?;
         lost.push("before it serves again, this node recovers what the other machines have".to_owned());
+    } else if let Err(reason) = tell_audit(&dir, identity.node, lost.len()).await {
+        lost.push(format!("the audit could not be told of it: {reason}"));
     }
     Ok(lost)
 }
 
-/// Records a loss of data, so that the node counts in no quorum until it is refilled. Records none if a source has lost
-/// data too, because each would wait for the other.
+/// Records a loss of data, so that a member counts in no quorum until it is refilled. `None` if it needs no refill.
 fn request_refill(dir: &DataDir, me: NodeId, examination: &Examination) -> Result<Option<MemoryFile>, OfflineError> {
-    let is_loss = |check: &Check| check.verdict == Verdict::Fail && !matches!(check.name.as_str(), "disk" | "control");
-    if !examination.checks.iter().any(is_loss) {
-        return Ok(None);
-    }
-
     let (state, _) = recover::examine(&dir.sub("control")).map_err(failed)?;
-    let peers = state.layout.shares_with(me);
-    let numbers = state.numbers();
-    let has_sources = state.layout.assignments().all(|(_, it)| it.refill(me, &numbers).enough(&peers));
-    if peers.is_empty() || !has_sources {
+    if state.layout.shares_with(me).is_empty() {
         return Ok(None);
     }
 
     let (memory, _) = MemoryFile::open(&dir.sub("journal")).map_err(failed)?;
-    let loss = Loss { why: "`ringfort doctor` has dropped damaged data".to_owned(), begun: false };
-    memory.change(|known| known.loss = Some(loss)).map_err(failed)?;
-    Ok(Some(memory))
+    let is_loss = |check: &Check| check.verdict == Verdict::Fail && !matches!(check.name.as_str(), "disk" | "control");
+    if examination.checks.iter().any(is_loss) {
+        let loss = Loss { why: "`ringfort doctor` has dropped damaged data".to_owned(), begun: false };
+        memory.change(|known| known.loss = Some(loss)).map_err(failed)?;
+    }
+    Ok(memory.read(|known| known.loss.is_some()).then_some(memory))
 }
 
 async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {

@@ -243,12 +243,6 @@ impl<P: Clone> Pull<P> {
         self.go_on(now_ms);
     }
 
-    /// Whether all sources were tried and nothing is in flight.
-    #[must_use]
-    pub fn rests(&self) -> bool {
-        self.copying.is_none() && self.todo.is_none()
-    }
-
     pub fn poll_effect(&mut self) -> Option<Effect<P>> {
         self.todo.take()
     }
@@ -366,12 +360,9 @@ mod tests {
             let now_ms = round * RETRY_MS;
             pull.refused(4 + 2 * round, now_ms);
             assert_eq!((pull.poll_effect(), pull.poll_timeout()), (None, now_ms + RETRY_MS), "round {round}");
-            assert!(pull.rests());
-            assert!(pull.rests());
             pull.handle_timeout(now_ms + RETRY_MS);
             let question = 6 + 2 * round;
             assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: A, question, after: None }));
-            assert!(!pull.rests());
         }
     }
 
