@@ -1,4 +1,4 @@
-"""Measures what three nodes cost once they hold many keys. Needs root, and about 30 GB of disk.
+"""Measures what three nodes cost once they hold many keys. Needs root, an idle machine, and about 30 GB of disk.
 
   steady   the same load at two sizes: readings, as many expiries, queue jobs, and 1 GB of files at rest
   outage   a node misses 300,000 writes at the larger size, while its peers restart
@@ -202,11 +202,12 @@ def resize():
         time.sleep(options.warm_up)
         before = [node.usage()["anonymous MiB"] for node in cluster.nodes]
         for step in (grow, shrink, remove_bucket):
-            began = time.monotonic()
+            began, sent, failed = time.monotonic(), len(load.latencies), len(load.failures)
             with memory_samples(cluster) as samples:
                 step()
             more = max(now - then for sample in samples for now, then in zip(sample, before, strict=True))
-            report(step.__name__, {"seconds": time.monotonic() - began, "more MiB on a node": more})
+            figures = {"seconds": time.monotonic() - began, "more MiB on a node": more}
+            report(step.__name__, figures | {"failed": len(load.failures) - failed, "p99 ms": load.p99_ms(sent)})
         report("all steps", {"requests": len(load.latencies), "failed": len(load.failures), "p99 ms": load.p99_ms()})
     assert not load.failures, load.failures[:5]
     shutil.rmtree(cluster.dir)

@@ -100,5 +100,6 @@ class Load:
                 self.failures.append(client.last)
             self.latencies.append(time.monotonic() - due)
 
-    def p99_ms(self):
-        return 1000 * sorted(self.latencies)[len(self.latencies) * 99 // 100]
+    def p99_ms(self, skipped=0):
+        latencies = sorted(self.latencies[skipped:])
+        return 1000 * latencies[len(latencies) * 99 // 100]
