@@ -15,7 +15,7 @@ use crate::blackbox::holders;
 use crate::doctor::offline;
 use crate::doctor::offline::OfflineError;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::{rng, time};
 use ringfort_cluster::peers::Lanes;
 use ringfort_control::recover;
 use ringfort_control::recover::Known;
@@ -33,6 +33,7 @@ use ringfort_runtime::join::join_all;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::peer::PeerFiles;
 use ringfort_store::identity::{Identity, peer};
+use ringfort_store::memory::{MemoryFile, Own};
 use ringfort_store::{identity, memory};
 
 #[cfg(test)]
@@ -121,8 +122,17 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
     let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: time::wall_ms() };
     let recovery = Recovery { generation: known.state.generation.saturating_add(1), lost, by };
     let aside = offline::free_name(&dir.sub("control"));
+    renumber_control_journal(&dir).map_err(failed)?;
     recover::recover(&dir.sub("control"), &aside, identity.node, recovery).map_err(failed)?;
     Ok(Outcome::Recovered(Survey { kept_as: Some(aside.display().to_string()), ..survey }))
+}
+
+/// The new journal starts at its first group. Under the old number, a surviving peer would report that as a rollback,
+/// and the only voter would lose its vote.
+fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
+    let (memory, _) = MemoryFile::open(&dir.sub("journal"))?;
+    let renumbered = Own { journal: rng::nonzero_u64()?, doubt: None };
+    memory.change(|known| known.control = renumbered)
 }
 
 /// Whether this node may continue alone, and without which voters.
