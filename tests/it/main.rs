@@ -102,6 +102,7 @@ mod cluster {
     mod bad_peers;
     mod control;
     mod converge;
+    mod damaged_disks;
     mod data_loss;
     mod device_nodes;
     mod fan_out;

@@ -1,53 +1,19 @@
 //! Background work follows what changed, not what is stored. `tests/run --bench aged` measures that at scale.
 
-use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use hyper::Method;
-use ringfort::base::id::{BucketId, PartitionId};
-use ringfort::net::client::full;
-use ringfort::proto::cluster::ring::partition_of;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
 use crate::support::console::Browser;
-use crate::support::copies::{cluster, convergence, equal, stop, write};
+use crate::support::copies::{cluster, convergence, equal, is_ready, neighbours, put, restart, stop, total, write};
 use crate::support::metrics::{metric, metric_sum};
-use crate::support::queues::until_alarm;
 use crate::support::timing::{PATIENCE, eventually_within, until};
 use crate::support::{Node, call, damage, eventually, members};
 
 const SCRUBBED: &str = "ringfort_survey_bytes_total";
 const SEARCHED: &str = "ringfort_repair_searched_bytes_total";
 const LARGE_BYTES: usize = 500_000;
-
-/// Keys of one partition, in order.
-fn neighbours(bucket: u32) -> impl Iterator<Item = String> {
-    let keys = (0..u32::MAX).map(|number| format!("{number:08}"));
-    keys.filter(move |key| partition_of(BucketId(bucket), key.as_bytes()) == PartitionId(7))
-}
-
-async fn put(cluster: &Cluster, path: &str, bytes: usize) {
-    let path = format!("/v1/kv/{path}");
-    until("a write", async || call(&cluster.client(0), "PUT", &path, &[], "v".repeat(bytes)).await.status == 200).await;
-}
-
-async fn total(cluster: &Cluster, name: &str) -> u64 {
-    let clients: Vec<_> = (0..cluster.urls().len()).map(|node| cluster.client(node)).collect();
-    metric_sum(&clients, name).await
-}
-
-async fn is_ready(cluster: &Cluster, node: usize) -> bool {
-    let response = cluster.client(node).send(Method::GET, "/readyz", &[], full("")).await;
-    response.is_ok_and(|response| response.head.status == 200)
-}
-
-async fn restart(cluster: &mut Cluster, nodes: &[usize]) {
-    nodes.iter().for_each(|node| cluster.start_again(*node));
-    for node in nodes {
-        cluster.ready(*node).await;
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_a_kill_nor_writes_cause_a_scan_and_the_daily_scrub_confirms_the_trees() {
@@ -254,126 +220,13 @@ async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_
     }
 }
 
-/// Fills the tables of the first node, and flips a bit in one after a read has cached its blocks.
-async fn damage_a_table(cluster: &mut Cluster) {
-    write(cluster, &[0], 0..300, 2000).await;
-    stop(cluster, 0).await;
-    restart(cluster, &[0]).await;
-    until("a list", async || call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await.status == 200).await;
-
-    flip_a_bit(cluster, 0);
-}
-
-fn flip_a_bit(cluster: &Cluster, node: usize) {
-    let tables = cluster.data(node).join("index/db/keyspaces/1/tables").read_dir().unwrap().map(Result::unwrap);
-    let largest = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap().path();
-    let bytes = std::fs::read(&largest).unwrap();
-    let at = bytes.len() / 3;
-    let file = std::fs::File::options().write(true).open(largest).unwrap();
-    file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
-}
-
-async fn damaged_lone_node() -> Cluster {
-    let mut cluster = Cluster::start(1).await;
-    cluster.bucket("t", json!({})).await;
-    damage_a_table(&mut cluster).await;
-    cluster
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
-    let cluster = damaged_lone_node().await;
-    cluster.cut("clock=86500");
-    until_alarm(&cluster.client(0), "scrub_failed", true).await;
-    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
-    eventually("a refused rebuild", async || log().find("the cluster cannot do without this machine")).await;
-
-    stop(&cluster, 0).await;
-    assert!(damage::doctor(&cluster.data(0), &["--accept-loss"], "accept loss\n").status.success());
-    let examined = damage::doctor(&cluster.data(0), &[], "");
-    assert!(examined.status.success(), "{}", damage::text(&examined));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_replaces_a_damaged_table_by_itself() {
-    let mut cluster = cluster().await;
-    damage_a_table(&mut cluster).await;
-    cluster.cut("clock=86500");
-
-    let set_aside = cluster.data(0).join("index/db.broken-1");
-    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
-    cluster.ready(0).await;
-    equal(&cluster).await;
-    assert_eq!(total(&cluster, "ringfort_stored_keys").await, 900);
-    until_alarm(&cluster.client(0), "scrub_failed", false).await;
-
-    let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.json().to_string();
-    assert!(audit.contains("to restart and rebuild its damaged index"), "{audit}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_keeps_serving_if_a_peer_has_damage_that_no_scrub_has_found() {
-    let mut cluster = cluster().await;
-    damage_a_table(&mut cluster).await;
-    stop(&cluster, 1).await;
-    restart(&mut cluster, &[1]).await;
-
-    // The rebuild waits while a node is down, and the second node is damaged after its scrub.
-    stop(&cluster, 2).await;
-    let last_pass = async || Some(convergence(&cluster, 1).await?["scrub"]["last_pass"].take());
-    let first = last_pass().await.unwrap();
-    cluster.cut("clock=86500");
-    eventually("a pass", async || last_pass().await.filter(|pass| *pass != first)).await;
-    flip_a_bit(&cluster, 1);
-    restart(&mut cluster, &[2]).await;
-
-    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
-    until("two refused rebuilds", async || log().matches("has damaged data too").count() >= 2).await;
-    for node in 0..3 {
-        assert!(!cluster.data(node).join("index/db.broken-1").exists());
-        cluster.ready(node).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_recovers_what_the_doctor_has_dropped_before_it_serves() {
-    let mut cluster = cluster().await;
-    damage_a_table(&mut cluster).await;
-    stop(&cluster, 0).await;
-    stop(&cluster, 1).await;
-    assert!(damage::doctor(&cluster.data(0), &["--accept-loss"], "accept loss\n").status.success());
-
-    // The stopped node may have the only other copy of a dropped key.
-    cluster.start_again(0);
-    until_alarm(&cluster.client(2), "recovering", true).await;
-    assert!(!is_ready(&cluster, 0).await);
-
-    restart(&mut cluster, &[1]).await;
-    cluster.ready(0).await;
-    until("all keys", async || metric(&cluster.client(0), "ringfort_stored_keys").await == 300).await;
-}
-
 /// These reports take minutes. `tests/run --converge` runs their tests.
 mod long {
     use super::*;
     use crate::support::disk::{SmallDisk, has_alarm};
-    use crate::support::site;
+    use crate::support::queues::until_alarm;
 
     const TIMEOUT: Duration = Duration::from_secs(600);
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_removed_bucket_that_cannot_be_deleted_raises_an_alarm() {
-        let mut cluster = damaged_lone_node().await;
-        stop(&cluster, 0).await;
-        restart(&mut cluster, &[0]).await;
-
-        let client = cluster.client(0);
-        assert!(call(&client, "DELETE", "/v1/buckets/t", &[], "").await.status < 300);
-        eventually_within(TIMEOUT, "the alarm", async || {
-            site::has_alarm(&client, "cleanup_failing").await.then_some(())
-        })
-        .await;
-    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn peers_that_cannot_be_compared_are_reported() {

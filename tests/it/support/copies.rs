@@ -3,12 +3,16 @@
 use std::time::{Duration, Instant};
 
 use hyper::Method;
+use ringfort::base::id::{BucketId, PartitionId};
 use ringfort::net::client::full;
+use ringfort::proto::cluster::ring::partition_of;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::{Ask, eventually};
+use crate::support::metrics::metric_sum;
+use crate::support::timing::until;
+use crate::support::{Ask, call, eventually};
 
 /// Devices that write at a time.
 const WRITERS: usize = 16;
@@ -83,4 +87,32 @@ pub async fn stop(cluster: &Cluster, node: usize) {
         lock.try_lock().ok()
     })
     .await;
+}
+
+/// Keys of one partition, in order.
+pub fn neighbours(bucket: u32) -> impl Iterator<Item = String> {
+    let keys = (0..u32::MAX).map(|number| format!("{number:08}"));
+    keys.filter(move |key| partition_of(BucketId(bucket), key.as_bytes()) == PartitionId(7))
+}
+
+pub async fn put(cluster: &Cluster, path: &str, bytes: usize) {
+    let path = format!("/v1/kv/{path}");
+    until("a write", async || call(&cluster.client(0), "PUT", &path, &[], "v".repeat(bytes)).await.status == 200).await;
+}
+
+pub async fn total(cluster: &Cluster, name: &str) -> u64 {
+    let clients: Vec<_> = (0..cluster.urls().len()).map(|node| cluster.client(node)).collect();
+    metric_sum(&clients, name).await
+}
+
+pub async fn is_ready(cluster: &Cluster, node: usize) -> bool {
+    let response = cluster.client(node).send(Method::GET, "/readyz", &[], full("")).await;
+    response.is_ok_and(|response| response.head.status == 200)
+}
+
+pub async fn restart(cluster: &mut Cluster, nodes: &[usize]) {
+    nodes.iter().for_each(|node| cluster.start_again(*node));
+    for node in nodes {
+        cluster.ready(*node).await;
+    }
 }

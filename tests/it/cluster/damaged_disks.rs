@@ -1,0 +1,280 @@
+//! Damage on one or two disks: the scrub, the rebuild, the doctor and the refill.
+
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::copies::{cluster, convergence, equal, is_ready, neighbours, put, restart, stop, total, write};
+use crate::support::metrics::metric;
+use crate::support::queues::until_alarm;
+use crate::support::register::{self, Gate};
+use crate::support::timing::{PATIENCE, eventually_within, until};
+use crate::support::{self, Ask, call, damage, eventually};
+
+fn accept_loss(cluster: &Cluster, node: usize) {
+    let output = damage::doctor(&cluster.data(node), &["--accept-loss"], "accept loss\n");
+    assert!(output.status.success(), "{}", damage::text(&output));
+}
+
+/// Fills the tables of the first node, and flips a bit in one after a read has cached its blocks.
+async fn damage_a_table(cluster: &mut Cluster) {
+    write(cluster, &[0], 0..300, 2000).await;
+    stop(cluster, 0).await;
+    restart(cluster, &[0]).await;
+    until("a list", async || call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await.status == 200).await;
+
+    flip_a_bit(cluster, 0);
+}
+
+fn flip_a_bit(cluster: &Cluster, node: usize) {
+    let tables = cluster.data(node).join("index/db/keyspaces/1/tables").read_dir().unwrap().map(Result::unwrap);
+    let largest = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap().path();
+    let bytes = std::fs::read(&largest).unwrap();
+    let at = bytes.len() / 3;
+    let file = std::fs::File::options().write(true).open(largest).unwrap();
+    file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+}
+
+async fn damaged_lone_node() -> Cluster {
+    let mut cluster = Cluster::start(1).await;
+    cluster.bucket("t", json!({})).await;
+    damage_a_table(&mut cluster).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
+    let cluster = damaged_lone_node().await;
+    cluster.cut("clock=86500");
+    until_alarm(&cluster.client(0), "scrub_failed", true).await;
+    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
+    eventually("a refused rebuild", async || log().find("the cluster cannot do without this machine")).await;
+
+    stop(&cluster, 0).await;
+    accept_loss(&cluster, 0);
+    let examined = damage::doctor(&cluster.data(0), &[], "");
+    assert!(examined.status.success(), "{}", damage::text(&examined));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_replaces_a_damaged_table_by_itself() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    cluster.cut("clock=86500");
+
+    let set_aside = cluster.data(0).join("index/db.broken-1");
+    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
+    cluster.ready(0).await;
+    equal(&cluster).await;
+    assert_eq!(total(&cluster, "ringfort_stored_keys").await, 900);
+    until_alarm(&cluster.client(0), "scrub_failed", false).await;
+
+    let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.json().to_string();
+    assert!(audit.contains("to restart and rebuild its damaged index"), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_keeps_serving_if_a_peer_has_damage_that_no_scrub_has_found() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    stop(&cluster, 1).await;
+    restart(&mut cluster, &[1]).await;
+
+    // The rebuild waits while a node is down, and the second node is damaged after its scrub.
+    stop(&cluster, 2).await;
+    let last_pass = async || Some(convergence(&cluster, 1).await?["scrub"]["last_pass"].take());
+    let first = last_pass().await.unwrap();
+    cluster.cut("clock=86500");
+    eventually("a pass", async || last_pass().await.filter(|pass| *pass != first)).await;
+    flip_a_bit(&cluster, 1);
+    restart(&mut cluster, &[2]).await;
+
+    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
+    until("two refused rebuilds", async || log().matches("has damaged data too").count() >= 2).await;
+    for node in 0..3 {
+        assert!(!cluster.data(node).join("index/db.broken-1").exists());
+        cluster.ready(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_recovers_what_the_doctor_has_dropped_before_it_serves() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    stop(&cluster, 0).await;
+    stop(&cluster, 1).await;
+    accept_loss(&cluster, 0);
+
+    // The stopped node may have the only other copy of a dropped key.
+    cluster.start_again(0);
+    until_alarm(&cluster.client(2), "recovering", true).await;
+    assert!(!is_ready(&cluster, 0).await);
+
+    restart(&mut cluster, &[1]).await;
+    cluster.ready(0).await;
+    until("all keys", async || metric(&cluster.client(0), "ringfort_stored_keys").await == 300).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_read_starts_the_repair_before_the_daily_scrub() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    stop(&cluster, 0).await;
+    restart(&mut cluster, &[0]).await;
+    call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await;
+
+    let set_aside = cluster.data(0).join("index/db.broken-1");
+    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_members_that_have_accepted_a_loss_do_not_wait_for_each_other() {
+    let mut cluster = cluster().await;
+    write(&cluster, &[0], 0..300, 2000).await;
+    equal(&cluster).await;
+    for node in [0, 1] {
+        stop(&cluster, node).await;
+        flip_a_bit(&cluster, node);
+        accept_loss(&cluster, node);
+    }
+
+    restart(&mut cluster, &[0, 1]).await;
+    until("all keys", async || total(&cluster, "ringfort_stored_keys").await == 900).await;
+    assert!(!cluster.data(0).join("journal/loss-accepted").exists(), "a later loss needs a new decision");
+}
+
+/// Stops all nodes. Returns the path of an acked key that the third node lacks, in a partition that has had a purge.
+async fn stop_with_a_key_on_two_nodes(cluster: &Cluster) -> String {
+    let key = format!("t/{}", neighbours(1).next().unwrap());
+    let path = format!("/v1/kv/{key}");
+    put(cluster, &key, 1).await;
+    assert!(call(&cluster.client(0), "DELETE", &path, &[], "").await.status < 300);
+    let is_purged = async || (total(cluster, "ringfort_purged_graves_total").await >= 3).then_some(());
+    eventually_within(3 * PATIENCE, "a purge", is_purged).await;
+
+    stop(cluster, 2).await;
+    put(cluster, &key, 2).await;
+    stop(cluster, 0).await;
+    stop(cluster, 1).await;
+    path
+}
+
+/// Waits until a node's own alarm has these words.
+async fn until_advised(cluster: &Cluster, node: usize, words: &str) {
+    eventually(words, async || {
+        let status = cluster.client(node).ask(Method::GET, "/v1/status").await.ok()?;
+        let is_own = |alarm: &&Value| alarm["node"] == node + 1;
+        status["alarms"].as_array()?.iter().filter(is_own).find_map(|alarm| alarm["text"].as_str()?.find(words))
+    })
+    .await;
+}
+
+async fn read(cluster: &Cluster, path: &str) -> String {
+    let get = async || Some(call(&cluster.client(2), "GET", path, &[], "").await).filter(|it| it.status < 500);
+    eventually("a read", get).await.text().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refill_keeps_its_copy_while_a_source_is_down_and_ends_when_that_is_given_up() {
+    let mut cluster = cluster().await;
+    register::create(&cluster.client(0)).await;
+    let held = Gate::begin(&cluster.client(0), "first", 3600).await.hold("a").await;
+    let path = stop_with_a_key_on_two_nodes(&cluster).await;
+
+    damage::damage("the marks gone", &cluster.data(0), cluster.dir.path());
+    cluster.start_again(0);
+    restart(&mut cluster, &[2]).await;
+    until_alarm(&cluster.client(2), "recovering", true).await;
+    // The pause is the input: the refill has only one of its two sources.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+
+    let remove = |flags: &[&str]| {
+        let mut remove = support::command(cluster.dir.path(), &["remove", "n2", "--gone-for-good"]);
+        remove.args(flags).env("RINGFORT_DATA", cluster.data(2));
+        support::ended(remove)
+    };
+    until_alarm(&cluster.client(0), "of 256 parts are back", true).await;
+    eventually("a refusal", async || remove(&[]).err.find("it would be lost")).await;
+    until("the removal", async || remove(&["--accept-loss"]).code == 0).await;
+    cluster.ready(0).await;
+    assert_eq!(read(&cluster, &path).await, "vv");
+
+    let save = async || Some(held.send(&cluster.client(2), "1").await).filter(|it| it.status < 500);
+    register::is_refused(&eventually("a response", save).await, 409, "fenced");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_recovering_members_ask_for_a_decision_and_then_merge_what_both_have_left() {
+    let mut cluster = cluster().await;
+    let path = stop_with_a_key_on_two_nodes(&cluster).await;
+    damage::damage("the index gone", &cluster.data(0), cluster.dir.path());
+    damage::damage("the marks gone", &cluster.data(1), cluster.dir.path());
+
+    cluster.start_again(0);
+    cluster.start_again(1);
+    restart(&mut cluster, &[2]).await;
+    until_advised(&cluster, 0, "doctor --accept-loss").await;
+    assert!(!is_ready(&cluster, 0).await);
+
+    stop(&cluster, 0).await;
+    accept_loss(&cluster, 0);
+    restart(&mut cluster, &[0]).await;
+    cluster.ready(1).await;
+    assert_eq!(read(&cluster, &path).await, "vv");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control_group_is_recovered() {
+    let mut cluster = cluster().await;
+    write(&cluster, &[0], 0..100, 10).await;
+    equal(&cluster).await;
+    for node in [0, 1] {
+        stop(&cluster, node).await;
+        damage::damage("the journal gone", &cluster.data(node), cluster.dir.path());
+    }
+    for node in [0, 1] {
+        cluster.start_again(node);
+        until_advised(&cluster, node, "to elect a leader").await;
+    }
+
+    stop(&cluster, 2).await;
+    let data = cluster.data(2);
+    let words = ["recover", "control", "--accept-loss", "--json", "--data", data.to_str().unwrap()];
+    assert_eq!(support::ringfort_in(cluster.dir.path(), &words).json()["lost"], json!([]));
+    cluster.start_again(2);
+
+    until_advised(&cluster, 0, "doctor --accept-loss").await;
+    stop(&cluster, 0).await;
+    accept_loss(&cluster, 0);
+    restart(&mut cluster, &[0]).await;
+    equal(&cluster).await;
+    assert_eq!(total(&cluster, "ringfort_stored_keys").await, 300);
+
+    let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.json().to_string();
+    assert!(audit.contains("recovers from incomplete copies"), "{audit}");
+}
+
+/// The alarm takes minutes. `tests/run --converge` runs its test.
+mod long {
+    use super::*;
+    use crate::support::site;
+
+    const TIMEOUT: Duration = Duration::from_secs(600);
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_removed_bucket_that_cannot_be_deleted_raises_an_alarm() {
+        let mut cluster = damaged_lone_node().await;
+        stop(&cluster, 0).await;
+        restart(&mut cluster, &[0]).await;
+
+        let client = cluster.client(0);
+        assert!(call(&client, "DELETE", "/v1/buckets/t", &[], "").await.status < 300);
+        eventually_within(TIMEOUT, "the alarm", async || {
+            site::has_alarm(&client, "cleanup_failing").await.then_some(())
+        })
+        .await;
+    }
+}
