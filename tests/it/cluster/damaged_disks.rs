@@ -126,8 +126,12 @@ async fn a_failed_read_starts_the_repair_before_the_daily_scrub() {
     restart(&mut cluster, &[0]).await;
     call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await;
 
-    let set_aside = cluster.data(0).join("index/db.broken-1");
-    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
+    // The index also rebuilds itself after a failure of its own, but only the scrub's rebuild is audited.
+    eventually_within(2 * PATIENCE, "a rebuild", async || {
+        let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await;
+        audit.text().find("to restart and rebuild its damaged index")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
