@@ -166,12 +166,12 @@ async fn stop_with_a_key_on_two_nodes(cluster: &Cluster) -> String {
     path
 }
 
-/// Waits until a node's own alarm has these words.
-async fn until_advised(cluster: &Cluster, node: usize, words: &str) {
-    eventually(words, async || {
+/// Waits until a node's own alarm contains this text.
+async fn until_advised(cluster: &Cluster, node: usize, advice: &str) {
+    eventually(advice, async || {
         let status = cluster.client(node).ask(Method::GET, "/v1/status").await.ok()?;
         let is_own = |alarm: &&Value| alarm["node"] == node + 1;
-        status["alarms"].as_array()?.iter().filter(is_own).find_map(|alarm| alarm["text"].as_str()?.find(words))
+        status["alarms"].as_array()?.iter().filter(is_own).find_map(|alarm| alarm["text"].as_str()?.find(advice))
     })
     .await;
 }
@@ -246,8 +246,8 @@ async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control
 
     stop(&cluster, 2).await;
     let data = cluster.data(2);
-    let words = ["recover", "control", "--accept-loss", "--json", "--data", data.to_str().unwrap()];
-    assert_eq!(support::ringfort_in(cluster.dir.path(), &words).json()["lost"], json!([]));
+    let args = ["recover", "control", "--accept-loss", "--json", "--data", data.to_str().unwrap()];
+    assert_eq!(support::ringfort_in(cluster.dir.path(), &args).json()["lost"], json!([]));
     cluster.start_again(2);
 
     until_advised(&cluster, 0, "doctor --accept-loss").await;
