@@ -1,25 +1,42 @@
 //! Prepares a partition for its refill after a loss. Its remaining keys may have been deleted and purged elsewhere.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::handoff::pull::{Slot, Transfer};
+use crate::handoff::pull::{Slot, Transfer, limit_rate};
 use crate::handoff::{FORGET_AGAIN, Handoff};
 use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
+use ringfort_base::time;
 use ringfort_proto::cluster::handoff::RETRY_MS;
 use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::message::{Request, Response, WireKey};
-use ringfort_runtime::cluster::view::View;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::object::merge::merge;
+use ringfort_proto::message::{Request, Response, ResponseFrame, WireKey};
+use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::StoreError;
+
+/// What the sources hold for a list of keys.
+struct Copies {
+    /// The number of leading keys that every response covers.
+    covered: usize,
+    merged: BTreeMap<IndexKey, Object>,
+    /// The lowest floor of the sources.
+    floor: u64,
+}
 
 impl Transfer {
-    /// Durably drops each local object that no source has too. Returns whether the merge may begin.
+    /// Replaces each local object that no source has with the sources' copies, or removes it if they have none. That is one
+    /// write, so the key survives if a source is lost in the meantime. Returns whether the merge may begin.
     ///
     /// It keeps buckets whose acked writes may exist only here. There a deleted value may come back, but no acked value
     /// is lost.
-    pub(super) async fn drop_stale_keys(&self, sources: &Sources, slot: &mut Slot<'_>) -> bool {
+    pub(super) async fn replace_stale_objects(&self, sources: &Sources, slot: &mut Slot<'_>) -> bool {
         let assignment = self.view.assignment(self.partition);
         if self.handoff.durability.partial_refill(&self.view, assignment).is_some() {
             return true;
@@ -28,11 +45,11 @@ impl Transfer {
         let me = self.handoff.cluster.who.node;
         let is_refilled = |numbers| assignment.is_owner(me, numbers) && assignment.is_elsewhere(me, numbers);
         for bucket in self.view.state.buckets.values().filter(|bucket| is_refilled(bucket.numbers)) {
-            match self.drop_stale_keys_of(bucket.id, sources, slot).await {
+            match self.replace_stale_objects_of(bucket.id, bucket.definition.kind, sources, slot).await {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) => {
-                    tracing::warn!(partition = %self.partition, %error, "the refill cannot drop stale keys");
+                    tracing::warn!(partition = %self.partition, %error, "the refill cannot replace stale objects");
                     slot.sleep(FORGET_AGAIN).await;
                     return false;
                 }
@@ -42,48 +59,128 @@ impl Transfer {
     }
 
     /// Returns false if the pull is cancelled.
-    async fn drop_stale_keys_of(
+    async fn replace_stale_objects_of(
         &self,
         bucket: BucketId,
+        kind: Kind,
         sources: &Sources,
         slot: &mut Slot<'_>,
     ) -> Result<bool, NodeError> {
         let mut after = None;
-        while slot.acquire().await.is_some() {
-            let keys = self.handoff.page_of_keys(self.partition, bucket, after.clone()).await?;
-            if keys.is_empty() {
-                return Ok(true);
-            }
+        let mut stale = Vec::new();
 
-            let Some(held) = self.held_by(sources, &keys).await else {
-                slot.sleep(Duration::from_millis(RETRY_MS)).await;
+        while slot.acquire().await.is_some() {
+            if stale.is_empty() {
+                let keys = self.handoff.page_of_keys(self.partition, bucket, after.clone()).await?;
+                if keys.is_empty() {
+                    return Ok(true);
+                }
+                if let Some(digests) = self.fetch_digests(sources, &keys).await {
+                    after = keys.last().cloned();
+                    stale = self.without_match(keys, digests).await?;
+                    continue;
+                }
+            } else if let Some(copies) = self.fetch_copies(sources, &stale, kind).await {
+                let replaced = self.replace(&stale, copies).await?;
+                stale.drain(..replaced);
                 continue;
-            };
-            after = keys.last().cloned();
-            self.handoff
-                .remove_keys(keys, move |key, object| !held.contains(&(key.clone(), object.fingerprint())))
-                .await?;
+            }
+            slot.sleep(Duration::from_millis(RETRY_MS)).await;
         }
         Ok(false)
     }
 
-    /// The sources' fingerprints of these keys. `None` if too few could read them: while a source is down or damaged,
-    /// this node may have the last copy of an acked write.
-    async fn held_by(&self, sources: &Sources, keys: &[IndexKey]) -> Option<BTreeSet<(IndexKey, u64)>> {
+    /// The sources' fingerprints of these keys. `None` if too few could read them.
+    async fn fetch_digests(&self, sources: &Sources, keys: &[IndexKey]) -> Option<Vec<(WireKey, u64)>> {
         let mut responded = BTreeSet::new();
-        let mut held = BTreeSet::new();
+        let mut all = Vec::new();
 
         for from in sources.from() {
             let request =
                 Request::DigestsOf { partition: self.partition, keys: keys.iter().map(WireKey::from).collect() };
             if let Some(Response::Digests { digests, .. }) = self.ask(from, request).await.map(|frame| frame.response) {
-                for (key, fingerprint) in digests {
-                    held.insert((key.get()?, fingerprint));
-                }
+                all.extend(digests);
                 responded.insert(from);
             }
         }
-        sources.enough(&responded).then_some(held)
+        sources.enough(&responded).then_some(all)
+    }
+
+    /// The keys whose local object has none of these fingerprints.
+    async fn without_match(
+        &self,
+        mut keys: Vec<IndexKey>,
+        digests: Vec<(WireKey, u64)>,
+    ) -> Result<Vec<IndexKey>, NodeError> {
+        let store = Arc::clone(&self.handoff.store);
+        let compare = move || {
+            let matches = |(key, theirs): (WireKey, u64)| key.get().filter(|key| store.holds(key, theirs));
+            let matching: BTreeSet<_> = digests.into_iter().filter_map(matches).collect();
+            keys.retain(|key| !matching.contains(key));
+            Ok(keys)
+        };
+        worker::block("merging a partition", compare).await
+    }
+
+    /// One page from each source. `None` if too few could read it: while a source is down or damaged, this node may have
+    /// the last copy of an acked write.
+    async fn fetch_copies(&self, sources: &Sources, keys: &[IndexKey], kind: Kind) -> Option<Copies> {
+        let mut responded = BTreeSet::new();
+        let mut copies = Copies { covered: keys.len(), merged: BTreeMap::new(), floor: u64::MAX };
+
+        for from in sources.from() {
+            let began = time::mono();
+            let wanted = keys.iter().take(copies.covered).map(WireKey::from).collect();
+            let frame = self.ask(from, Request::These { partition: self.partition, keys: wanted }).await;
+            let Some(ResponseFrame { response: Response::Objects { objects, more }, steady_ms, floor, .. }) = frame
+            else {
+                continue;
+            };
+
+            if more {
+                let last = objects.last()?.0.get()?;
+                copies.covered = keys.iter().position(|key| *key == last)? + 1;
+            }
+            for (key, sealed) in &objects {
+                let key = key.get()?;
+                let mut object = sealed.open(&key).ok()?;
+                object.rebase(steady_ms, now_ms());
+                copies.merged.entry(key).and_modify(|other| *other = merge(other, &object, kind)).or_insert(object);
+            }
+            copies.floor = copies.floor.min(floor);
+            responded.insert(from);
+
+            let bytes = objects.iter().map(|(_, sealed)| sealed.len() as u64).sum();
+            self.count(bytes);
+            limit_rate(bytes, began).await;
+        }
+        sources.enough(&responded).then_some(copies)
+    }
+
+    /// Durably replaces the first keys, until the copies end or the store is busy. Returns their number.
+    async fn replace(&self, keys: &[IndexKey], mut copies: Copies) -> Result<usize, NodeError> {
+        let keys: Vec<_> = keys.iter().take(copies.covered).cloned().collect();
+        let store = Arc::clone(&self.handoff.store);
+        let submit = move || {
+            let mut pendings = Vec::new();
+            for key in &keys {
+                match store.replace(key, copies.merged.remove(key), copies.floor) {
+                    Err(StoreError::Busy) => break,
+                    replaced => pendings.push(replaced?),
+                }
+            }
+            Ok(pendings)
+        };
+        let pendings = worker::block("merging a partition", submit).await?;
+
+        let replaced = pendings.len();
+        for pending in pendings.into_iter().flatten() {
+            pending.durable().await?;
+        }
+        if replaced == 0 {
+            tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
+        }
+        Ok(replaced)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::task::JoinHandle;
@@ -149,7 +149,7 @@ impl Transfer {
         let here = if is_source { Here::All } else { here };
         let mut slot = Slot { turns, turn: None, until };
 
-        if self.handoff.durability.is_refilling() && !self.drop_stale_keys(&sources, &mut slot).await {
+        if self.handoff.durability.is_refilling() && !self.replace_stale_objects(&sources, &mut slot).await {
             return here;
         }
 
@@ -239,7 +239,7 @@ impl Transfer {
         worker::block("merging a partition", move || Ok(digests.into_iter().filter_map(differs).collect())).await
     }
 
-    fn count(&self, bytes: u64) {
+    pub(super) fn count(&self, bytes: u64) {
         self.handoff.handed_off.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -300,8 +300,7 @@ impl Transfer {
         for pending in pendings {
             pending.durable().await.ok()?;
         }
-        let least = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
-        tokio::time::sleep(least.saturating_sub(began.elapsed())).await;
+        limit_rate(bytes, began).await;
         Some(bytes)
     }
 
@@ -327,4 +326,10 @@ impl Transfer {
         }
         Some(pendings)
     }
+}
+
+/// Waits until the rate limit of handoff allows these bytes.
+pub(super) async fn limit_rate(bytes: u64, began: Instant) {
+    let least = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
+    tokio::time::sleep(least.saturating_sub(began.elapsed())).await;
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use crate::disk::Disk;
 use crate::index::Index;
-use crate::partition::{Origin, Pending, Store, StoreError, record};
+use crate::partition::{Decision, Origin, Pending, Store, StoreError, record};
 use ringfort_proto::files::CHUNK_BYTES;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
@@ -32,6 +32,17 @@ impl<D: Disk, I: Index> Store<D, I> {
         floor: u64,
     ) -> Result<Option<Pending>, StoreError> {
         Ok(self.merge_sealed(key, object, None, kind, floor)?.pending)
+    }
+
+    /// Overwrites a copy that may hold purged values with what other nodes read at `floor`, or removes it. An absent key
+    /// stays absent.
+    pub fn replace(&self, key: &IndexKey, object: Option<Object>, floor: u64) -> Result<Option<Pending>, StoreError> {
+        let (pending, ()) = self.change(Origin::Elsewhere(floor), key, |held, _| match (held, object) {
+            (None, _) => Decision::Leave(()),
+            (Some(_), Some(object)) => Decision::Store(object.into(), ()),
+            (Some(_), None) => Decision::Remove(()),
+        })?;
+        Ok(pending)
     }
 
     /// Like [`Self::merge`]. `sealed` must be exactly `object`. It is stored as it is if this node adds nothing to it.

@@ -11,7 +11,7 @@ use crate::support::copies::{cluster, convergence, equal, is_ready, neighbours, 
 use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::register::{self, Gate};
-use crate::support::timing::{PATIENCE, eventually_within, until};
+use crate::support::timing::{PATIENCE, eventually_within, poll_fast, until};
 use crate::support::{self, Ask, call, damage, eventually};
 
 fn accept_loss(cluster: &Cluster, node: usize) {
@@ -208,6 +208,38 @@ async fn a_refill_keeps_its_copy_while_a_source_is_down_and_ends_when_that_is_gi
 
     let save = async || Some(held.send(&cluster.client(2), "1").await).filter(|it| it.status < 500);
     register::is_refused(&eventually("a response", save).await, 409, "fenced");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refill_holds_every_key_while_it_replaces_outdated_ones() {
+    let mut cluster = cluster().await;
+    let keys: Vec<_> = neighbours(1).take(40).map(|key| format!("t/{key}")).collect();
+    for key in &keys {
+        put(&cluster, key, 1).await;
+    }
+    equal(&cluster).await;
+
+    // The new values take several pages.
+    stop(&cluster, 1).await;
+    for key in &keys {
+        put(&cluster, key, 200_000).await;
+    }
+    damage::damage("the marks gone", &cluster.data(1), cluster.dir.path());
+
+    // The refill waits for its second source, so the count is watched from before its start.
+    stop(&cluster, 2).await;
+    cluster.start_again(1);
+    until_alarm(&cluster.client(0), "recovering", true).await;
+    let client = cluster.client(1);
+    until("a count", async || metric(&client, "ringfort_stored_keys").await == 40).await;
+
+    cluster.start_again(2);
+    poll_fast("the refill", async || {
+        assert_eq!(metric(&client, "ringfort_stored_keys").await, 40, "a source could be lost now");
+        is_ready(&cluster, 1).await.then_some(())
+    })
+    .await;
+    equal(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
