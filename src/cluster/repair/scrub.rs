@@ -360,7 +360,8 @@ impl Scrubber {
             let cause =
                 "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
             let to_do = "Check the disk. If the machine does not repair itself, its log says why. To give the damaged data \
-                         up, stop the machine and run `ringfort doctor --accept-loss`.";
+                         up, stop the machine and run `ringfort doctor --accept-loss`. A lone machine then gets that data back \
+                         only from a backup.";
             return Some(Finding::new(Code::ScrubFailed, me, cause.to_owned(), to_do));
         }
 
