@@ -81,7 +81,10 @@ def running(keys):
     cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib)
     try:
         cluster.start()
-        wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
+
+        # Release 0.4.0 keeps no trees, so its scan is part of what is measured.
+        if "scrub" in cluster.nodes[0].get("/v1/convergence"):
+            wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
         yield cluster
     finally:
         cluster.stop()
@@ -110,11 +113,17 @@ def report(title, figures):
     print(f"{title}: " + "; ".join(f"{name} {value:.2f}" for name, value in figures.items()), flush=True)
 
 
+def stolen_seconds():
+    """Processor time that the host of this virtual machine has withheld."""
+    return int(Path("/proc/stat").read_text().split()[8]) / 100
+
+
 def measure_steady(keys):
     def totals():
         figures = cluster.usage()
         figures["MB scrubbed"] = sum(node.metric("survey_bytes_total") for node in cluster.nodes) / 1e6
         figures["purged keys"] = cluster.nodes[0].metric("purged_graves_total")
+        figures["stolen s"] = stolen_seconds()
         return figures
 
     with running(keys) as cluster, Load(cluster, put_reading, RATE) as puts, Load(cluster, run_job, JOBS_RATE) as jobs:
@@ -128,6 +137,8 @@ def measure_steady(keys):
         figures["anonymous MiB"] = sum(map(sum, samples)) / len(samples)
         figures |= {"p99 ms": puts.p99_ms(), "failed requests": len(puts.failures + jobs.failures)}
     report(f"{keys} keys, {options.seconds} s, three nodes", figures)
+    for failure in (puts.failures + jobs.failures)[:5]:
+        print(f"  {failure}")
     return figures
 
 

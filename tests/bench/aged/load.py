@@ -97,7 +97,7 @@ class Load:
                 return
 
             if not self.request(client, *row):
-                self.failures.append(client.last)
+                self.failures.append(f"{time.strftime('%X')} {node.name}: {client.last}")
             self.latencies.append(time.monotonic() - due)
 
     def p99_ms(self, skipped=0):
