@@ -1,19 +1,45 @@
 //! Captures the storage engine's `log` output. The engine reports its first error only there; later calls just return
 //! "poisoned".
 
+use std::collections::BTreeMap;
 use std::sync::Once;
+use std::time::{Duration, Instant};
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use parking_lot::Mutex;
+use ringfort_base::time;
+
+/// The engine logs each read of a damaged block, and a handoff retries that read until the block is repaired.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+const RECENT_MESSAGES_MAX: usize = 1000;
 
 /// The crates that are captured. Others report errors in other ways, or log what remote clients can provoke.
 const SPEAKERS: [&str; 2] = ["fjall", "lsm_tree"];
 
-static VOICE: Voice = Voice { first_error: Mutex::new(None) };
+static VOICE: Voice = Voice::new();
 
 struct Voice {
     /// The first error since the process began.
     first_error: Mutex<Option<String>>,
+    logged_at: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Voice {
+    const fn new() -> Self {
+        Self { first_error: Mutex::new(None), logged_at: Mutex::new(BTreeMap::new()) }
+    }
+
+    /// Returns false for a message that was logged recently.
+    fn admit(&self, message: &str, now: Instant) -> bool {
+        let mut logged_at = self.logged_at.lock();
+        logged_at.retain(|_, at| now < *at + REPEAT_AFTER);
+
+        let is_new = !logged_at.contains_key(message);
+        if is_new && logged_at.len() < RECENT_MESSAGES_MAX {
+            logged_at.insert(message.to_owned(), now);
+        }
+        is_new
+    }
 }
 
 impl Log for Voice {
@@ -26,12 +52,17 @@ impl Log for Voice {
         if !self.enabled(record.metadata()) {
             return;
         }
+
+        let said = record.args().to_string();
+        if !self.admit(&said, time::mono()) {
+            return;
+        }
+
         let from = record.target();
-        let said = record.args();
         if record.level() == Level::Error {
             tracing::error!(from, "the storage engine: {said}");
             let mut first = self.first_error.lock();
-            first.get_or_insert_with(|| said.to_string());
+            first.get_or_insert(said);
         } else {
             tracing::warn!(from, "the storage engine: {said}");
         }
@@ -57,9 +88,17 @@ pub fn first_error() -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::Mutex;
+    use super::{REPEAT_AFTER, Voice, first_error, listen};
+    use ringfort_base::time;
 
-    use super::{Voice, first_error, listen};
+    #[test]
+    fn a_repeated_message_is_logged_once_a_minute() {
+        let voice = Voice::new();
+        let began = time::mono();
+        assert!(voice.admit("block 1", began) && voice.admit("block 2", began));
+        assert!(!voice.admit("block 1", began + REPEAT_AFTER / 2));
+        assert!(voice.admit("block 1", began + REPEAT_AFTER));
+    }
 
     #[test]
     fn the_first_error_of_the_engine_is_kept_and_nobody_else_is_heard() {
@@ -68,7 +107,7 @@ mod tests {
         assert!(first_error().is_some());
 
         // Other tests of this process cause engine errors too, so the order needs a logger of its own.
-        let voice = Voice { first_error: Mutex::new(None) };
+        let voice = Voice::new();
         log::error!(logger: voice, target: "rustls::conn", "a stranger knocked");
         log::warn!(logger: voice, target: "fjall::compaction", "this takes long");
         assert_eq!(*voice.first_error.lock(), None);
