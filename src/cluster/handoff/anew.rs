@@ -31,8 +31,8 @@ struct Copies {
 }
 
 impl Transfer {
-    /// Replaces each local object that no source has with the sources' copies, or removes it if they have none. That is one
-    /// write, so the key survives if a source is lost in the meantime. Returns whether the merge may begin.
+    /// Replaces each local object that differs from all sources with their merged copies, or removes it if they have none.
+    /// That is one write, so the key survives if a source is lost in the meantime. Returns whether the merge may begin.
     ///
     /// It keeps buckets whose acked writes may exist only here. There a deleted value may come back, but no acked value
     /// is lost.
@@ -81,7 +81,7 @@ impl Transfer {
                     continue;
                 }
             } else if let Some(copies) = self.fetch_copies(sources, &stale, kind).await {
-                let replaced = self.replace(&stale, copies).await?;
+                let replaced = self.replace(&stale, copies, kind).await?;
                 stale.drain(..replaced);
                 continue;
             }
@@ -158,13 +158,13 @@ impl Transfer {
     }
 
     /// Durably replaces the first keys, until the copies end or the store is busy. Returns their number.
-    async fn replace(&self, keys: &[IndexKey], mut copies: Copies) -> Result<usize, NodeError> {
+    async fn replace(&self, keys: &[IndexKey], mut copies: Copies, kind: Kind) -> Result<usize, NodeError> {
         let keys: Vec<_> = keys.iter().take(copies.covered).cloned().collect();
         let store = Arc::clone(&self.handoff.store);
         let submit = move || {
             let mut pendings = Vec::new();
             for key in &keys {
-                match store.replace(key, copies.merged.remove(key), copies.floor) {
+                match store.replace(key, copies.merged.remove(key), kind, copies.floor) {
                     Err(StoreError::Busy) => break,
                     replaced => pendings.push(replaced?),
                 }

@@ -1,7 +1,5 @@
 //! Merges the copy that another node holds of a key into this node's.
 
-use std::sync::atomic::Ordering;
-
 use crate::disk::Disk;
 use crate::index::Index;
 use crate::partition::{Decision, Origin, Pending, Store, StoreError, record};
@@ -36,7 +34,17 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Overwrites a copy that may hold purged values with what other nodes read at `floor`, or removes it. An absent key
     /// stays absent.
-    pub fn replace(&self, key: &IndexKey, object: Option<Object>, floor: u64) -> Result<Option<Pending>, StoreError> {
+    pub fn replace(
+        &self,
+        key: &IndexKey,
+        object: Option<Object>,
+        kind: Kind,
+        floor: u64,
+    ) -> Result<Option<Pending>, StoreError> {
+        if let Some(object) = &object {
+            self.check_space(object, kind)?;
+        }
+
         let (pending, ()) = self.change(Origin::Elsewhere(floor), key, |held, _| match (held, object) {
             (None, _) => Decision::Leave(()),
             (Some(_), Some(object)) => Decision::Store(object.into(), ()),
@@ -69,19 +77,22 @@ impl<D: Disk, I: Index> Store<D, I> {
         if held.as_ref() == Some(result) {
             return Ok(Merging { pending: self.confirm(&partition, key)?, top });
         }
-        // Small copies may use the disk's reserve. One file would use all of it, and then not even a delete could be stored.
-        if self.shared.is_short_of_space.load(Ordering::Relaxed)
-            && kind == Kind::Lww
-            && result.bytes_about() >= CHUNK_BYTES
-        {
-            return Err(StoreError::NoSpace);
-        }
+        self.check_space(result, kind)?;
+
         let record = match sealed.filter(|_| result == object) {
             Some(sealed) => record::of_sealed(key, sealed.as_bytes()),
             None => record::encode(key, result),
         };
         let old = (!skips_lookup).then_some(held.as_ref());
         Ok(Merging { pending: Some(self.submit(&mut partition, origin, None, key, old, record)?), top })
+    }
+
+    /// Small copies may use the disk's reserve. One file would use all of it, and then not even a delete could be stored.
+    fn check_space(&self, object: &Object, kind: Kind) -> Result<(), StoreError> {
+        if self.is_short_of_space() && kind == Kind::Lww && object.bytes_about() >= CHUNK_BYTES {
+            return Err(StoreError::NoSpace);
+        }
+        Ok(())
     }
 }
 

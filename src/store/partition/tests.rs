@@ -19,6 +19,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, RECORD_BYTES_MAX, REPLICAS_MAX};
 use ringfort_base::time;
+use ringfort_proto::files::CHUNK_BYTES;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -491,4 +492,45 @@ fn sealed_bytes_do_not_replace_what_only_this_node_holds() {
         let stored = here.read(&key).unwrap().unwrap();
         assert_eq!((stored.siblings.len(), stored.top()), (values, merging.top));
     }
+}
+
+/// An object whose only value another node wrote.
+fn foreign_object(text: &str) -> Object {
+    let dot = Dot { actor: Actor { node: NodeId(2), incarnation: Incarnation(1) }, counter: 1 };
+    let content = Content::Value { content_type: String::new(), body: Blob(text.to_owned().into()) };
+    let mut object = Object::default();
+    object.context.add_run(dot);
+    object.siblings.push(Sibling { dot, stamp: Stamp(0), expires_ms: None, content });
+    object
+}
+
+#[test]
+fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
+    let rig = Rig::new();
+    let store = rig.open(MemoryIndex::default(), true);
+    put(&store, "k", "purged ").durable_blocking().unwrap();
+
+    store.merge(&place("k"), &foreign_object("new"), Kind::Siblings, 0).unwrap().unwrap().durable_blocking().unwrap();
+    assert_eq!(read(&store, "k").as_deref(), Some("purged new"));
+
+    let replaced = store.replace(&place("k"), Some(foreign_object("new")), Kind::Siblings, 0);
+    replaced.unwrap().unwrap().durable_blocking().unwrap();
+    assert_eq!(read(&store, "k").as_deref(), Some("new"));
+    store.close();
+}
+
+#[test]
+fn a_large_replacement_stays_out_of_the_disk_reserve() {
+    let rig = Rig::new();
+    let store = rig.open_sized(MemoryIndex::default(), true, SIZES);
+    put(&store, "k", "old").durable_blocking().unwrap();
+    store.set_short_of_space(true);
+
+    let replace = |text: &str| store.replace(&place("k"), Some(foreign_object(text)), Kind::Lww, 0);
+    assert!(matches!(replace(&"v".repeat(CHUNK_BYTES)), Err(StoreError::NoSpace)));
+    assert_eq!(read(&store, "k").as_deref(), Some("old"));
+
+    replace("small").unwrap().unwrap().durable_blocking().unwrap();
+    assert_eq!(read(&store, "k").as_deref(), Some("small"));
+    store.close();
 }
