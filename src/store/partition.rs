@@ -199,6 +199,8 @@ struct Partition {
 struct Shared<I> {
     partitions: Vec<Mutex<Partition>>,
     overlay_bytes: AtomicUsize,
+    /// The partitions of the latest purges, the oldest first.
+    enlarged_caches: Mutex<Vec<PartitionId>>,
     /// Before the index, whose directory holds its files.
     summaries: Summaries,
     index: I,

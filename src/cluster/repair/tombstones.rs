@@ -292,8 +292,11 @@ impl Repair {
         let time = self.clock.time_to_remove();
         let until_second = from.lane.due_until(time::wall_ms());
 
+        let rows = self.store.due_rows(from, until_second, TOMBSTONES_AT_ONCE)?;
+        self.store.enlarge_cache_for_purge(from.key.partition(), rows.len());
+
         let mut page = DuePage::default();
-        for row in self.store.due_rows(from, until_second, TOMBSTONES_AT_ONCE)? {
+        for row in rows {
             let is_slow = !page.rows.is_empty() && began.elapsed() >= CHECK_TIME_MAX / 2;
             if row.second > until_second || page.rows.len() >= TOMBSTONES_AT_ONCE || is_slow {
                 page.next = Some(row);
@@ -361,6 +364,8 @@ impl Repair {
         }
         let this = self.clone();
         let looked = self.budget.run_now(Priority::Urgent, "looking at tombstones", move || {
+            this.store.enlarge_cache_for_purge(partition, owned.len());
+
             let began = time::mono();
             let mut highest = None;
             let mut agreed = Vec::with_capacity(owned.len());

@@ -140,6 +140,7 @@ fn open_with<D: Disk, I: Index>(
         unreadable,
         burnt: AtomicBool::new(burnt),
         adrift: AtomicBool::new(false),
+        enlarged_caches: Vec::new().into(),
         is_short_of_space: AtomicBool::new(false),
     });
     let progress = Arc::new(Progress::default());

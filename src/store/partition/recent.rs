@@ -5,12 +5,23 @@ use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
 use crate::cache_size;
+use crate::disk::Disk;
+use crate::index::Index;
 use crate::journal::writer::RecordBytes;
+use crate::partition::Store;
+use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::kv::key::IndexKey;
 
 /// The total for all partitions.
 const RECENT_BYTES: usize = 16 * 1024 * 1024;
+
+/// The cache of a partition during a purge. It holds a page of small objects.
+const ENLARGED_BYTES: u64 = 512 * 1024;
+/// A smaller purge evicts too little to be worth emptying the cache afterwards.
+const ENLARGED_OBJECTS_MIN: usize = 16;
+/// Each member leads one purge at a time.
+const ENLARGED_PARTITIONS_MAX: usize = 8;
 
 /// What the cache and the allocator need for an entry beside its bytes.
 const ENTRY_BYTES: usize = 160;
@@ -49,5 +60,24 @@ impl Recent {
     pub(super) fn clear(&mut self) {
         // Also frees the hash table.
         *self = Self::default();
+    }
+}
+
+impl<D: Disk, I: Index> Store<D, I> {
+    /// Enlarges a partition's cache, so that a purge reads each object from the index once. The block cache takes a block
+    /// that is read twice for a hot one, and would evict filters to keep it.
+    pub fn enlarge_cache_for_purge(&self, partition: PartitionId, objects: usize) {
+        if objects < ENLARGED_OBJECTS_MIN {
+            return;
+        }
+
+        let mut enlarged = self.shared.enlarged_caches.lock();
+        enlarged.retain(|other| *other != partition);
+        enlarged.push(partition);
+        if enlarged.len() > ENLARGED_PARTITIONS_MAX {
+            self.shared.forget_recent(enlarged.remove(0));
+        }
+
+        self.shared.lock(partition).recent.0.set_capacity(cache_size::scaled(ENLARGED_BYTES));
     }
 }

@@ -534,3 +534,26 @@ fn a_large_replacement_stays_out_of_the_disk_reserve() {
     assert_eq!(read(&store, "k").as_deref(), Some("small"));
     store.close();
 }
+
+#[test]
+fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
+    let rig = Rig::new();
+    let store = rig.open_sized(MemoryIndex::default(), true, SIZES);
+    let partition = PartitionId(0);
+    let keys: Vec<_> = (0..500_u32).map(|n| IndexKey::in_partition(partition, BucketId(1), &n.to_be_bytes())).collect();
+    for key in &keys {
+        let sealed = foreign_object("expired").encode(key);
+        store.shared.index.apply(&[Change { key: key.as_bytes(), object: Some(&sealed) }]).unwrap();
+    }
+    let cached_after_reads = || {
+        keys.iter().for_each(|key| assert!(store.read(key).unwrap().is_some()));
+        keys.iter().filter(|key| store.shared.lock(partition).recent.get(key).is_some()).count()
+    };
+
+    store.enlarge_cache_for_purge(partition, keys.len());
+    assert_eq!(cached_after_reads(), keys.len());
+
+    PartitionId::all().for_each(|other| store.enlarge_cache_for_purge(other, keys.len()));
+    assert!(cached_after_reads() < keys.len());
+    store.close();
+}

@@ -247,10 +247,10 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// The object of a row, or `None` if it has changed. Drops a row that is left over from an object that the disk has lost.
-    pub fn due_object(&self, row: &DueRow) -> Result<Option<Object>, StoreError> {
+    pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
         let matches = |due: Option<Due>| due.is_some_and(|due| DueRow::new(&row.key, due) == *row);
-        let object = self.decode(&row.key, self.read_index(&row.key)?)?;
-        if matches(object.as_ref().and_then(Due::of)) {
+        let object = self.read(&row.key)?;
+        if matches(object.as_deref().and_then(Due::of)) {
             return Ok(object);
         }
 
