@@ -53,18 +53,18 @@ impl Log for Voice {
             return;
         }
 
-        let said = record.args().to_string();
-        if !self.admit(&said, time::mono()) {
+        let message = record.args().to_string();
+        if !self.admit(&message, time::mono()) {
             return;
         }
 
         let from = record.target();
         if record.level() == Level::Error {
-            tracing::error!(from, "the storage engine: {said}");
+            tracing::error!(from, "the storage engine: {message}");
             let mut first = self.first_error.lock();
-            first.get_or_insert(said);
+            first.get_or_insert(message);
         } else {
-            tracing::warn!(from, "the storage engine: {said}");
+            tracing::warn!(from, "the storage engine: {message}");
         }
     }
 
