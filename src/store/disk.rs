@@ -28,6 +28,10 @@ pub trait DiskFile: Send + 'static {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
     /// Makes written data durable. After an error its state is unknown, so never retry.
     fn sync_data(&self) -> io::Result<()>;
+    /// Extends the file with reserved blocks that read as zeros, without writing them.
+    fn allocate(&self, _size: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// Retries short writes. After an error some of the bytes may be in the file.
@@ -129,6 +133,10 @@ impl DiskFile for fs::File {
 
     fn sync_data(&self) -> io::Result<()> {
         fs::File::sync_data(self)
+    }
+
+    fn allocate(&self, size: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(self, rustix::fs::FallocateFlags::empty(), 0, size)?)
     }
 }
 

@@ -14,17 +14,34 @@ use crate::journal::{JournalError, Position, Sizes, format, superblock};
 #[derive(Debug)]
 pub struct Segment<F> {
     pub number: u64,
-    /// In bytes. Each has been written once.
+    /// In bytes.
     pub size: u64,
+    /// Later bytes are only reserved, so the first sync of each block there also writes the file system's metadata.
+    pub filled_to: u64,
     pub file: F,
 }
 
-/// A new segment is written page by page. Larger pieces make the page cache keep large folios, and then every sync of a
-/// small group writes a whole one: measured, four times the bytes.
-pub(super) const FILL_PIECE_BYTES: usize = 4096;
-/// The groups of a busy journal are as large as such a folio. Pieces of this size halve the CPU time per segment, as
-/// reusing old segments would.
-pub(super) const BUSY_FILL_PIECE_BYTES: usize = 32 * 1024;
+/// How a new segment gets its zeros.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fill {
+    /// Page by page. Larger pieces make the page cache keep large folios, and then every sync of a small group writes a
+    /// whole one: measured, four times the bytes.
+    Pages,
+    /// The groups of a busy journal are as large as such a folio. Larger pieces halve the CPU time per segment, as reusing
+    /// old segments would.
+    Folios,
+    /// The blocks are only reserved. For large groups, zeros would double the bytes written to save little.
+    Reserve,
+}
+
+const PAGE_BYTES: usize = 4096;
+const FOLIO_BYTES: usize = 32 * 1024;
+
+/// A group with a chunk of a file has at least this size.
+pub(super) const LARGE_GROUP_BYTES: usize = 64 * 1024;
+/// After so many small groups in a row, reserved blocks are filled ahead of them, in steps of this size.
+const SMALL_GROUPS_BEFORE_FILL: u32 = 256;
+const FILL_AHEAD_BYTES: u64 = 256 * 1024;
 
 /// A cut is zeroed in pieces of this size, so that a large one needs no large buffer.
 const ZERO_PIECE_BYTES: usize = 256 * 1024;
@@ -52,6 +69,8 @@ pub struct Log<D: Disk> {
     pub(super) rotated: bool,
     /// Writes that failed on a full disk and must precede any other.
     pub(super) owed: Option<Owed>,
+    /// Groups since the last large one.
+    pub(super) small_groups: u32,
 }
 
 /// Writes that wait for disk space. A copy-on-write file system (btrfs, ZFS, a file that a snapshot shares) needs new
@@ -69,21 +88,21 @@ pub(super) struct Owed {
 /// Creates a zero-filled segment, syncs it and renames it to its final name. On most file systems later writes to it
 /// need no more space. If filling fails, the partial file is removed.
 pub fn prepare<D: Disk>(disk: &D, tag: u64, number: u64, size: u64) -> io::Result<Segment<D::File>> {
-    prepare_in_pieces(disk, tag, number, size, FILL_PIECE_BYTES)
+    prepare_with(disk, tag, number, size, Fill::Pages)
 }
 
-pub(super) fn prepare_in_pieces<D: Disk>(
+pub(super) fn prepare_with<D: Disk>(
     disk: &D,
     tag: u64,
     number: u64,
     size: u64,
-    piece: usize,
+    how: Fill,
 ) -> io::Result<Segment<D::File>> {
     let name = format::segment_name(number);
     let begun = format!("{name}.new");
-    let made = fill(disk, &begun, tag, number, size, piece);
-    let file = match made {
-        Ok(file) => file,
+    let made = fill(disk, &begun, tag, number, size, how);
+    let segment = match made {
+        Ok(segment) => segment,
         Err(error) => {
             // Best effort: a leftover is removed at the next open as well.
             let _leftover = disk.remove(&begun);
@@ -92,10 +111,11 @@ pub(super) fn prepare_in_pieces<D: Disk>(
     };
     disk.rename(&begun, &name)?;
     disk.sync_dir()?;
-    Ok(Segment { number, size, file })
+    Ok(segment)
 }
 
-fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, piece: usize) -> io::Result<D::File> {
+fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, how: Fill) -> io::Result<Segment<D::File>> {
+    let piece = if how == Fill::Pages { PAGE_BYTES } else { FOLIO_BYTES };
     if disk.list()?.iter().any(|known| known == name) {
         disk.remove(name)?;
     }
@@ -104,12 +124,19 @@ fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, piece: 
     first.resize(piece.min(usize::try_from(size).unwrap_or(piece)), 0);
     disk::write_all_at(&file, &first, 0)?;
     let mut at = first.len() as u64;
+
+    // Not every file system can reserve blocks. On a full disk the zeros fail too.
+    if how == Fill::Reserve && file.allocate(size).is_ok() {
+        file.sync_data()?;
+        return Ok(Segment { number, size, filled_to: at, file });
+    }
+
     loop {
         let to = size.min(at + FILL_SYNC_BYTES);
         zero_in_pieces(&file, at, to, piece)?;
         file.sync_data()?;
         if to == size {
-            return Ok(file);
+            return Ok(Segment { number, size, filled_to: size, file });
         }
         at = to;
     }
@@ -232,6 +259,8 @@ impl<D: Disk> Log<D> {
         assert_eq!(behind.group, self.at.group + 1, "groups are numbered without a gap");
         assert_eq!(behind.segment, self.current.number, "a position names the segment that holds its group");
         assert!(behind.offset <= self.current.size, "a group fits into an empty segment");
+        self.fill_ahead(body, behind.offset)?;
+
         // Skip trailing zeros, which are already on disk. A partial write then always lacks a nonzero byte and fails
         // its checksum, so recovery cannot take it for complete.
         let len = format::written_len(&bytes);
@@ -248,6 +277,18 @@ impl<D: Disk> Log<D> {
         self.marked = flags & format::FLAG_MARK != 0;
         self.unsynced = true;
         Ok(behind)
+    }
+
+    /// Keeps the syncs of small groups cheap in a segment that was reserved for large ones.
+    fn fill_ahead(&mut self, body_len: usize, end: u64) -> Result<(), JournalError> {
+        self.small_groups = if body_len < LARGE_GROUP_BYTES { self.small_groups.saturating_add(1) } else { 0 };
+        if end <= self.current.filled_to || self.small_groups < SMALL_GROUPS_BEFORE_FILL {
+            return Ok(());
+        }
+
+        let from = end.next_multiple_of(PAGE_BYTES as u64);
+        self.current.filled_to = self.current.size.min(from + FILL_AHEAD_BYTES);
+        zero_in_pieces(&self.current.file, from, self.current.filled_to, PAGE_BYTES).map_err(refused_or_poisoned)
     }
 
     /// Makes the last group durable. After `Poisoned` the process must exit and never retry.

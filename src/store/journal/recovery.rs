@@ -57,13 +57,14 @@ pub fn open<D: Disk>(
         superblock_file: file,
         superblock_slot: 0,
         superblock: renewed,
-        current: Segment { number: at.segment, size, file: last },
+        current: Segment { number: at.segment, size, filled_to: size, file: last },
         next: scan.reuse_next(at.segment + 1)?,
         at,
         marked,
         unsynced: false,
         rotated: false,
         owed: Some(owed),
+        small_groups: 0,
     };
     match log.settle_debts() {
         // Only after the superblock is renewed, because its older copy may still need these segments.
@@ -152,6 +153,7 @@ fn create<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, names: &[String]) -
         unsynced: false,
         rotated: false,
         owed: None,
+        small_groups: 0,
     })
 }
 
@@ -315,7 +317,8 @@ impl<D: Disk> Scan<'_, D> {
         let whole =
             self.check_segment(&name, number, &bytes).is_ok() && is_zero(&bytes, format::SEGMENT_HEADER_BYTES as u64);
         if whole {
-            return Ok(Some(Segment { number, size: bytes.len() as u64, file }));
+            let size = bytes.len() as u64;
+            return Ok(Some(Segment { number, size, filled_to: size, file }));
         }
         self.report.mended.push(format!("the prepared segment {name} was damaged before its use; it is made again"));
         self.disk.remove(&name).map_err(JournalError::io("removing a damaged spare segment"))?;

@@ -17,7 +17,7 @@ use super::{
     Follower, JOURNAL_MARK_IDLE, JOURNAL_MARKS_APART, NotCommitted, OnPoison, Pending, Queue, Sequence, Shared,
 };
 use crate::disk::Disk;
-use crate::journal::log::{Log, Segment};
+use crate::journal::log::{Fill, LARGE_GROUP_BYTES, Log, Segment};
 use crate::journal::{JournalError, Position, format, log};
 use ringfort_base::limits::GROUP_BYTES_MAX;
 use ringfort_base::time;
@@ -47,6 +47,7 @@ pub(super) fn spawn<D: Disk>(
         follower,
         ask,
         asked: 0,
+        traffic: Traffic::new(),
         unmarkable: false,
         next_mark: time::mono(),
         is_refusing: false,
@@ -56,17 +57,42 @@ pub(super) fn spawn<D: Disk>(
     thread::Builder::new().name(name.to_owned()).spawn(move || writer.run(on_poison))
 }
 
-/// What to prepare: disk, tag, number, size.
-type Wanted<D> = (Arc<D>, u64, u64, u64);
+/// What to prepare: disk, tag, number, size, and how.
+type Wanted<D> = ((Arc<D>, u64, u64, u64), Fill);
+
+/// What was written since the last segment was requested.
+struct Traffic {
+    since: Instant,
+    bytes: u64,
+    large_group_bytes: u64,
+}
+
+impl Traffic {
+    fn new() -> Self {
+        Self { since: time::mono(), bytes: 0, large_group_bytes: 0 }
+    }
+
+    fn count(&mut self, group_bytes: u64) {
+        self.bytes += group_bytes;
+        if group_bytes >= LARGE_GROUP_BYTES as u64 {
+            self.large_group_bytes += group_bytes;
+        }
+    }
+
+    fn fill(&self) -> Fill {
+        if self.large_group_bytes > self.bytes / 4 * 3 {
+            Fill::Reserve
+        } else if self.bytes / time::millis(self.since.elapsed()).max(1) >= BUSY_BYTES_PER_MS {
+            Fill::Folios
+        } else {
+            Fill::Pages
+        }
+    }
+}
 
 fn prepare_segments<D: Disk>(asked: &mpsc::Receiver<Wanted<D>>, shared: &Shared<D::File>) {
-    let mut last_bytes = (time::mono(), 0);
-    while let Ok((disk, tag, number, size)) = asked.recv() {
-        let (then, before) =
-            std::mem::replace(&mut last_bytes, (time::mono(), shared.stats.bytes.load(Ordering::Relaxed)));
-        let is_busy = (last_bytes.1 - before) / time::millis(then.elapsed()).max(1) >= BUSY_BYTES_PER_MS;
-        let piece = if is_busy { log::BUSY_FILL_PIECE_BYTES } else { log::FILL_PIECE_BYTES };
-        let prepared = log::prepare_in_pieces(&*disk, tag, number, size, piece)
+    while let Ok(((disk, tag, number, size), fill)) = asked.recv() {
+        let prepared = log::prepare_with(&*disk, tag, number, size, fill)
             // The writer retries when it needs the segment, and reports a failure to its clients.
             .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))
             .ok();
@@ -85,6 +111,7 @@ struct Writer<D: Disk, W: Follower> {
     ask: mpsc::SyncSender<Wanted<D>>,
     /// The last segment asked for.
     asked: u64,
+    traffic: Traffic,
     /// The last mark found no space. Each attempt fills the disk, so the next one waits for another group.
     unmarkable: bool,
     /// The earliest time for the next mark.
@@ -157,7 +184,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             let mut queue = self.shared.lock();
             // If the preparer is busy, ask again on a later turn.
             if !queue.preparing {
-                queue.preparing = self.ask.try_send(wanted).is_ok();
+                let fill = std::mem::replace(&mut self.traffic, Traffic::new()).fill();
+                queue.preparing = self.ask.try_send((wanted, fill)).is_ok();
                 self.asked = number;
             }
         }
@@ -298,7 +326,9 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
         let (records, acks): (Vec<_>, Vec<_>) = group.into_iter().map(|pending| (pending.record, pending.ack)).unzip();
-        stats.bytes.fetch_add(records.iter().map(|record| record.len() as u64).sum(), Ordering::Relaxed);
+        let bytes = records.iter().map(|record| record.len() as u64).sum();
+        stats.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.traffic.count(bytes);
         self.note_group();
         self.publish_durable();
         self.follower.committed(records, self.committed, behind);
