@@ -18,9 +18,15 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// Incremental SHA-256.
-#[derive(Clone, Default)]
-pub struct Running(Sha256);
+/// Incremental SHA-256, for long inputs. On a processor without SHA instructions, ring's assembly is faster than sha2.
+#[derive(Clone)]
+pub struct Running(ring::digest::Context);
+
+impl Default for Running {
+    fn default() -> Self {
+        Self(ring::digest::Context::new(&ring::digest::SHA256))
+    }
+}
 
 impl Running {
     pub fn add(&mut self, bytes: &[u8]) {
@@ -30,7 +36,9 @@ impl Running {
     /// The hash of all pieces so far.
     #[must_use]
     pub fn sum(&self) -> [u8; 32] {
-        self.0.clone().finalize().into()
+        let mut sum = [0; 32];
+        sum.copy_from_slice(self.0.clone().finish().as_ref());
+        sum
     }
 }
 
