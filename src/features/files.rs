@@ -1,6 +1,7 @@
 //! The file service stores values of up to 1 GiB in chunks. [`ringfort_proto::files`] explains the protocol. This file
 //! reads and edits rows, and the modules move the chunks.
 
+mod collector;
 mod download;
 mod health;
 mod sweeper;

@@ -65,6 +65,7 @@ pub fn keep_all(node: &Node) {
     kept("documents", &node.documents, DocumentService::run);
     kept("indexes", &node.indexes, Indexes::run);
     kept("files", &node.files, Files::run);
+    kept("chunks", &node.files, Files::run_collector);
     kept("app", &node.app, Host::run);
     kept("timers", &node.objects, Objects::run);
     kept("queues", &node.queues, Queues::run);

@@ -1,5 +1,5 @@
 //! The index maps sorted keys to sealed objects. It follows the journal, and only a checkpoint waits for its disk
-//! writes. [`fjall`] is the real index, and [`memory`] replaces it in tests.
+//! writes. [`fjall`] is the tree, [`chunks`] keeps the chunks of files out of it, and [`memory`] replaces both in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use std::time::Instant;
 use crate::journal::writer::RecordBytes;
 
 mod bulk;
+pub mod chunks;
 mod compactor;
 pub mod fjall;
 mod guard;

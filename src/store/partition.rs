@@ -30,6 +30,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::message::Sealed;
 
+pub mod chunks;
 pub mod feeds;
 pub mod fields;
 pub mod files;

@@ -136,8 +136,8 @@ impl Rebuilder {
             return Err("files of the data directory are gone, and this process may still have them open");
         }
 
-        // The copy is uncompressed until its first compaction.
-        let needed = 3 * self.store.index_bytes() + self.disk.reserve();
+        // The copy is uncompressed until its first compaction. Chunks stay in their files.
+        let needed = 3 * self.store.index_bytes().saturating_sub(self.store.chunk_bytes()) + self.disk.reserve();
         if self.disk.space().is_none_or(|space| space.free < needed) {
             return Err("the disk has no room for a copy of the index");
         }

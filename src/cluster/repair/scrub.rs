@@ -23,7 +23,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::index::table_check::TableCheck;
+use ringfort_store::index::chunks::check::{CheckId, DiskCheck};
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::summaries::scrub::Outcome;
@@ -72,10 +72,10 @@ pub struct Scrubber {
     requested: Mutex<Partitions>,
     /// When each unreadable partition last failed.
     failed: Mutex<BTreeMap<PartitionId, Instant>>,
-    /// The tables that matched their checksums in this pass. One table can hold many partitions.
-    intact_tables: Mutex<BTreeSet<u64>>,
+    /// The tables and chunks that matched their checksums in this pass. One table can hold many partitions.
+    intact_tables: Mutex<BTreeSet<CheckId>>,
     /// The last table that did not, and the error.
-    pub(super) damaged_table: watch::Sender<Option<(u64, String)>>,
+    pub(super) damaged_table: watch::Sender<Option<(CheckId, String)>>,
     verification: Mutex<Verification>,
     scrubbed: AtomicU64,
     scrubbed_bytes: AtomicU64,
@@ -270,7 +270,8 @@ impl Scrubber {
     }
 
     async fn check_tables(&self, partition: PartitionId, priority: Priority) -> Result<(), NodeError> {
-        for check in self.store.table_checks(partition) {
+        let store = Arc::clone(&self.store);
+        for check in worker::block("scrubbing", move || Ok(store.disk_checks(partition))).await? {
             let id = check.id();
             let known = self.damaged_table.borrow().clone();
 
@@ -293,7 +294,7 @@ impl Scrubber {
     }
 
     /// A table is damaged only if two reads fail. A glitch of the controller must not cause a rebuild.
-    async fn check_table(&self, check: TableCheck, priority: Priority) -> Result<(), NodeError> {
+    async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         let Err(error) = self.read_table(check.clone(), priority).await else { return Ok(()) };
 
         tracing::warn!(%error, "a table of the index failed its check, and is read again");
@@ -301,7 +302,7 @@ impl Scrubber {
         self.read_table(check, priority).await
     }
 
-    async fn read_table(&self, mut check: TableCheck, priority: Priority) -> Result<(), NodeError> {
+    async fn read_table(&self, mut check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         loop {
             let page = move || Ok(check.read_page().map_err(StoreError::from)?);
             let (bytes, rest) = self.budget.run(priority, "scrubbing", page).await?;

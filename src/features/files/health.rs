@@ -31,6 +31,7 @@ pub(super) struct Health {
     /// The next sweep must search for chunks that no row names.
     pub(super) has_orphans: AtomicBool,
     failed_sweeps: AtomicU64,
+    pub(super) failed_collections: AtomicU64,
     /// Versions that lack a chunk. The alarm names the first.
     damaged: Mutex<Vec<(FileRef, Version)>>,
 }
@@ -82,6 +83,11 @@ impl Subsystem for Files {
         let open = |name, help, count: usize| Gauge { name, help, value: count as u64 };
         let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
         vec![
+            Gauge {
+                name: "ringfort_file_chunk_bytes",
+                help: "Bytes in this machine's files of chunks, including those not yet freed.",
+                value: self.store.chunk_bytes(),
+            },
             open("ringfort_file_downloads_open", "Downloads of files in progress.", self.permits.downloads_now()),
             open("ringfort_file_uploads_open", "Uploads of files in progress.", self.permits.uploads_now()),
             total("ringfort_file_uploads_total", "Files that were stored through this machine.", uploads),
@@ -97,16 +103,14 @@ impl Subsystem for Files {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let failures = [&self.health.failed_sweeps, &self.health.failed_collections];
         let (cause, to_do) = if let Some((file, version)) = self.health.damaged.lock().first() {
             (
                 format!("A download found that {}.", damage_in_words(file, version)),
                 "Upload that file again, or delete it. Until then backups fail.",
             )
-        } else if self.health.failed_sweeps.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX {
-            (
-                "It cannot free the space of old uploads.".to_owned(),
-                "Its log names the cause. It tries again each minute.",
-            )
+        } else if failures.into_iter().any(|count| count.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX) {
+            ("It cannot free the space of old uploads.".to_owned(), "Its log names the cause. It keeps trying.")
         } else {
             return Vec::new();
         };
@@ -123,6 +127,8 @@ impl Subsystem for Files {
                 "read_bytes": read_bytes,
                 "deleted_chunks": deleted_chunks,
                 "failed_sweeps": failed_sweeps,
+            "failed_collections": self.health.failed_collections,
+            "chunk_bytes": self.store.chunk_bytes(),
             })
         }))
     }

@@ -96,7 +96,7 @@ impl Files {
         }
     }
 
-    fn all_buckets(&self) -> Vec<Arc<FileBucket>> {
+    pub(super) fn all_buckets(&self) -> Vec<Arc<FileBucket>> {
         let state = self.control.state();
         let buckets = state.buckets.iter().filter(|(_, bucket)| bucket.definition.kind == Kind::File);
         buckets.filter_map(|(name, bucket)| self.bucket_by_id(name, bucket.id)).collect()

@@ -119,7 +119,13 @@ impl IndexKey {
 
     #[must_use]
     pub fn bucket(&self) -> BucketId {
-        let bytes = self.0.get(1..INDEX_KEY_PREFIX_BYTES).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
+        Self::bucket_of(&self.0)
+    }
+
+    /// The bucket in the bytes of an index key.
+    #[must_use]
+    pub fn bucket_of(key: &[u8]) -> BucketId {
+        let bytes = key.get(1..INDEX_KEY_PREFIX_BYTES).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
         BucketId(u32::from_be_bytes(bytes))
     }
 

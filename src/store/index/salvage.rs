@@ -5,6 +5,7 @@
 //! index/db            in use          index/db.rebuild    being filled; removed at the next start
 //! index/db.broken-N   set aside       index/db.fresh      filled; replaces db now or at the next start
 //! index/REBUILD       left by a process whose index failed while running
+//! index/chunks        stays in place; a rebuild drops the pointers to damaged chunks
 //! index/unreadable.json   the lost ranges
 //! ```
 //! An initialized node never silently gets an empty index, because the journal lacks the checkpointed data.
@@ -19,12 +20,15 @@ use lsm_tree::{AnyTree, SequenceNumberCounter, UserKey};
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir;
+use crate::index::chunks::files::{self, ChunkFiles, Pointer};
+use crate::index::chunks::{ChunkedIndex, check};
 use crate::index::fjall::FjallIndex;
 use crate::index::table_check::TableCheck;
 use crate::index::{Change, Index, IndexError, fjall as engine};
 use ringfort_base::{codec, time};
 
 pub(crate) const DB: &str = "db";
+const CHUNKS: &str = "chunks";
 const REBUILD_DIR: &str = "db.rebuild";
 const FRESH: &str = "db.fresh";
 const REBUILD_MARK: &str = "REBUILD";
@@ -68,7 +72,7 @@ struct UnreadableFile {
 }
 
 pub struct OpenIndex {
-    pub index: FjallIndex,
+    pub index: ChunkedIndex,
     pub unreadable: Unreadable,
     /// Descriptions of the repairs.
     pub mended: Vec<String>,
@@ -77,7 +81,7 @@ pub struct OpenIndex {
 /// Creates the empty index of a new node, replacing what an interrupted first start left.
 pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     remove_dir(&dir.join(DB)).map_err(from_io)?;
-    let index = FjallIndex::create(&dir.join(DB))?;
+    let index = ChunkedIndex::open(FjallIndex::create(&dir.join(DB))?, &dir.join(CHUNKS))?;
     sync_dir(dir).map_err(from_io)?;
     Ok(OpenIndex { index, unreadable: Unreadable::default(), mended: Vec::new() })
 }
@@ -103,7 +107,7 @@ pub fn open(dir: &Path) -> Result<OpenIndex, IndexError> {
         }
     };
     let unreadable = read_unreadable(dir).map_err(from_io)?;
-    Ok(OpenIndex { index, unreadable, mended })
+    Ok(OpenIndex { index: ChunkedIndex::open(index, &dir.join(CHUNKS))?, unreadable, mended })
 }
 
 /// Makes the next start rebuild the index.
@@ -153,7 +157,8 @@ pub fn accept_loss(dir: &Path) -> Result<Vec<String>, IndexError> {
         Err(error @ IndexError::Corrupt { .. }) => {
             lost.push(format!("the whole index ({error}); only what the journal still holds is left"));
             let unmarked = fs::remove_file(dir.join(REBUILD_MARK));
-            unmarked.or_else(unless_missing).and_then(|()| set_aside(dir)).map_err(from_io)?;
+            let aside = unmarked.or_else(unless_missing).and_then(|()| set_aside(dir)).map_err(from_io)?;
+            fs::rename(dir.join(CHUNKS), aside.join(CHUNKS)).or_else(unless_missing).map_err(from_io)?;
             drop(create(dir)?);
         }
         Err(error @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled)) => return Err(error),
@@ -175,7 +180,7 @@ fn open_caught(dir: &Path) -> Result<FjallIndex, IndexError> {
 /// Fills a fresh index from the tables of the old one and swaps it in.
 fn rebuild(dir: &Path, why: &IndexError) -> Result<String, IndexError> {
     let fresh = FjallIndex::create(&dir.join(REBUILD_DIR))?;
-    let (kept, unreadable) = copy_tables(&dir.join(DB).join(engine::KEYSPACE_DIR), &fresh)?;
+    let (kept, unreadable) = copy_tables(dir, &fresh)?;
     fresh.settle(time::mono() + SETTLE_TIMEOUT)?;
     drop(fresh);
     let mut all = read_unreadable(dir).map_err(from_io)?;
@@ -230,12 +235,23 @@ fn from_io(error: io::Error) -> IndexError {
     engine::from_io(&error)
 }
 
-fn copy_tables(old: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), IndexError> {
+fn copy_tables(dir: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), IndexError> {
+    let chunks = ChunkFiles::open(&dir.join(CHUNKS))?.pin();
     let mut kept = 0;
-    let unreadable = walk_tables(old, &mut |key, object| {
-        kept += 1;
-        fresh.apply(&[Change { key, object: Some(object) }])
+    let mut damaged = Vec::new();
+
+    let mut unreadable = walk_tables(&dir.join(DB).join(engine::KEYSPACE_DIR), &mut |key, stored| {
+        match Pointer::decode(key, stored).map_or(Ok(()), |pointer| check::verify(&chunks, key, pointer)) {
+            Err(IndexError::Corrupt { .. }) => damaged.push((key.to_vec(), [key, &[0]].concat())),
+            verified => {
+                verified.and_then(|()| fresh.apply(&[Change { key, object: Some(stored) }]))?;
+                kept += 1;
+            }
+        }
+        Ok(())
     })?;
+
+    unreadable.0.extend(damaged);
     Ok((kept, unreadable))
 }
 
@@ -243,7 +259,13 @@ fn copy_tables(old: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), Inde
 /// those already recorded. Fails if the list of tables is unreadable.
 pub fn walk(dir: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
     let mut all = read_unreadable(dir).map_err(from_io)?;
-    all.0.extend(walk_tables(&tables_in_use(dir), visit)?.0);
+    let chunks = ChunkFiles::open(&dir.join(CHUNKS))?.pin();
+    let unreadable = walk_tables(&tables_in_use(dir), &mut |key, stored| match Pointer::decode(key, stored) {
+        Some(pointer) => visit(key, &files::read(&chunks, pointer)?),
+        None => visit(key, stored),
+    })?;
+
+    all.0.extend(unreadable.0);
     Ok(all)
 }
 

@@ -4,7 +4,9 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
 
+use bytes::Bytes;
 use lsm_tree::Table;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -37,15 +39,15 @@ impl TableCheck {
 
     /// Reads the next page. Returns its size, and the check unless it has ended. Fails with `Corrupt` if the file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
-        let mut buffer = vec![0; PAGE_BYTES + ALIGNMENT];
-        let padding = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
-        let page = buffer.split_at_mut(padding).1.split_at_mut(PAGE_BYTES).0;
-
-        let length = self.read(page).map_err(|error| match Errno::from_io_error(&error) {
-            Some(Errno::IO) => self.damaged(error),
-            _ => from_io(&error),
-        })?;
-        self.hasher.update(page.split_at(length).0);
+        let page =
+            read_uncached(&self.table.path, self.offset, PAGE_BYTES).map_err(|error| {
+                match Errno::from_io_error(&error) {
+                    Some(Errno::IO) => self.damaged(error),
+                    _ => from_io(&error),
+                }
+            })?;
+        let length = page.len();
+        self.hasher.update(&page);
         self.offset += length as u64;
 
         if length > 0 {
@@ -69,20 +71,28 @@ impl TableCheck {
         }
     }
 
-    fn read(&self, page: &mut [u8]) -> io::Result<usize> {
-        let mut read = |flags: OFlags| {
-            let file = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(&*self.table.path)?;
-            file.read_at(page, self.offset)
-        };
-
-        // Some file systems have no direct I/O, and the end of a file is not aligned.
-        match read(OFlags::DIRECT) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty()),
-            read => read,
-        }
-    }
-
     fn damaged(&self, cause: impl std::fmt::Display) -> IndexError {
         IndexError::Corrupt { detail: format!("{}: {cause}", self.table.path.display()) }
     }
+}
+
+/// Reads up to `len` bytes from the disk itself.
+pub(super) fn read_uncached(path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
+    let skipped = usize::try_from(offset % ALIGNMENT as u64).map_err(io::Error::other)?;
+    let aligned_len = (skipped + len).next_multiple_of(ALIGNMENT);
+    let mut buffer = vec![0; aligned_len + ALIGNMENT];
+    let padding = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+    let blocks = buffer.split_at_mut(padding).1.split_at_mut(aligned_len).0;
+
+    let mut read = |flags: OFlags| {
+        let file = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)?;
+        file.read_at(blocks, offset - skipped as u64)
+    };
+
+    // Some file systems have no direct I/O.
+    let end = match read(OFlags::DIRECT) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty())?,
+        read => read?,
+    };
+    Ok(Bytes::from(buffer).slice(padding + skipped..padding + end.clamp(skipped, skipped + len)))
 }

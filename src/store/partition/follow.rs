@@ -71,6 +71,8 @@ struct Queue {
     failed: Option<Failure>,
     /// A checkpoint is requested once this record is applied.
     settle_wanted: Option<Sequence>,
+    /// The next checkpoint runs even if the journal needs none.
+    is_forced: bool,
     held: bool,
     closed: bool,
     ended: bool,
@@ -129,6 +131,11 @@ impl Progress {
     pub fn settle(&self) {
         let mut queue = self.lock();
         queue.settle_wanted = Some(queue.batches.back().map_or(0, |batch| batch.last));
+        self.work.notify_one();
+    }
+
+    pub(super) fn force_checkpoint(&self) {
+        self.lock().is_forced = true;
         self.work.notify_one();
     }
 
@@ -318,6 +325,7 @@ impl<I: Index> IndexWriter<I> {
             let applied = queue.applied;
             if !queue.held
                 && ((queue.settle_wanted.take_if(|up_to| *up_to <= applied).is_some() && self.is_unproven())
+                    || std::mem::take(&mut queue.is_forced)
                     || self.bytes_since_proof >= CHECKPOINT_BYTES
                     || self.are_removals_due())
             {

@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use super::fields::indexer::Indexer;
 use crate::damage::Damage;
 use crate::disk::{Disk, FsDisk};
-use crate::index::fjall::FjallIndex;
+use crate::index::chunks::ChunkedIndex;
 use crate::index::salvage::Unreadable;
 use crate::index::{Change, Index, IndexError, salvage};
 use crate::journal::log::Log;
@@ -56,7 +56,7 @@ pub struct Owner {
     pub newborn: bool,
 }
 
-pub type DiskStore = Store<FsDisk, FjallIndex>;
+pub type DiskStore = Store<FsDisk, ChunkedIndex>;
 
 /// Fails with `Foreign` if one of these journals belongs to another node. Ignores unreadable ones, because opening them
 /// reports the error. Changes nothing.

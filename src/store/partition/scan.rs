@@ -161,12 +161,12 @@ pub(super) fn misfiled(key: &[u8]) -> String {
 }
 
 /// The exclusive upper bound of a partition's keys.
-pub(super) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
+pub(crate) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
     partition.0.checked_add(1).map_or_else(|| vec![u8::MAX; KEY_BYTES_MAX * 2], |next| vec![next])
 }
 
 /// The exclusive upper bound of a bucket's keys in a partition.
-pub(super) fn end_of_bucket(partition: PartitionId, bucket: BucketId) -> Vec<u8> {
+pub(crate) fn end_of_bucket(partition: PartitionId, bucket: BucketId) -> Vec<u8> {
     match bucket.0.checked_add(1) {
         Some(next) => IndexKey::in_partition(partition, BucketId(next), &[]).as_bytes().to_vec(),
         None => vec![partition.0.saturating_add(1)],

@@ -156,6 +156,17 @@ impl Summaries {
         if index.is_full() { self.save_and_seal(writer, index) } else { Ok(()) }
     }
 
+    /// Runs a change that moves objects without altering them. It returns the bytes that it has freed.
+    pub(super) fn rearrange(
+        &self,
+        index: &impl Index,
+        change: impl FnOnce() -> Result<u64, IndexError>,
+    ) -> Result<(), IndexError> {
+        let writer = &mut *self.writer.lock();
+        self.freed_bytes.fetch_add(change()?, Ordering::Relaxed);
+        if index.is_full() { self.save_and_seal(writer, index) } else { Ok(()) }
+    }
+
     fn count(&self, writer: &mut Writer, index: &impl Index, deltas: &[Delta]) -> Result<(), IndexError> {
         let now = time::mono();
         let mut rows = Rows::default();

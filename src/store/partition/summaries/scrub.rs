@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::due::Rows;
 use super::{Delta, Summaries, Writer, footprint};
 use crate::disk::Disk;
-use crate::index::table_check::TableCheck;
+use crate::index::chunks::check::DiskCheck;
 use crate::index::{FrozenScan, Index, IndexError};
 use crate::partition::open::DiskStore;
 use crate::partition::scan::{end_of_partition, misfiled};
@@ -199,10 +199,10 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 impl DiskStore {
-    /// A check for each table that may hold keys of this partition.
+    /// A check for each table that may hold keys of this partition, and for the chunks of each bucket. Blocks.
     #[must_use]
-    pub fn table_checks(&self, partition: PartitionId) -> Vec<TableCheck> {
-        self.shared.index.table_checks(&[partition.0], &end_of_partition(partition))
+    pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
+        self.shared.index.disk_checks(partition)
     }
 }
 

@@ -1,0 +1,254 @@
+//! The main index: a tree in which the large objects of chosen buckets are only pointers into append-only files. Compactions
+//! then move a few bytes for each chunk of a file (ADR 45; Lu 2016, "WiscKey").
+//!
+//! - The files are synced before a memtable is sealed, so no table points to bytes that a crash can lose.
+//! - A file is deleted only after the changes that ended its last pointer are in tables, and no snapshot holds it.
+//! - An object may always stay in the tree instead. [`collect`] moves it later, and frees the space of old ones.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use self::files::{Appender, ChunkFiles, FileId, Pointer};
+use crate::index::fjall::{FjallIndex, from_io};
+use crate::index::{Change, FrozenScan, Index, IndexError, Visit};
+use crate::journal::writer::RecordBytes;
+use ringfort_base::id::BucketId;
+use ringfort_proto::kv::key::IndexKey;
+
+pub mod check;
+pub mod collect;
+pub(super) mod files;
+#[cfg(test)]
+mod tests;
+
+/// A smaller object shares a block of the tree with others.
+const SEPARATE_BYTES_MIN: usize = 4096;
+
+pub struct ChunkedIndex {
+    tree: FjallIndex,
+    files: ChunkFiles,
+    writer: Mutex<Writer>,
+}
+
+#[derive(Default)]
+struct Writer {
+    appender: Appender,
+    /// The buckets whose large objects go into files.
+    buckets: BTreeMap<BucketId, Backlog>,
+    /// Bytes in files that the last changes have replaced. They are no garbage of the tree.
+    replaced_bytes: u64,
+    /// Files to which only outdated tables point. They wait for the next seal, and then for its flush.
+    obsolete: Vec<FileId>,
+    sealed_obsolete: Vec<FileId>,
+    /// A failed sync is never retried.
+    failure: Option<IndexError>,
+}
+
+/// What has changed in a bucket since its last collection began.
+#[derive(Default)]
+struct Backlog {
+    garbage_bytes: u64,
+    /// False after a start, and while large objects may be in the tree.
+    is_measured: bool,
+}
+
+impl ChunkedIndex {
+    /// `dir` is created with the first file.
+    pub(super) fn open(tree: FjallIndex, dir: &Path) -> Result<Self, IndexError> {
+        let files = ChunkFiles::open(dir)?;
+        let buckets = files.pin().keys().map(|file| (file.bucket, Backlog::default())).collect();
+        Ok(Self { tree, files, writer: Mutex::new(Writer { buckets, ..Writer::default() }) })
+    }
+
+    /// Bytes of all files.
+    pub fn chunk_bytes(&self) -> u64 {
+        self.files.pin().values().map(|file| file.bytes()).sum()
+    }
+
+    /// Turns what the tree holds for a key into its object. `None` if the key was removed meanwhile.
+    fn resolve(&self, key: &[u8], mut stored: RecordBytes) -> Result<Option<RecordBytes>, IndexError> {
+        while let Some(pointer) = Pointer::decode(key, &stored) {
+            if let Some(file) = self.files.pin().get(&pointer.file) {
+                return file.read(pointer).map(Some);
+            }
+
+            // Either a collection has just moved the object, or its file is lost.
+            match self.tree.get_shared(key)? {
+                Some(newer) if newer == stored => return Ok(Some(files::unreadable())),
+                Some(newer) => stored = newer,
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(stored))
+    }
+
+    /// Returns what the tree must store for this change.
+    fn separate(&self, writer: &mut Writer, key: &[u8], object: Option<&RecordBytes>) -> Option<RecordBytes> {
+        let bucket = IndexKey::bucket_of(key);
+        let Some(backlog) = writer.buckets.get_mut(&bucket) else { return object.cloned() };
+
+        match self.tree.get_shared(key) {
+            Ok(old) => {
+                let bytes = old.and_then(|old| Pointer::decode(key, &old)).map_or(0, Pointer::bytes);
+                backlog.garbage_bytes += bytes;
+                writer.replaced_bytes += bytes;
+            }
+            Err(_) => backlog.is_measured = false,
+        }
+
+        let Some(large) = object.filter(|object| object.len() >= SEPARATE_BYTES_MIN) else { return object.cloned() };
+        match writer.appender.append(&self.files, bucket, large) {
+            Ok(pointer) => Some(pointer.encode(key)),
+            // A full disk must not stop the index before its next flush. The collection reports a lasting error.
+            Err(error) => {
+                tracing::debug!(%error, "a chunk stays in the tree");
+                backlog.is_measured = false;
+                object.cloned()
+            }
+        }
+    }
+}
+
+impl Writer {
+    fn check(&self) -> Result<(), IndexError> {
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+}
+
+/// Runs a scan of the tree, and visits objects in place of pointers.
+fn scan_resolved(
+    scan: impl FnOnce(&mut Visit<'_>) -> Result<(), IndexError>,
+    resolve: impl Fn(&[u8], Pointer) -> Result<Option<RecordBytes>, IndexError>,
+    visit: &mut Visit<'_>,
+) -> Result<(), IndexError> {
+    let mut resolved = Ok(());
+    scan(&mut |key, stored| match Pointer::decode(key, stored).map(|pointer| resolve(key, pointer)) {
+        None => visit(key, stored),
+        Some(Ok(Some(object))) => visit(key, &object),
+        Some(Ok(None)) => ControlFlow::Continue(()),
+        Some(Err(error)) => {
+            resolved = Err(error);
+            ControlFlow::Break(())
+        }
+    })?;
+    resolved
+}
+
+impl Index for ChunkedIndex {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
+        Ok(self.get_shared(key)?.map(|object| object.to_vec()))
+    }
+
+    fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
+        self.tree.get_shared(key)?.map_or(Ok(None), |stored| self.resolve(key, stored))
+    }
+
+    fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
+        self.tree.get_bulk(key)?.map_or(Ok(None), |stored| self.resolve(key, stored))
+    }
+
+    fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
+        for change in changes {
+            self.apply_shared(&[(change.key, change.object.map(RecordBytes::new))])?;
+            if self.is_full() {
+                self.seal();
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
+        let writer = &mut *self.writer.lock();
+        writer.check()?;
+        writer.replaced_bytes = 0;
+        if !changes.iter().any(|(key, _)| writer.buckets.contains_key(&IndexKey::bucket_of(key))) {
+            return self.tree.apply_shared(changes);
+        }
+
+        let stored: Vec<_> =
+            changes.iter().map(|(key, object)| (*key, self.separate(writer, key, object.as_ref()))).collect();
+        self.tree.apply_shared(&stored)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+        let resolve = |key: &[u8], pointer: Pointer| self.resolve(key, pointer.encode(key));
+        scan_resolved(|visit| self.tree.scan(from, to, visit), resolve, visit)
+    }
+
+    fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+        let resolve = |key: &[u8], pointer: Pointer| self.resolve(key, pointer.encode(key));
+        scan_resolved(|visit| self.tree.scan_back(from, to, visit), resolve, visit)
+    }
+
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
+        let (scan, pinned) = self.files.while_unchanged(|all| (self.tree.freeze(pending), Arc::clone(all)));
+        Box::new(move |from, to, visit| {
+            scan_resolved(|visit| scan(from, to, visit), |_, pointer| files::read(&pinned, pointer).map(Some), visit)
+        })
+    }
+
+    fn is_full(&self) -> bool {
+        self.tree.is_full() || self.writer.lock().appender.is_full()
+    }
+
+    fn seal(&self) {
+        let writer = &mut *self.writer.lock();
+        match writer.check().and_then(|()| writer.appender.sync().map_err(|error| from_io(&error))) {
+            Ok(()) => {
+                self.tree.seal();
+                writer.sealed_obsolete.append(&mut writer.obsolete);
+            }
+            Err(error) => writer.failure = Some(error),
+        }
+    }
+
+    fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError> {
+        let obsolete = {
+            let writer = self.writer.lock();
+            writer.check()?;
+            writer.sealed_obsolete.clone()
+        };
+        self.tree.wait_for_flush(deadline)?;
+
+        if !obsolete.is_empty() {
+            self.files.remove(&obsolete);
+            self.writer.lock().sealed_obsolete.retain(|file| !obsolete.contains(file));
+        }
+        Ok(())
+    }
+
+    fn last_change(&self) -> Option<u64> {
+        self.tree.last_change()
+    }
+
+    fn add_garbage(&self, bytes: u64) {
+        self.tree.add_garbage(bytes.saturating_sub(std::mem::take(&mut self.writer.lock().replaced_bytes)));
+    }
+
+    fn garbage_bytes(&self) -> u64 {
+        self.tree.garbage_bytes()
+    }
+
+    fn restore_garbage(&self, bytes: u64) {
+        self.tree.restore_garbage(bytes);
+    }
+
+    fn set_short_of_space(&self, is_short: bool) {
+        self.tree.set_short_of_space(is_short);
+    }
+
+    fn bytes(&self) -> u64 {
+        self.tree.bytes() + self.chunk_bytes()
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        let mut files = self.tree.files();
+        files.extend(self.files.pin().values().map(|file| file.path.clone()));
+        files
+    }
+}

@@ -1,0 +1,106 @@
+//! Verifies what the disk holds for one partition, past all caches: the tables, and the chunks to which they point.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::ChunkedIndex;
+use super::files::{self, Pinned, Pointer};
+use crate::index::fjall::from_io;
+use crate::index::table_check::{TableCheck, read_uncached};
+use crate::index::{FrozenScan, Index, IndexError};
+use crate::partition::scan::{end_of_bucket, end_of_partition};
+use ringfort_base::codec;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_proto::kv::key::IndexKey;
+
+/// A mebibyte of chunks.
+const PAGE_KEYS: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CheckId {
+    Table(u64),
+    Chunks(PartitionId, BucketId),
+}
+
+#[derive(Clone)]
+pub enum DiskCheck {
+    Table(TableCheck),
+    Chunks(ChunkCheck),
+}
+
+#[derive(Clone)]
+pub struct ChunkCheck {
+    pointers: Arc<FrozenScan>,
+    files: Pinned,
+    cursor: IndexKey,
+}
+
+impl ChunkedIndex {
+    pub(crate) fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
+        let tables = self.tree.table_checks(&[partition.0], &end_of_partition(partition));
+        let mut checks: Vec<_> = tables.into_iter().map(DiskCheck::Table).collect();
+
+        let (pointers, files) = self.files.while_unchanged(|all| (self.tree.freeze(Vec::new()), Arc::clone(all)));
+        let pointers = Arc::new(pointers);
+        for bucket in self.writer.lock().buckets.keys() {
+            let cursor = IndexKey::in_partition(partition, *bucket, &[]);
+            checks.push(DiskCheck::Chunks(ChunkCheck { pointers: pointers.clone(), files: files.clone(), cursor }));
+        }
+        checks
+    }
+}
+
+impl DiskCheck {
+    #[must_use]
+    pub fn id(&self) -> CheckId {
+        match self {
+            Self::Table(check) => CheckId::Table(check.id()),
+            Self::Chunks(check) => CheckId::Chunks(check.cursor.partition(), check.cursor.bucket()),
+        }
+    }
+
+    /// Reads the next page. Returns its size, and the check unless it has ended. Fails with `Corrupt` at damage.
+    pub fn read_page(self) -> Result<(u64, Option<Self>), IndexError> {
+        match self {
+            Self::Table(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::Table))),
+            Self::Chunks(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::Chunks))),
+        }
+    }
+}
+
+impl ChunkCheck {
+    fn read_page(self) -> Result<(u64, Option<Self>), IndexError> {
+        let mut page = Vec::new();
+        let mut next = None;
+        let end = end_of_bucket(self.cursor.partition(), self.cursor.bucket());
+        (self.pointers)(self.cursor.as_bytes(), &end, &mut |key, stored| {
+            if page.len() == PAGE_KEYS {
+                next = Some(IndexKey::of_record(key));
+                return ControlFlow::Break(());
+            }
+            page.push(Pointer::decode(key, stored).map(|pointer| (key.to_vec(), pointer)));
+            ControlFlow::Continue(())
+        })?;
+
+        let mut bytes = 0;
+        for (key, pointer) in page.into_iter().flatten() {
+            verify(&self.files, &key, pointer)?;
+            bytes += pointer.bytes();
+        }
+        Ok((bytes, next.map(|cursor| Self { cursor, ..self })))
+    }
+}
+
+/// Fails with `Corrupt` unless the disk holds this object.
+pub(in crate::index) fn verify(files: &Pinned, key: &[u8], pointer: Pointer) -> Result<(), IndexError> {
+    let damaged = |cause: &dyn std::fmt::Display| IndexError::Corrupt {
+        detail: format!("index/chunks/{}-{}: {cause}", pointer.file.bucket.0, pointer.file.number),
+    };
+
+    let file = files.get(&pointer.file).ok_or_else(|| damaged(&"the file is missing"))?;
+    match read_uncached(&file.path, pointer.offset, pointer.len as usize) {
+        Ok(object) => codec::verify(key, &object).map_err(|error| damaged(&error)),
+        Err(error) if files::is_damage(&error) => Err(damaged(&error)),
+        Err(error) => Err(from_io(&error)),
+    }
+}

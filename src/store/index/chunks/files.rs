@@ -1,0 +1,241 @@
+//! The append-only files that hold chunks, and the pointers into them.
+//!
+//! ```text
+//! index/chunks/BUCKET-NUMBER = sealed objects, back to back
+//! pointer = [0xb1][bucket, number, offset, length: varints][CRC32C of the key and these bytes]
+//! ```
+//! A file needs no framing: the tree says where each object is, and an object's checksum covers its key.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom};
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::RwLock;
+use rustix::fs::{Advice, fadvise};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::index::IndexError;
+use crate::index::fjall::from_io;
+use crate::journal::writer::RecordBytes;
+use ringfort_base::codec;
+use ringfort_base::id::BucketId;
+
+/// In the place of an object's version byte.
+const POINTER_TAG: u8 = 0xb1;
+/// Freeing a file needs room for its live part, so files are small.
+const FILE_BYTES: u64 = 32 * 1024 * 1024;
+/// Each file keeps a descriptor until its sync.
+const UNSYNCED_FILES_MAX: usize = 8;
+/// The kernel starts to write after each such piece, so that a sync finds little to do.
+const WRITEBACK_BYTES: u64 = 2 * 1024 * 1024;
+
+/// A file belongs to one bucket, so a scan of that bucket finds all pointers into it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FileId {
+    pub bucket: BucketId,
+    pub number: u64,
+}
+
+impl FileId {
+    fn name(self) -> String {
+        format!("{}-{}", self.bucket.0, self.number)
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let (bucket, number) = name.split_once('-')?;
+        Some(Self { bucket: BucketId(bucket.parse().ok()?), number: number.parse().ok()? })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pointer {
+    pub file: FileId,
+    pub offset: u64,
+    pub len: u32,
+}
+
+impl Pointer {
+    pub fn encode(self, key: &[u8]) -> RecordBytes {
+        codec::seal(POINTER_TAG, key, &self).into()
+    }
+
+    /// `None` for an object. A damaged pointer counts as one, and then fails the object's checksum.
+    pub fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
+        if stored.first() == Some(&POINTER_TAG) { codec::unseal(POINTER_TAG, key, stored).ok() } else { None }
+    }
+
+    pub fn bytes(self) -> u64 {
+        self.len.into()
+    }
+}
+
+pub struct ChunkFile {
+    pub path: PathBuf,
+    bytes: AtomicU64,
+    is_removed: AtomicBool,
+}
+
+impl ChunkFile {
+    fn new(path: PathBuf, bytes: u64) -> Arc<Self> {
+        Arc::new(Self { path, bytes: AtomicU64::new(bytes), is_removed: AtomicBool::new(false) })
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Acquire)
+    }
+
+    /// The caller verifies the object. Opening the file costs less than the copy, so no descriptors are cached.
+    pub fn read(&self, pointer: Pointer) -> Result<RecordBytes, IndexError> {
+        let read = File::open(&self.path).and_then(|mut file| {
+            file.seek(SeekFrom::Start(pointer.offset))?;
+            RecordBytes::from_reader(&mut file, pointer.len as usize)
+        });
+        read.or_else(|error| if is_damage(&error) { Ok(unreadable()) } else { Err(from_io(&error)) })
+    }
+}
+
+impl Drop for ChunkFile {
+    fn drop(&mut self) {
+        if *self.is_removed.get_mut()
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            tracing::warn!(%error, "an obsolete file of chunks stays until the next start");
+        }
+    }
+}
+
+pub fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+        || Errno::from_io_error(error) == Some(Errno::IO)
+}
+
+/// Stands for an object whose bytes are lost. It fails every checksum, so its key is reported as damaged and can be removed.
+pub fn unreadable() -> RecordBytes {
+    RecordBytes::new(&[])
+}
+
+/// The files of one moment. They stay on disk while this is held.
+pub type Pinned = Arc<BTreeMap<FileId, Arc<ChunkFile>>>;
+
+pub fn read(files: &Pinned, pointer: Pointer) -> Result<RecordBytes, IndexError> {
+    files.get(&pointer.file).map_or_else(|| Ok(unreadable()), |file| file.read(pointer))
+}
+
+pub struct ChunkFiles {
+    dir: PathBuf,
+    /// A file is here from before its first pointer until after its last.
+    all: RwLock<Pinned>,
+    next_number: AtomicU64,
+}
+
+impl ChunkFiles {
+    pub fn open(dir: &Path) -> Result<Self, IndexError> {
+        let all = list(dir).map_err(|error| IndexError::Io { detail: format!("{}: {error}", dir.display()) })?;
+        let next_number = all.keys().map(|file| file.number.saturating_add(1)).max().unwrap_or(1).into();
+        Ok(Self { dir: dir.to_owned(), all: RwLock::new(Arc::new(all)), next_number })
+    }
+
+    pub fn pin(&self) -> Pinned {
+        self.while_unchanged(Arc::clone)
+    }
+
+    pub fn while_unchanged<T>(&self, run: impl FnOnce(&Pinned) -> T) -> T {
+        run(&self.all.read())
+    }
+
+    /// Deletes the files once nothing pins them.
+    pub fn remove(&self, files: &[FileId]) {
+        for file in files {
+            let removed = Arc::make_mut(&mut self.all.write()).remove(file);
+            if let Some(removed) = removed {
+                removed.is_removed.store(true, Ordering::Release);
+            }
+        }
+    }
+
+    /// Creates an empty file with a durable name.
+    fn create(&self, bucket: BucketId) -> io::Result<(FileId, Arc<ChunkFile>)> {
+        if self.pin().is_empty() {
+            fs::create_dir(&self.dir).or_else(|error| if self.dir.is_dir() { Ok(()) } else { Err(error) })?;
+            File::open(self.dir.join(".."))?.sync_all()?;
+        }
+
+        let dir = File::open(&self.dir)?;
+        let id = FileId { bucket, number: self.next_number.fetch_add(1, Ordering::Relaxed) };
+        let path = self.dir.join(id.name());
+        File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+
+        let file = ChunkFile::new(path, 0);
+        Arc::make_mut(&mut self.all.write()).insert(id, Arc::clone(&file));
+        dir.sync_all()?;
+        Ok((id, file))
+    }
+}
+
+fn list(dir: &Path) -> io::Result<BTreeMap<FileId, Arc<ChunkFile>>> {
+    let mut all = BTreeMap::new();
+    if !dir.try_exists()? {
+        return Ok(all);
+    }
+
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if let Some(id) = entry.file_name().to_str().and_then(FileId::parse) {
+            all.insert(id, ChunkFile::new(entry.path(), entry.metadata()?.len()));
+        }
+    }
+    Ok(all)
+}
+
+/// Appends to one file for each bucket. It never continues a file of an earlier process.
+#[derive(Default)]
+pub struct Appender {
+    active: BTreeMap<BucketId, (FileId, Arc<ChunkFile>)>,
+    unsynced: BTreeMap<FileId, File>,
+}
+
+impl Appender {
+    pub fn append(&mut self, files: &ChunkFiles, bucket: BucketId, object: &[u8]) -> io::Result<Pointer> {
+        let (id, file) = match self.active.entry(bucket) {
+            Entry::Occupied(active) if active.get().1.bytes() < FILE_BYTES => active.into_mut(),
+            entry @ (Entry::Occupied(_) | Entry::Vacant(_)) => entry.insert_entry(files.create(bucket)?).into_mut(),
+        };
+        let handle = match self.unsynced.entry(*id) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(closed) => closed.insert(File::options().write(true).open(&file.path)?),
+        };
+
+        let pointer =
+            Pointer { file: *id, offset: file.bytes(), len: object.len().try_into().map_err(io::Error::other)? };
+        handle.write_all_at(object, pointer.offset)?;
+        let end = pointer.offset + pointer.bytes();
+        file.bytes.store(end, Ordering::Release);
+
+        // For dirty pages this advice only starts the writeback.
+        let piece = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
+        if end >= piece + WRITEBACK_BYTES {
+            let _only_advice = fadvise(&*handle, piece, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed);
+        }
+        Ok(pointer)
+    }
+
+    /// No further object goes into this file.
+    pub fn close(&mut self, file: FileId) {
+        self.active.retain(|_, (active, _)| *active != file);
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.unsynced.len() > UNSYNCED_FILES_MAX
+    }
+
+    pub fn sync(&mut self) -> io::Result<()> {
+        std::mem::take(&mut self.unsynced).values().try_for_each(File::sync_data)
+    }
+}

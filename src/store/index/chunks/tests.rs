@@ -1,0 +1,167 @@
+//! Compares the index with a model through moves, collections, crashes and damage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::ChunkedIndex;
+use super::collect::{Collection, Room, Step};
+use super::files::{FileId, Pointer};
+use crate::index::{Change, FrozenScan, Index, IndexError, salvage};
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
+
+const BUCKET: BucketId = BucketId(3);
+const ROOM: Room = Room { free: 1 << 40, reserve: 0 };
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+fn key(number: u8) -> Vec<u8> {
+    IndexKey::in_partition(PartitionId(number % 4 * 85), BUCKET, &[number]).as_bytes().to_vec()
+}
+
+fn put(index: &ChunkedIndex, model: &mut Model, number: u8, fill: u8) {
+    let object = codec::seal(1, &key(number), &Blob(vec![fill; 60_000].into()));
+    index.apply(&[Change { key: &key(number), object: Some(&object) }]).unwrap();
+    model.insert(key(number), object);
+}
+
+fn remove(index: &ChunkedIndex, model: &mut Model, number: u8) {
+    index.apply(&[Change { key: &key(number), object: None }]).unwrap();
+    model.remove(&key(number));
+}
+
+fn contents(scan: &FrozenScan) -> Model {
+    let mut found = Model::new();
+    let scanned = scan(&[], &[255; 9], &mut |key, object| {
+        found.insert(key.to_vec(), object.to_vec());
+        ControlFlow::Continue(())
+    });
+    scanned.unwrap();
+    found
+}
+
+fn settle(index: &ChunkedIndex) {
+    index.settle(time::mono() + Duration::from_secs(60)).unwrap();
+}
+
+fn begin(index: &ChunkedIndex) -> Collection {
+    index.begin_collection(BUCKET, &BTreeSet::from([BUCKET]))
+}
+
+fn collect(index: &ChunkedIndex, room: Room) -> Collection {
+    let mut collection = begin(index);
+    while let Step::Moves(moves) = index.collect_page(&mut collection, room).unwrap() {
+        index.relocate(&moves).unwrap();
+    }
+    settle(index);
+    collection
+}
+
+fn filled(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
+    let index = salvage::create(dir.path()).unwrap().index;
+    let mut model = Model::new();
+    (0..50).for_each(|number| put(&index, &mut model, number, 0));
+    settle(&index);
+    assert!(!dir.path().join("chunks").exists());
+    (index, model)
+}
+
+#[test]
+fn a_pointer_keeps_its_bytes_and_is_bound_to_its_key() {
+    let pointer = Pointer { file: FileId { bucket: BUCKET, number: 2 }, offset: 300, len: 65_600 };
+    assert_eq!(codec::hex(&pointer.encode(b"k")), "b10302ac02c080040cb67a29");
+    assert_eq!(Pointer::decode(b"k", &pointer.encode(b"k")), Some(pointer));
+    assert_eq!(Pointer::decode(b"other", &pointer.encode(b"k")), None);
+}
+
+#[test]
+fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
+    for seed in 0..3 {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut index, mut model) = filled(&dir);
+        let mut durable = model.clone();
+        let mut running = None;
+        let mut snapshot = None;
+
+        for step in 0..600_u32 {
+            let [action, number, fill, ..] = xxh3_64_with_seed(&step.to_le_bytes(), seed).to_le_bytes();
+            match action % 50 {
+                0 => {
+                    drop((running.take(), snapshot.take(), index));
+                    index = salvage::open(dir.path()).unwrap().index;
+                    model.clone_from(&durable);
+                    assert!(contents(&index.freeze(Vec::new())) == model, "seed {seed}, step {step}");
+                }
+                1..4 => {
+                    settle(&index);
+                    durable.clone_from(&model);
+                }
+                4 => {
+                    let earlier = snapshot.replace((index.freeze(Vec::new()), model.clone()));
+                    assert!(earlier.is_none_or(|(scan, then)| contents(&scan) == then), "seed {seed}, step {step}");
+                }
+                5..22 => put(&index, &mut model, number % 50, fill),
+                22..30 => remove(&index, &mut model, number % 50),
+                // Writes come between the read of a page and its move.
+                _ => {
+                    let (mut collection, moves) = running.take().unwrap_or_else(|| (begin(&index), Vec::new()));
+                    index.relocate(&moves).unwrap();
+                    if let Step::Moves(moves) = index.collect_page(&mut collection, ROOM).unwrap() {
+                        running = Some((collection, moves));
+                    }
+                }
+            }
+            assert!(index.get(&key(fill % 50)).unwrap().as_ref() == model.get(&key(fill % 50)), "{seed}, {step}");
+        }
+
+        drop(snapshot);
+        (0..50).for_each(|number| remove(&index, &mut model, number));
+        collect(&index, ROOM);
+        assert_eq!(fs::read_dir(dir.path().join("chunks")).unwrap().count(), 0);
+    }
+}
+
+#[test]
+fn a_collection_copies_nothing_into_the_reserve() {
+    let dir = tempfile::tempdir().unwrap();
+    let (index, mut model) = filled(&dir);
+    let live_bytes = |model: &Model| model.values().map(|object| object.len() as u64).sum::<u64>();
+    let tight = Room { free: 101 << 20, reserve: 100 << 20 };
+
+    assert!(collect(&index, tight).is_incomplete() && index.chunk_bytes() == 0);
+    assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
+    assert_eq!(index.separate_buckets(&[BUCKET].into(), false), []);
+
+    (0..25).for_each(|number| remove(&index, &mut model, number));
+    assert_eq!(index.separate_buckets(&[BUCKET].into(), false), [BUCKET]);
+    assert!(collect(&index, tight).is_incomplete() && index.chunk_bytes() == 2 * live_bytes(&model));
+    assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
+}
+
+#[test]
+fn a_flipped_bit_fails_the_check_and_a_rebuild_loses_only_that_chunk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (index, mut model) = filled(&dir);
+    collect(&index, ROOM);
+    let check = |index: &ChunkedIndex| index.disk_checks(PartitionId(0)).pop().unwrap().read_page().map(drop);
+    check(&index).unwrap();
+
+    let path = dir.path().join("chunks/3-1");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[100] ^= 1;
+    fs::write(path, bytes).unwrap();
+    assert!(matches!(check(&index), Err(IndexError::Corrupt { .. })));
+    drop(index);
+
+    salvage::ask_for_rebuild(dir.path(), "a test").unwrap();
+    let opened = salvage::open(dir.path()).unwrap();
+    assert!(opened.unreadable.contains(&key(0)) && !opened.unreadable.contains(&key(4)));
+    model.remove(&key(0));
+    assert!(contents(&opened.index.freeze(Vec::new())) == model);
+}
