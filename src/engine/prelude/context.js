@@ -67,7 +67,7 @@ function segment(name) {
 }
 
 /** @type {(type: string) => boolean} */
-export const isJsonType = (type) => /^[^;]*[/+]json\s*(;|$)/i.test(type);
+const isJsonType = (type) => /^[^;]*[/+]json\s*(;|$)/i.test(type);
 
 /**
  * @param {Response} response
@@ -79,6 +79,50 @@ async function valueOf(response) {
   const bytes = await response.bytes();
   // Text in another encoding stays bytes, so that storing it again changes nothing.
   return (/^text\//i.test(type) ? native.decode("utf-8", bytes, true) : undefined) ?? bytes;
+}
+
+/**
+ * A job or a listed value comes as text if its bytes happen to be UTF-8, and if it is JSON that some parsers refuse, such as half an emoji.
+ * @param {string} type
+ * @param {string} text
+ * @returns {unknown}
+ */
+export function valueOfText(type, text) {
+  if (type === "application/octet-stream") return native.encode(text);
+  try {
+    return isJsonType(type) ? JSON.parse(text) : text;
+  } catch {
+    return text;
+  }
+}
+
+/** @typedef {{ key?: string, key_b64: string, at: string, etag: string, value?: unknown, text?: string, value_b64?: string, content_type: string, siblings?: unknown[] }} ListedRow */
+/** @typedef {{ key: string | Uint8Array, at: string, etag?: string, value?: unknown }} Entry */
+
+const LIST_OPTIONS = new Map([
+  ["prefix", "string"], ["from", "string"], ["before", "string"], ["after", "string"],
+  ["limit", "number"], ["reverse", "boolean"], ["values", "boolean"],
+]);
+
+/** @type {(name: string, given: unknown) => string} */
+function listParameter(name, given) {
+  if (name === "after" && given instanceof Uint8Array) return `after_b64=${encodeURIComponent(given.toBase64())}`;
+  if (typeof given !== LIST_OPTIONS.get(name)) {
+    throw new TypeError("the options of ctx.list are the strings prefix, from, before and after, the number limit, and the booleans reverse and values");
+  }
+  return `${name}=${encodeURIComponent(/** @type {string} */ (given))}`;
+}
+
+/** @type {(row: ListedRow) => Entry} */
+function entryOf(row) {
+  if (row.siblings) {
+    throw Object.assign(new RingfortError(), { status: 300, code: "siblings", message: "siblings: a key has several values; list them with ctx.request" });
+  }
+
+  let { value } = row;
+  if (row.value_b64 !== undefined) value = Uint8Array.fromBase64(row.value_b64);
+  if (row.text !== undefined) value = valueOfText(row.content_type, row.text);
+  return { key: row.key ?? Uint8Array.fromBase64(row.key_b64), at: row.at, etag: row.etag, value };
 }
 
 /**
@@ -257,6 +301,26 @@ export class Context {
   async get(bucket, key) {
     const found = await checked(this.request("GET", `/v1/kv/${segment(bucket)}/${segment(key)}`), "no_such_key");
     return found && { value: await valueOf(found), etag: found.headers.get("etag") };
+  }
+
+  /**
+   * @param {string} bucket
+   * @param {Record<string, unknown>} options
+   * @returns {Promise<{ entries: Entry[], next: string | Uint8Array | null }>}
+   */
+  async list(bucket, options = {}) {
+    if (typeof options !== "object") throw new TypeError("the options of ctx.list are an object");
+    // A missing id must not become a list of all devices.
+    const given = Object.entries({ ...options, values: options.values ?? true }).filter(([name, value]) => name === "prefix" || (value ?? null) !== null);
+    const query = given.map(([name, value]) => listParameter(name, value)).join("&");
+
+    const response = await checked(this.request("GET", `/v1/kv/${segment(bucket)}?${query}`));
+    const page = /** @type {{ keys: ListedRow[], next: string | null, next_b64?: string }} */ (await response?.json());
+    const next = page.next_b64 === undefined ? page.next : Uint8Array.fromBase64(page.next_b64);
+
+    // A page can end early among deleted keys, and an empty result must mean that there are no more.
+    if (page.keys.length === 0 && next !== null) return this.list(bucket, { ...options, after: next });
+    return { entries: page.keys.map(entryOf), next };
   }
 
   /**

@@ -1,6 +1,6 @@
 // Checks the app's named exports against its manifest, and runs them.
 
-import { isJsonType, toJson } from "./context.js";
+import { toJson, valueOfText } from "./context.js";
 import { native } from "./native.js";
 import { runMethod } from "./object.js";
 import { Response } from "./response.js";
@@ -29,21 +29,6 @@ export function checkExports(exports, about) {
     toJson(methods.initial);
     return Object.keys(methods).filter((key) => typeof methods[key] === "function" && key !== "migrate").map((key) => `${name}.${key}`);
   });
-}
-
-/**
- * A job comes as text if its bytes happen to be UTF-8, and if it is JSON that some parsers refuse, such as half an emoji.
- * @param {string} type
- * @param {string} text
- * @returns {unknown}
- */
-function valueOfText(type, text) {
-  if (type === "application/octet-stream") return native.encode(text);
-  try {
-    return isJsonType(type) ? JSON.parse(text) : text;
-  } catch {
-    return text;
-  }
 }
 
 /**

@@ -69,6 +69,11 @@ class Me {
     return this.#ctx.get(bucket, key);
   }
 
+  /** @type {Context["list"]} */
+  list(bucket, options) {
+    return this.#ctx.list(bucket, options);
+  }
+
   /** @type {Context["document"]} */
   document(name, options) {
     return this.#ctx.document(name, options);

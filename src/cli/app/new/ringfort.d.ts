@@ -15,6 +15,8 @@ declare namespace Ringfort {
 
     /** JSON arrives parsed, text as a string, and all else as a Uint8Array. Null if there is no value. */
     get<T = unknown>(bucket: string, key: string): Promise<{ value: T; etag: string } | null>;
+    /** One page in key order. It is empty only at the end; pass `next` as `after` until it is null. A key that is not UTF-8 is a Uint8Array. */
+    list<T = unknown>(bucket: string, options?: ListOptions): Promise<{ entries: { key: string; value: T; etag: string; at: string }[]; next: string | null }>;
     /** Stores a string as text, bytes as they are, and all else as JSON. Returns when it is on disk. Only a strong bucket gives the new ETag. */
     put(bucket: string, key: string, value: unknown, options?: WriteOptions): Promise<{ etag: string | null }>;
     delete(bucket: string, key: string, options?: Pick<WriteOptions, "ifMatch" | "idempotencyKey">): Promise<void>;
@@ -34,8 +36,23 @@ declare namespace Ringfort {
     alarm(name: string, on: boolean): void;
   }
 
+  interface ListOptions {
+    prefix?: string;
+    /** Only keys from this one on. */
+    from?: string;
+    /** Only keys before this one. */
+    before?: string;
+    /** The `next` of the page before. */
+    after?: string | null;
+    limit?: number;
+    /** Begins with the last key. */
+    reverse?: boolean;
+    /** False leaves `value` and `etag` out. */
+    values?: boolean;
+  }
+
   /** The first parameter of a method. Its changes commit together when the method returns. */
-  interface Me<State = unknown> extends Pick<Context, "get" | "document"> {
+  interface Me<State = unknown> extends Pick<Context, "get" | "list" | "document"> {
     readonly id: string;
     /** The cluster's time in milliseconds since 1970. */
     readonly now: number;
