@@ -22,7 +22,7 @@ use ringfort_http::{body, path, query, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::kv::bucket::{Class, Kind};
+use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::buckets::BucketOptions;
 
@@ -73,6 +73,8 @@ pub struct BucketView {
     pub columns: Vec<String>,
     #[serde(default)]
     pub fields: BTreeMap<String, Consistency>,
+    #[serde(default)]
+    pub partition_by: PartitionBy,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -106,6 +108,9 @@ pub struct BucketDocument {
     pub class: Option<Class>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fields: Option<BTreeMap<String, Consistency>>,
+    /// `prefix` keeps all keys with the same text before the first `/` in one partition. Only for a new bucket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition_by: Option<PartitionBy>,
 }
 
 /// Tells a field that is null from one that is missing.
@@ -126,6 +131,7 @@ fn view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
         class: definition.class,
         weak: definition.is_weak(),
         columns: bucket.columns.clone(),
+        partition_by: PartitionBy::of(bucket.id),
         fields: state.schema(bucket.id).strong.iter().map(|name| (name.clone(), Consistency::Strong)).collect(),
     }
 }
@@ -180,6 +186,7 @@ fn options(document: BucketDocument) -> Result<BucketOptions, Problem> {
         w: document.w,
         ttl_ms,
         class: document.class,
+        partition_by: document.partition_by,
     })
 }
 

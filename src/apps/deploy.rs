@@ -117,6 +117,7 @@ impl Deployments {
                 .because("the app's version has changed since the plan; apply the package again")
                 .into());
         }
+        Box::pin(self.control.require_level(caller, setup::level_of(&package))).await?;
         Box::pin(self.stage(caller, &package)).await?;
         Box::pin(self.record_outputs(caller, &package)).await?;
         let version = package.deployed(self.cluster.time_ms());
@@ -222,7 +223,11 @@ impl Deployments {
         if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
-        if state.level() < Level::TWO {
+        if state.level() < Level::THREE && setup::level_of(&package) == Level::THREE {
+            notes.push(
+                "`partition_by` needs format level 3, from which the cluster cannot go back to release 0.4".to_owned(),
+            );
+        } else if state.level() < Level::TWO {
             notes.push("an app needs format level 2, from which the cluster cannot go back to release 0.3".to_owned());
         }
         notes.extend(

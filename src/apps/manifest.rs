@@ -16,7 +16,7 @@ use ringfort_features::import::text::Text;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::app::{ALARMS_MAX, CONSUMER, SERVERS_MAX, export_of, is_export};
 use ringfort_proto::due;
-use ringfort_proto::kv::bucket::{Class, Kind};
+use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
@@ -69,6 +69,7 @@ pub(crate) struct Bucket {
     pub(crate) ttl: Option<String>,
     pub(crate) class: Option<Class>,
     pub(crate) fields: BTreeMap<String, Consistency>,
+    pub(crate) partition_by: Option<PartitionBy>,
 }
 
 #[derive(Debug, PartialEq, Eq, Deserialize)]

@@ -42,14 +42,29 @@ pub fn check(package: &Package) -> Result<(), String> {
     Setup::plan(package, &State::default(), 1).map(drop)
 }
 
+/// The format level at which every machine can read this package's manifest.
+pub(crate) fn level_of(package: &Package) -> Level {
+    if package.manifest.buckets.values().any(|bucket| bucket.partition_by.is_some()) {
+        Level::THREE
+    } else {
+        Level::TWO
+    }
+}
+
 impl<'p> Setup<'p> {
     pub(crate) fn plan(package: &'p Package, state: &State, at_ms: u64) -> Result<Self, String> {
         let manifest = &package.manifest;
         let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
         // The deployment itself passes the level's gate.
-        setup.state.sections.format = state.level().max(Level::TWO).format();
+        setup.state.sections.format = state.level().max(level_of(package)).format();
         for (name, bucket) in &manifest.buckets {
             setup.add(&["buckets", name], setup.bucket(name, bucket))?;
+            if let Some(wanted) = bucket.partition_by.filter(|by| state.check_partition_by(name, *by).is_err()) {
+                let by = wanted.name();
+                setup
+                    .notes
+                    .push(format!("bucket `{name}` exists, so it is not partitioned by {by}; only its speed differs"));
+            }
         }
         for (bucket, (name, index)) in
             manifest.indexes.iter().flat_map(|(bucket, all)| std::iter::repeat(bucket).zip(all))
@@ -143,8 +158,10 @@ impl<'p> Setup<'p> {
         let manifest::Bucket { n, r, w, class, .. } = *bucket;
         // The code relies on the kind. All else that the manifest leaves out is the site's choice.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
-        let options = BucketOptions { kind, n, r, w, ttl_ms, class, strong_fields: Some(strong.collect()) };
         let known = self.state.buckets.get(name).map(|known| &known.definition);
+        let partition_by = bucket.partition_by.filter(|_| known.is_none());
+        let options =
+            BucketOptions { kind, n, r, w, ttl_ms, class, strong_fields: Some(strong.collect()), partition_by };
         let definition = with_options(known.cloned().unwrap_or_default(), &options);
         if known.is_some_and(|known| definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)) {
             let ttl = bucket.ttl.as_deref().unwrap_or_default();

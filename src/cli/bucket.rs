@@ -64,6 +64,10 @@ pub struct DefinitionArguments {
     /// Make a field of a `map` bucket strong: exact, but only where a majority is. Repeat it for more; it cannot change later
     #[arg(long = "field", value_name = "NAME=strong", value_parser = field)]
     fields: Vec<(String, String)>,
+    /// `prefix` stores all keys with the same text before the first `/` together, such as the readings of one device, so
+    /// that a list of them is fast. It cannot change later [default: key]
+    #[arg(long, value_name = "key|prefix")]
+    partition_by: Option<String>,
 }
 
 fn field(given: &str) -> Result<(String, String), &'static str> {
@@ -81,6 +85,7 @@ impl DefinitionArguments {
             w: self.w,
             ttl: self.ttl.clone().map(|ttl| (ttl != "none").then_some(ttl)),
             class: choice("--class", &self.class)?,
+            partition_by: choice("--partition-by", &self.partition_by)?,
             fields: choice("--field", (!fields.is_empty()).then_some(fields))?,
         })
     }
@@ -113,6 +118,9 @@ fn show(buckets: Vec<BucketView>) {
     print_fields(buckets.iter().collect(), &["NAME", "KIND", "N", "R", "W", "TTL", "CLASS"], |it| {
         (&it.name, &it.kind, it.n, it.r, it.w, it.ttl.as_deref().map(shortened), it.class)
     });
+    for bucket in buckets.iter().filter(|it| !it.partition_by.is_key()) {
+        output::line(format_args!("{} is partitioned by prefix", bucket.name));
+    }
     for bucket in buckets.into_iter().filter(|it| !it.fields.is_empty()) {
         let strong: Vec<String> = bucket.fields.into_keys().collect();
         output::line(format_args!("strong fields of {}: {}", bucket.name, strong.join(", ")));

@@ -84,7 +84,7 @@ impl Ring {
             .write_owners(bucket.numbers)
             .map(|owner| self.owner_view(&view, bucket.numbers, owner, &index_key));
         Ok(KeyLocation {
-            hash: format!("{:016x}", ring::hash_of(bucket.id, key.as_bytes())),
+            hash: format!("{:016x}", ring::position_of(bucket.id, key.as_bytes())),
             partition: index_key.partition(),
             epoch: assignment.epoch,
             phase: phase_of(assignment).to_owned(),

@@ -19,6 +19,7 @@ pub mod reload;
 pub mod rescue;
 pub mod series;
 pub mod shared;
+pub mod skew;
 pub mod snmp;
 pub mod status;
 pub mod supervisor;

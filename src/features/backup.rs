@@ -29,7 +29,7 @@ use ringfort_kv::Keys;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
-use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::register::refused_bucket;
 use ringfort_runtime::admission::Permits;
@@ -260,6 +260,7 @@ fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
         columns: bucket.columns.clone(),
         fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
         strong_fields: strong,
+        partition_by: PartitionBy::of(bucket.id),
         // A queue gets its own when it is created.
         indexes: if bucket.definition.kind == Kind::Queue { Default::default() } else { indexes },
     }

@@ -20,6 +20,7 @@ use ringfort_kv::list::joined::Joined;
 use ringfort_kv::list::walk::Ready;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::PartitionBy;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::{Depth, Way};
@@ -71,9 +72,13 @@ impl Exports {
         let text = match form {
             Form::Ndjson => {
                 let strong_fields = self.control.view().state.schema(bucket.id).strong.clone();
-                let origin = Origin { definition: bucket.definition.clone(), strong_fields };
+                let origin = Origin {
+                    definition: bucket.definition.clone(),
+                    strong_fields,
+                    partition_by: PartitionBy::of(bucket.id),
+                };
                 Text::Lines {
-                    definition: Some(origin).filter(|it| !it.definition.is_usual()),
+                    definition: Some(origin).filter(|it| !it.definition.is_usual() || !it.partition_by.is_key()),
                     spacing: Spacing::Flattened,
                 }
             }

@@ -448,17 +448,20 @@ impl Survey {
         let kind = if self.has_concurrent { Kind::Siblings } else { Kind::Lww };
         match &self.definition {
             None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },
-            Some(exported::Origin { definition: Definition { kind, n, r, w, ttl_ms, class }, strong_fields }) => {
-                BucketOptions {
-                    strong_fields: Some(strong_fields.clone()),
-                    kind: Some(*kind),
-                    n: Some(*n),
-                    r: Some(*r),
-                    w: Some(*w),
-                    ttl_ms: Some(*ttl_ms),
-                    class: Some(*class),
-                }
-            }
+            Some(exported::Origin {
+                definition: Definition { kind, n, r, w, ttl_ms, class },
+                strong_fields,
+                partition_by,
+            }) => BucketOptions {
+                strong_fields: Some(strong_fields.clone()),
+                partition_by: Some(*partition_by),
+                kind: Some(*kind),
+                n: Some(*n),
+                r: Some(*r),
+                w: Some(*w),
+                ttl_ms: Some(*ttl_ms),
+                class: Some(*class),
+            },
         }
     }
 

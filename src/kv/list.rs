@@ -61,6 +61,22 @@ pub struct Bounds {
     pub before: Option<Vec<u8>>,
 }
 
+impl Range {
+    /// All keys between two bounds begin as both of them do. That may confine a list to one partition.
+    fn narrow_prefix(&mut self, Bounds { from, before }: &Bounds) {
+        let (lower, upper) = match self.way {
+            Way::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
+            Way::Back => (from.as_ref(), before.iter().chain([&self.after]).min()),
+        };
+        let Some((lower, upper)) = lower.zip(upper) else { return };
+
+        let common: Vec<u8> = lower.iter().zip(upper).take_while(|(a, b)| a == b).map(|(byte, _)| *byte).collect();
+        if common.starts_with(&self.prefix) {
+            self.prefix = common;
+        }
+    }
+}
+
 /// A page of a list or a query.
 #[derive(Debug)]
 pub struct Found {
@@ -176,6 +192,8 @@ impl Keys {
         with_values: bool,
     ) -> Result<Found, NodeError> {
         let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        range.narrow_prefix(&bounds);
+
         let Bounds { from, before } = bounds;
         let end = match range.way {
             Way::Forward => {

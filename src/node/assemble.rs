@@ -46,6 +46,7 @@ use ringfort_diagnostics::mail::outbox::Outbox;
 use ringfort_diagnostics::reload::Reloads;
 use ringfort_diagnostics::series::Sampler;
 use ringfort_diagnostics::shared::SharedState;
+use ringfort_diagnostics::skew::Skew;
 use ringfort_diagnostics::snmp::{SnmpAgent, SnmpFailure};
 use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::syslog::Syslog;
@@ -324,6 +325,7 @@ pub(crate) fn assemble(
         )),
         mailer: Arc::new(Mailer::new(runtime, outbox.clone(), availability.clone(), alarms.clone(), bundles.clone())),
         doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
+        skew: Arc::new(Skew::new(runtime)),
         trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone(), sign_on.clone(), contacts.clone())),
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
         deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),

@@ -227,6 +227,7 @@ impl Node {
             Question::Refusals => answer(&self.refusals.rows_here()),
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.of_this_machine().await),
+            Question::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),
             Question::Locks => answer(&self.configuration.locks()),
             Question::Outcomes(part) => answer(&self.trends.part(part)),
             Question::TrustedTime => answer(&self.clock.trusted_ms()),

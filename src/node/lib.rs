@@ -46,6 +46,7 @@ use ringfort_diagnostics::mail::outbox::Outbox;
 use ringfort_diagnostics::reload::Reloads;
 use ringfort_diagnostics::series::Sampler;
 use ringfort_diagnostics::shared::SharedState;
+use ringfort_diagnostics::skew::Skew;
 use ringfort_diagnostics::snmp::SnmpAgent;
 use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::syslog::Syslog;
@@ -183,6 +184,7 @@ pub struct Parts {
     pub mailer: Arc<Mailer>,
     snmp: Arc<SnmpAgent>,
     pub doctor: Arc<Doctor>,
+    pub skew: Arc<Skew>,
     pub trials: Arc<Trials>,
     pub trends: Arc<Trends>,
     pub trust: Arc<TrustService>,

@@ -9,9 +9,9 @@ use crate::cleanup::Job;
 use crate::handoff::Handoff;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_PAGE_OBJECTS};
+use ringfort_proto::kv::bucket;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::log::entry::LOG_BIT;
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
@@ -33,7 +33,7 @@ struct Buckets {
 impl Buckets {
     /// A bucket with a higher id is newer than this list.
     fn is_removed(&self, bucket: BucketId) -> bool {
-        bucket.0 & !LOG_BIT < self.next && !self.existing.contains(&bucket)
+        bucket::number_of(bucket) < self.next && !self.existing.contains(&bucket)
     }
 
     fn removed_count(&self) -> usize {
@@ -175,6 +175,8 @@ impl Handoff {
 
 #[cfg(test)]
 mod tests {
+    use ringfort_proto::log::entry::LOG_BIT;
+
     use super::*;
 
     #[test]

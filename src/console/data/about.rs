@@ -4,9 +4,10 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use ringfort_base::units;
+use ringfort_diagnostics::skew::Largest;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
-use ringfort_proto::kv::bucket::Class;
+use ringfort_proto::kv::bucket::{Class, PartitionBy};
 use ringfort_runtime::control::buckets::BucketOptions;
 use serde::Deserialize;
 use serde_json::json;
@@ -36,6 +37,8 @@ pub struct PageNotes {
     /// Why its settings were not changed, and what was typed.
     pub wrong_change: Option<(String, Form)>,
     pub done: &'static str,
+    /// Only for a bucket that is partitioned by prefix.
+    pub largest: Option<Largest>,
 }
 
 #[derive(Template)]
@@ -52,6 +55,7 @@ struct About {
     /// The header of its last CSV import.
     columns: Vec<String>,
     strong_fields: Vec<String>,
+    partition_by: PartitionBy,
     said: PageNotes,
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
@@ -66,7 +70,8 @@ struct About {
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    node.control.bucket_view(&bucket).await?;
+    let id = node.control.bucket_view(&bucket).await?.id;
+    let largest = if PartitionBy::of(id).is_key() { None } else { node.skew.largest_partition(id).await };
     let done = page::done(&parts.uri, &[("changed", "The bucket is changed.")])?;
     draw(
         &node,
@@ -74,7 +79,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
         StatusCode::OK,
         &bucket,
         &host::origin(&node, &parts),
-        PageNotes { done, ..PageNotes::default() },
+        PageNotes { done, largest, ..PageNotes::default() },
     )
 }
 
@@ -96,6 +101,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         promise: promise::of(definition),
         columns: view.columns.clone(),
         strong_fields: node.control.state().schema(view.id).strong.iter().cloned().collect(),
+        partition_by: PartitionBy::of(view.id),
         said,
         import_lines: snippets::import(origin, bucket),
         takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),

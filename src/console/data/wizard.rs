@@ -14,7 +14,7 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_node::Node;
-use ringfort_proto::kv::bucket::{Class, Definition, Kind};
+use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
 use ringfort_proto::kv::key;
 use ringfort_runtime::control::buckets::BucketOptions;
 
@@ -35,6 +35,7 @@ struct Answers {
     strong: String,
     /// After how long it is gone; empty for never.
     ttl: String,
+    partition_by: PartitionBy,
 }
 
 /// What comes of the answers.
@@ -55,6 +56,7 @@ struct Wizard {
     wrong_name: Option<String>,
     wrong_ttl: Option<String>,
     wrong_strong: Option<String>,
+    wrong_partition: Option<String>,
 }
 
 impl Answers {
@@ -70,6 +72,7 @@ impl Answers {
             writers: or("writers", "nobody"),
             strong: form.text("strong").trim().to_owned(),
             ttl: form.text("ttl").trim().to_owned(),
+            partition_by: if form.text("partition_by") == "prefix" { PartitionBy::Prefix } else { PartitionBy::Key },
         }
     }
 
@@ -131,6 +134,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         ttl_ms: Some(ttl_ms),
         class: Some(class),
         strong_fields: Some(wizard.answers.strong_fields()),
+        partition_by: Some(wizard.answers.partition_by),
     };
     node.control.put_bucket(&visit.caller, &wizard.answers.name, options).await?;
     Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&wizard.answers.name))))
@@ -138,7 +142,15 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
 
 fn begin(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
     let page = Page::new(node, visit, Section::Data, "New bucket");
-    Wizard { page, answers, outcome: None, wrong_name: None, wrong_ttl: None, wrong_strong: None }
+    Wizard {
+        page,
+        answers,
+        outcome: None,
+        wrong_name: None,
+        wrong_ttl: None,
+        wrong_strong: None,
+        wrong_partition: None,
+    }
 }
 
 /// The answers with what comes of them, or what is wrong with them.
@@ -161,9 +173,10 @@ fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
     };
     let wrong_strong =
         schemas::why_not_strong(&answers.definition(ttl_ms), &answers.strong_fields()).map(|why| show::sentence(&why));
-    let right = wrong_name.is_none() && wrong_ttl.is_none() && wrong_strong.is_none();
+    let wrong_partition = answers.partition_by.why_not(answers.kind()).map(show::sentence);
+    let right = wrong_name.is_none() && wrong_ttl.is_none() && wrong_strong.is_none() && wrong_partition.is_none();
     let outcome = right.then(|| outcome(&answers, ttl_ms));
-    Wizard { outcome, wrong_name, wrong_ttl, wrong_strong, ..begin(node, visit, answers) }
+    Wizard { outcome, wrong_name, wrong_ttl, wrong_strong, wrong_partition, ..begin(node, visit, answers) }
 }
 
 fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
@@ -175,7 +188,9 @@ fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
     let name = &answers.name;
     let quorums = if definition.kind.is_strong() { String::new() } else { format!(" --r {r} --w {w}") };
     let fields: String = answers.strong_fields().iter().flat_map(|field| [" --field ", field, "=strong"]).collect();
-    let command = format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums} --class {class}{ttl}{fields}");
+    let by = if answers.partition_by.is_key() { "" } else { " --partition-by prefix" };
+    let command =
+        format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums} --class {class}{ttl}{fields}{by}");
     Outcome { promise: promise::of(&definition), definition, command }
 }
 

@@ -18,6 +18,7 @@ use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::register;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::control::buckets::BucketOptions;
 use ringfort_runtime::error::NodeError;
 
 /// How long a new attempt waits for the one before. Gossip reports an interruption or a dead node within this time.
@@ -124,14 +125,14 @@ impl Claim {
             }
         }
         let mut buckets = Vec::new();
-        for BucketHead { name, definition, columns, fence_floor, strong_fields, indexes } in heads {
+        for BucketHead { name, definition, columns, fence_floor, strong_fields, partition_by, indexes } in heads {
             self.check(Some(&name)).await?;
-            let create = if strong_fields.is_empty() {
-                Command::PutBucket { name: name.clone(), definition }
-            } else {
-                Command::Schema(SchemaCommand::PutMap { name: name.clone(), definition, strong: strong_fields })
+            let options = BucketOptions {
+                strong_fields: Some(strong_fields),
+                partition_by: Some(partition_by),
+                ..BucketOptions::default()
             };
-            backups.control.order(caller, create).await?;
+            backups.control.order(caller, options.command(&name, definition)).await?;
             for (called, index) in indexes {
                 let create = SchemaCommand::PutIndex { bucket: name.clone(), name: called, index };
                 backups.control.order(caller, Command::Schema(create)).await?;

@@ -38,7 +38,7 @@ use ringfort_base::{codec, compressed};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
-use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::kv::bucket::{Definition, PartitionBy};
 use ringfort_proto::log::sink;
 use ringfort_proto::sources;
 use ringfort_proto::tasks::definition::Document;
@@ -125,6 +125,8 @@ pub struct BucketHead {
     pub fence_floor: Option<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub strong_fields: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "PartitionBy::is_key")]
+    pub partition_by: PartitionBy,
     /// A restore builds their rows again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub indexes: BTreeMap<String, index::Definition>,

@@ -18,7 +18,7 @@ use crate::import::rows::{Entry, Wrong, fields_of, key_candidates};
 use crate::import::text::refused;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, time};
-use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::kv::bucket::{Definition, PartitionBy};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 use ringfort_proto::typed_time::{FORMS, Period};
@@ -55,6 +55,8 @@ pub struct Origin {
     pub definition: Definition,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub strong_fields: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "PartitionBy::is_key")]
+    pub partition_by: PartitionBy,
 }
 
 /// Keeps `null` as a value, distinct from a missing field.

@@ -11,7 +11,7 @@ use crate::list::Range;
 use crate::snapshot::local::LocalSnapshot;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
-use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way, end_of};
@@ -26,6 +26,8 @@ use ringfort_store::partition::StoreError;
 const ROWS_BYTES: usize = 512 * 1024;
 /// Budget for values that are read ahead. A value larger than its share is read again when its turn comes.
 const AHEAD_BYTES: usize = 4 * 1024 * 1024;
+/// The least that a further fetch takes from a partition that holds whole prefixes.
+const PREFIX_CHUNK_MIN: usize = 32;
 
 /// What to scan.
 #[derive(Debug, Clone)]
@@ -121,6 +123,10 @@ impl Here {
             (self.lost, self.why) = (self.part.partitions, self.kv.0.disk.check_space().err());
         } else {
             self.open();
+        }
+
+        if PartitionBy::of(self.part.bucket) == PartitionBy::Prefix {
+            self.chunk = self.chunk.max(PREFIX_CHUNK_MIN);
         }
 
         let mut entries = Vec::new();

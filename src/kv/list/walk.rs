@@ -17,6 +17,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_MAX};
 use ringfort_base::time;
+use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
@@ -89,7 +90,8 @@ impl Walk {
         Self {
             kv,
             bucket,
-            partitions: Partitions::ALL,
+            partitions: ring::partition_of_all(bucket, &range.prefix)
+                .map_or(Partitions::ALL, |one| Partitions::from_iter([one])),
             range,
             depth,
             limit,
@@ -297,7 +299,10 @@ impl Walk {
         until_ms: u64,
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
         // The owner's share plus a margin, because keys are spread unevenly and some are deleted.
-        let share = self.limit * partitions.len() * 5 / (self.partitions.len() * 4) + 16;
+        let share = match self.partitions.len() {
+            1 => self.limit,
+            all => self.limit * partitions.len() * 5 / (all * 4) + 16,
+        };
         let request = RowsRequest {
             partitions,
             bucket: self.bucket,

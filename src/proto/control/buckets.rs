@@ -6,7 +6,7 @@ use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Bucket, Refused, State};
 use crate::files::chunks_bucket;
-use crate::kv::bucket::{Definition, Kind};
+use crate::kv::bucket::{Definition, Kind, PartitionBy};
 use crate::kv::key;
 use crate::{cache, presence};
 
@@ -29,7 +29,28 @@ impl State {
         self.buckets.iter().filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
+    /// Refuses to change how an existing bucket is partitioned.
+    pub fn check_partition_by(&self, name: &str, wanted: PartitionBy) -> Result<(), Refused> {
+        match self.buckets.get(name).map(|bucket| PartitionBy::of(bucket.id)) {
+            Some(fixed) if fixed != wanted => Err(Reason::Conflict.because(format!(
+                "bucket `{name}` stays partitioned by {}; export it into a new bucket",
+                fixed.name()
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
     pub(super) fn put_bucket(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
+        self.put_partitioned_bucket(name, definition, PartitionBy::Key)
+    }
+
+    /// `partition_by` applies only to a new bucket.
+    pub(super) fn put_partitioned_bucket(
+        &mut self,
+        name: String,
+        definition: Definition,
+        partition_by: PartitionBy,
+    ) -> Result<Applied, Refused> {
         key::check_bucket_name(&name).map_err(|error| Refused::BadName(error.to_string()))?;
         definition.check()?;
         super::registers::check_strong(&definition)?;
@@ -42,8 +63,7 @@ impl State {
         if self.user_buckets().count() >= BUCKETS_MAX {
             return Err(Refused::Full { what: "buckets", max: BUCKETS_MAX });
         }
-        let id = BucketId(self.next_bucket);
-        self.add_bucket(name, definition.clone());
+        let id = self.add_partitioned_bucket(name, definition.clone(), partition_by);
         if definition.kind == Kind::Register {
             self.add_register(id, &definition);
         }
@@ -90,10 +110,15 @@ impl State {
     }
 
     pub(super) fn add_bucket(&mut self, name: String, definition: Definition) {
-        let id = BucketId(self.next_bucket);
+        self.add_partitioned_bucket(name, definition, PartitionBy::Key);
+    }
+
+    pub(super) fn add_partitioned_bucket(&mut self, name: String, definition: Definition, by: PartitionBy) -> BucketId {
+        let id = by.id(self.next_bucket);
         self.next_bucket = self.next_bucket.saturating_add(1);
         let numbers = Numbers::from(&definition).into();
         self.buckets.insert(name, Bucket { id, definition, numbers, columns: Vec::new() });
+        id
     }
 
     pub(super) fn start_presence(&mut self, bucket: String) -> Result<Applied, Refused> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::rejection::Reason;
 use super::{Applied, Bucket, Refused, State};
 use crate::cluster::ring::layout::Layout;
-use crate::kv::bucket::{Definition, Kind};
+use crate::kv::bucket::{Definition, Kind, PartitionBy};
 use crate::kv::index::{self, INDEXES_MAX, Index};
 use crate::kv::map::patch::{DEPTH_MAX, NAME_BYTES_MAX};
 use crate::kv::{key, pointer};
@@ -48,6 +48,12 @@ pub enum SchemaCommand {
         bucket: String,
         name: String,
     },
+    /// Like `PutMap` for any kind, with [`PartitionBy::Prefix`].
+    PutByPrefix {
+        name: String,
+        definition: Definition,
+        strong: BTreeSet<String>,
+    },
 }
 
 impl SchemaCommand {
@@ -56,6 +62,12 @@ impl SchemaCommand {
             Self::PutMap { name, definition, strong } => {
                 let bucket = super::Command::PutBucket { name: name.clone(), definition: definition.clone() };
                 format!("{}, strong fields {}", bucket.in_words(), listed(strong))
+            }
+            Self::PutByPrefix { name, definition, strong } => {
+                let bucket = super::Command::PutBucket { name: name.clone(), definition: definition.clone() };
+                let strong =
+                    if strong.is_empty() { String::new() } else { format!(", strong fields {}", listed(strong)) };
+                format!("{}{strong}, partitioned by prefix", bucket.in_words())
             }
             Self::PutIndex { bucket, name, index } => {
                 let of_type = index.of_type.name();
@@ -141,7 +153,16 @@ impl State {
             return Err(Reason::Conflict.because(format!("`{bucket}` is a queue, and its indexes cannot be changed")));
         }
         match command {
-            SchemaCommand::PutMap { name, definition, strong } => self.put_map(name, definition, strong),
+            SchemaCommand::PutMap { name, definition, strong } => {
+                self.put_map(name, definition, strong, PartitionBy::Key)
+            }
+            SchemaCommand::PutByPrefix { name, definition, strong } => {
+                if let Some(why) = PartitionBy::Prefix.why_not(definition.kind) {
+                    return Err(Reason::Invalid.because(why));
+                }
+                self.check_partition_by(&name, PartitionBy::Prefix)?;
+                self.put_map(name, definition, strong, PartitionBy::Prefix)
+            }
             SchemaCommand::PutIndex { bucket, name, index } => self.put_index(&bucket, name, &index),
             SchemaCommand::RemoveIndex { bucket, name } => {
                 let id = self.user_bucket(&bucket)?.id;
@@ -161,18 +182,24 @@ impl State {
         known.ok_or_else(|| Refused::NotFound { what: "bucket", name: name.to_owned() })
     }
 
-    fn put_map(&mut self, name: String, definition: Definition, strong: BTreeSet<String>) -> Result<Applied, Refused> {
+    fn put_map(
+        &mut self,
+        name: String,
+        definition: Definition,
+        strong: BTreeSet<String>,
+        partition_by: PartitionBy,
+    ) -> Result<Applied, Refused> {
         check_strong_fields(&definition, &strong)?;
         let known = self.buckets.get(&name).filter(|bucket| bucket.definition.kind == definition.kind);
         if let Some(has) = known.map(|bucket| &self.schema(bucket.id).strong).filter(|has| **has != strong) {
             let why = format!("bucket `{name}` keeps its strong fields ({}); export it into a new bucket", listed(has));
             return Err(Reason::Conflict.because(why));
         }
-        let id = BucketId(self.next_bucket);
+        let id = partition_by.id(self.next_bucket);
         let companion = strong_like(&definition);
-        let applied = self.put_bucket(name, definition)?;
+        let applied = self.put_partitioned_bucket(name, definition, partition_by)?;
         if applied == Applied::Made && !strong.is_empty() {
-            self.add_bucket(strong_bucket(id), companion);
+            self.add_partitioned_bucket(strong_bucket(id), companion, partition_by);
             self.sections.schemas.insert(id, Schema { strong, ..Schema::default() });
         }
         Ok(applied)

@@ -100,6 +100,8 @@ pub enum Question {
     TablesIntact {
         max_age_ms: u64,
     },
+    /// A bucket's keys in each partition. Needs format level 3.
+    KeyCounts(BucketId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

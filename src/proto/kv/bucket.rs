@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::log::entry::LOG_BIT;
+use ringfort_base::id::BucketId;
 use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 
 /// How concurrent writes to one key are resolved.
@@ -43,6 +45,60 @@ impl Kind {
             Self::Queue => "queue",
         }
     }
+}
+
+/// Marks the id of a bucket that is partitioned by prefix, so that the store needs no definition to place a key.
+const PREFIX_BIT: u32 = 1 << 30;
+
+/// What decides a key's partition. It is fixed when the bucket is created.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum PartitionBy {
+    #[default]
+    Key,
+    Prefix,
+}
+
+impl PartitionBy {
+    #[must_use]
+    pub fn of(bucket: BucketId) -> Self {
+        if bucket.0 & PREFIX_BIT == 0 { Self::Key } else { Self::Prefix }
+    }
+
+    /// The id of the bucket with this number.
+    #[must_use]
+    pub fn id(self, number: u32) -> BucketId {
+        match self {
+            Self::Key => BucketId(number),
+            Self::Prefix => BucketId(number | PREFIX_BIT),
+        }
+    }
+
+    #[must_use]
+    pub fn is_key(&self) -> bool {
+        *self == Self::Key
+    }
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Key => "key",
+            Self::Prefix => "prefix",
+        }
+    }
+
+    /// Why a bucket of this kind cannot be partitioned so.
+    #[must_use]
+    pub fn why_not(self, kind: Kind) -> Option<&'static str> {
+        (self == Self::Prefix && matches!(kind, Kind::Register | Kind::File | Kind::Queue))
+            .then_some("only a bucket of kind `lww`, `siblings`, `map` or `strong` can be partitioned by prefix")
+    }
+}
+
+/// An id without its flags. Later buckets have higher numbers.
+#[must_use]
+pub fn number_of(bucket: BucketId) -> u32 {
+    bucket.0 & !(LOG_BIT | PREFIX_BIT)
 }
 
 /// Why strong keys have no time to live.

@@ -8,7 +8,7 @@ use crate::error::NodeError;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
-use ringfort_proto::kv::bucket::{Class, Definition, Kind};
+use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
 
 /// A requested bucket definition. An unset option keeps its current value, or gets the default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -22,11 +22,18 @@ pub struct BucketOptions {
     pub class: Option<Class>,
     /// Only for a map bucket. They never change.
     pub strong_fields: Option<BTreeSet<String>>,
+    /// It never changes.
+    pub partition_by: Option<PartitionBy>,
 }
 
 impl BucketOptions {
     #[must_use]
     pub fn command(self, name: &str, definition: Definition) -> Command {
+        if self.partition_by == Some(PartitionBy::Prefix) {
+            let strong = self.strong_fields.unwrap_or_default();
+            return Command::Schema(SchemaCommand::PutByPrefix { name: name.to_owned(), definition, strong });
+        }
+
         match self.strong_fields.filter(|strong| !strong.is_empty() || definition.kind == Kind::Map) {
             Some(strong) => Command::Schema(SchemaCommand::PutMap { name: name.to_owned(), definition, strong }),
             None => Command::PutBucket { name: name.to_owned(), definition },
@@ -36,7 +43,7 @@ impl BucketOptions {
 
 impl Control {
     /// Creates or changes a bucket. Returns whether it is new.
-    pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
+    pub async fn put_bucket(&self, caller: &Caller, name: &str, mut options: BucketOptions) -> Result<bool, NodeError> {
         // Unset options must keep the newest definition's values, not those of a stale copy. Without a leader the
         // change would fail anyway.
         self.group.catch_up().await?;
@@ -45,6 +52,10 @@ impl Control {
             return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
         }
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
+        if let Some(wanted) = options.partition_by.take_if(|_| known.is_some()) {
+            self.state().check_partition_by(name, wanted)?;
+        }
+
         let definition = with_options(known.clone().unwrap_or_default(), &options);
         self.state().check_no_new_ttl_on_linked_map(name, &definition)?;
         // Only from this level on does a register's internal bucket of refused states follow the change.
