@@ -140,15 +140,12 @@ fn whole(
 ) -> Result<(), StoreError> {
     let mut bad = None;
     scan(&mut |key, bytes| {
-        let read =
-            IndexKey::parse(key).ok_or_else(|| misfiled(key)).and_then(|key| match Object::decode(&key, bytes) {
-                Ok(object) => Ok((key, object)),
-                Err(error) => Err(format!("key {}: {error}", key.user_key().escape_ascii())),
-            });
-        match read {
-            Ok((key, object)) => visit(&key, object),
-            Err(detail) => {
-                bad = Some(StoreError::Corrupt { detail });
+        // The object's checksum covers its key. Only the scrub also hashes each key to check its partition.
+        let key = IndexKey::of_record(key);
+        match Object::decode(&key, bytes) {
+            Ok(object) => visit(&key, object),
+            Err(error) => {
+                bad = Some(StoreError::Corrupt { detail: format!("key {}: {error}", key.user_key().escape_ascii()) });
                 ControlFlow::Break(())
             }
         }
