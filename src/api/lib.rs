@@ -38,6 +38,7 @@ pub mod rescue;
 pub mod ring;
 pub mod routes;
 pub mod routing;
+pub mod s3_backups;
 pub mod settings;
 pub mod shared;
 pub mod sinks;

@@ -10,8 +10,8 @@ use crate::openapi::Document;
 use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents,
     events, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, register, rescue,
-    ring, routing as route_table, settings, shared, sinks, site, sources, status, tasks, timeline, topics, transfer,
-    update,
+    ring, routing as route_table, s3_backups, settings, shared, sinks, site, sources, status, tasks, timeline, topics,
+    transfer, update,
 };
 use crate::{files, queues};
 use ringfort_http::route;
@@ -36,6 +36,7 @@ const FILES: &[&Routes] = &[
     &admin::ROUTES,
     &audit::ROUTES,
     &backup::ROUTES,
+    &s3_backups::ROUTES,
     &bucket::ROUTES,
     &bundle::ROUTES,
     &cache::ROUTES,

@@ -295,7 +295,7 @@ impl Host {
             let state = self.control.state();
             let Current { revision, problem, .. } = self.current.borrow().clone();
             let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_AGAIN_AFTER);
-            if (revision != state.sections.app.revision || is_due) && !state.is_being_restored() {
+            if (revision != state.sections.app.revision || is_due) && !state.awaits_first_buckets() {
                 self.switch_to(&state.sections.app).await;
                 self.publish_fitness();
             }

@@ -1,25 +1,30 @@
 //! `ringfort backup` and `ringfort restore`: everything in the cluster as one file, and back.
 
+pub(crate) mod progress;
+
 use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::client::Client;
+use crate::client::{Client, escape};
 use crate::output::Failure;
 use crate::output::{Done, read};
 use crate::secret;
+use crate::table::print_fields;
 use crate::transfer::source::Source;
 use crate::transfer::{Receiving, Sending};
 use crate::{output, transfer};
+use ringfort_api::backup::Backups;
 use ringfort_api::config::Configuration;
+use ringfort_api::s3_backups::{S3Backups, S3RestoreRequest};
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::PEM_BYTES_MAX;
-use ringfort_base::{time, user_file};
+use ringfort_base::{time, units, user_file};
 use ringfort_diagnostics::status::Status;
 use ringfort_features::backup::encryption;
-use ringfort_features::backup::restore::RestoreReport;
+use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_proto::kv::backup;
 
 /// `ringfort backup`.
@@ -34,6 +39,9 @@ pub struct BackupArguments {
 pub struct RestoreArguments {
     /// The file; `-` reads standard input
     pub file: PathBuf,
+    /// FILE is the name of a backup in S3, as `ringfort backups` lists it. The machine downloads it
+    #[arg(long)]
+    pub s3: bool,
     /// Only this bucket, which must not be there yet [default: everything, into a new cluster]
     #[arg(long, value_name = "NAME")]
     pub bucket: Option<String>,
@@ -49,7 +57,7 @@ pub struct RestoreArguments {
     /// Leave the app out, as when its signature is refused
     #[arg(long)]
     pub without_app: bool,
-    /// The file of age-keygen that opens an encrypted backup; the key is not sent to the cluster
+    /// The file of age-keygen that opens an encrypted backup; the key is sent to the machine only with --s3
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
 }
@@ -86,7 +94,48 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source,
     Ok(Source { reader: opened(source)?, len })
 }
 
-pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
+pub async fn list(client: &Client, as_json: bool) -> Done {
+    let Backups { machines, unanswered, .. } = client.get("/v1/backups").await?;
+    let s3 = client.get::<S3Backups>("/v1/s3-backups").await.map(|list| list.backups);
+    if as_json {
+        output::json(&serde_json::json!({ "machines": machines, "unanswered": unanswered, "s3": s3? }));
+        return Ok(());
+    }
+
+    let in_s3 = s3.iter().flatten().flatten().map(|it| ("S3", &it.at, it.bytes, &it.name));
+    let local = machines.iter().flat_map(|on| on.backups.iter().map(|it| (&*on.machine, &it.at, it.bytes, &it.name)));
+    print_fields(in_s3.chain(local).collect(), &["WHERE", "MADE", "SIZE", "NAME"], |(place, at, bytes, name)| {
+        (place, at, units::size(bytes), name)
+    });
+
+    for bucket in machines.iter().flat_map(|it| &it.without).collect::<std::collections::BTreeSet<_>>() {
+        output::note(format_args!("automatic backups leave out the values of {bucket}"));
+    }
+    for on in &machines {
+        on.failure.iter().for_each(|why| output::note(format_args!("{}: {why}", on.machine)));
+        on.running.iter().for_each(|job| output::note(format_args!("{} is {}", on.machine, job.in_words())));
+    }
+    unanswered.iter().for_each(|it| output::note(format_args!("{}: {}", it.machine, it.why)));
+    s3.map(drop)
+}
+
+/// The path and the body of the request.
+fn from_s3(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
+    let request = S3RestoreRequest {
+        bucket: arguments.bucket.clone(),
+        called: arguments.called.clone(),
+        without: RestoreOptions::names_in(&arguments.without.join(",")),
+        hold_app: arguments.hold_app,
+        without_app: arguments.without_app,
+        key: arguments.key.as_deref().map(|key| secret::read_text(key, PEM_BYTES_MAX)).transpose()?,
+    };
+
+    let json = serde_json::json!(request).to_string();
+    let path = format!("/v1/s3-backups/{}/restore", escape(arguments.file.as_os_str().as_encoded_bytes()));
+    Ok((path, Source { len: Some(json.len() as u64), reader: Box::new(io::Cursor::new(json)) }))
+}
+
+fn from_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
     let without = arguments.without.join(",");
     let query = [
         ("without", (!without.is_empty()).then_some(without.as_str())),
@@ -95,8 +144,13 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
         ("as", arguments.called.as_deref()),
         ("without_app", arguments.without_app.then_some("true")),
     ];
-    let path = transfer::with_query("/v1/restore", &query);
-    let sending = Sending { path, source: open(arguments)?, what: "the backup", plain: false, rejected: None };
+    Ok((transfer::with_query("/v1/restore", &query), open(arguments)?))
+}
+
+pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
+    let (path, source) = if arguments.s3 { from_s3(arguments)? } else { from_file(arguments)? };
+    let job = Some(arguments.called.as_ref().or(arguments.bucket.as_ref()).cloned().unwrap_or_default());
+    let sending = Sending { path, source, what: "the backup", plain: false, rejected: None, job };
     let report = transfer::send(client, sending).await?;
     if as_json {
         output::json(&report);

@@ -70,6 +70,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Sink(command) => sinks::sink(&client()?, command, as_json).await,
         Command::Export(options) => transfer::export(&client()?, options).await,
         Command::Backup(options) => backup::make(&client()?, options).await,
+        Command::Backups => backup::list(&client()?, as_json).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
         Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
         Command::Document(command) => documents::document(&client()?, command, as_json).await,

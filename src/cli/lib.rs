@@ -157,7 +157,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     (
         "Data",
-        &["bucket", "kv", "file", "index", "watch", "import", "source", "sink", "export", "backup", "restore", "load"],
+        &[
+            "bucket", "kv", "file", "index", "watch", "import", "source", "sink", "export", "backup", "backups",
+            "restore", "load",
+        ],
     ),
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
@@ -297,6 +300,8 @@ pub enum Command {
     Export(transfer::ExportArguments),
     /// Save everything in one file
     Backup(backup::BackupArguments),
+    /// List the automatic backups of all machines and in S3
+    Backups,
     /// Restore a backup, or one of its buckets
     Restore(backup::RestoreArguments),
     /// Update all machines to another release, one after the other

@@ -16,8 +16,8 @@ use ringfort_base::proxy;
 use ringfort_config::shared;
 use ringfort_diagnostics::contacts::{Contact, ContactList};
 use ringfort_diagnostics::trial::Trial;
-use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
+use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::release_keys;
 use ringfort_runtime::settings::shared::{Lock, SettingView, SettingsView};
 
@@ -27,7 +27,7 @@ pub enum SettingCommand {
     Set {
         /// Such as backup_dir or mail_to; `config list` shows all
         key: String,
-        /// Lists have commas. Leave it out for mail_password and oidc_secret, which are asked for or read from standard input
+        /// Lists have commas. Leave it out for mail_password, oidc_secret and backup_s3_secret, which are asked for or read from standard input
         #[arg(allow_hyphen_values = true)]
         value: Option<String>,
         /// Take the value from this file, such as the PEM text of mail_ca
@@ -147,10 +147,10 @@ async fn note_cut_off(client: &Client) {
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
     let bad = |why: String| Failure::new(Exit::BadData, format!("{why}; nothing was changed"));
     let value = match (key, value, file) {
-        (MAIL_PASSWORD | OIDC_SECRET, None, None) => Some(prompt::new_password()?)
+        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, None) => Some(prompt::new_password()?)
             .filter(|it| !it.is_empty())
             .ok_or_else(|| bad("the password is empty".to_owned()))?,
-        (MAIL_PASSWORD | OIDC_SECRET, None, Some(file)) => {
+        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, Some(file)) => {
             secret::read(file)?.reveal().trim_start_matches('\u{feff}').to_owned()
         }
         (_, Some(value), _) => {
@@ -183,6 +183,10 @@ fn print_change(SettingChanged { setting, dropped_password }: SettingChanged) {
     if dropped_password && setting.group == "oidc" {
         output::note(
             "the client's secret was for the old issuer, so it is removed; set it with `ringfort config set oidc_secret`",
+        );
+    } else if dropped_password && setting.group == "s3" {
+        output::note(
+            "the secret key was for the old address, so it is removed; set it with `ringfort config set backup_s3_secret`",
         );
     } else if dropped_password {
         output::note(

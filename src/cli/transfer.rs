@@ -3,6 +3,8 @@
 use std::io;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -16,6 +18,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
+use crate::backup::progress::showing;
 use crate::client::{Answer, Client, escape};
 use crate::output::{Done, Failure};
 use crate::transfer::source::{ImportFile, Source};
@@ -29,6 +32,7 @@ use ringfort_features::import::rows::Format;
 use ringfort_features::import::{ImportProgress, ImportReport, RowError};
 use ringfort_http::lines::Line;
 use ringfort_net::client::{RequestBody, full};
+use ringfort_proto::kv::backup;
 
 pub mod source;
 
@@ -202,7 +206,7 @@ pub async fn upload(client: &Client, arguments: &ImportArguments, file: ImportFi
     let beside =
         (!user_file::is_stream(&arguments.file)).then(|| user_file::with_suffix(&arguments.file, ".rejected.csv"));
     let rejected = arguments.rejected.clone().or(beside);
-    send(client, Sending { path, source, what: &arguments.bucket, plain: arguments.plain, rejected }).await
+    send(client, Sending { path, source, what: &arguments.bucket, plain: arguments.plain, rejected, job: None }).await
 }
 
 /// A file on its way to a node.
@@ -216,12 +220,19 @@ pub struct Sending<'f> {
     pub plain: bool,
     /// Where rows that are not stored are written.
     pub rejected: Option<PathBuf>,
+    /// The name of the restore whose progress is shown.
+    pub job: Option<String>,
 }
 
 /// Sends a file, shows how far the node is with it, and returns its report.
 pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failure> {
-    let Sending { path, source: Source { reader, len }, what, plain, rejected } = sending;
-    let mut progress = Progress::new(len, &format!("sending {what}"), plain);
+    let progress = Progress::new(sending.source.len, &format!("sending {}", sending.what), sending.plain);
+    let job = sending.job.clone().map(|name| (name, progress.clone()));
+    Box::pin(showing(client, job, send_and_follow(client, sending, progress))).await
+}
+
+async fn send_and_follow(client: &Client, sending: Sending<'_>, mut progress: Progress) -> Result<Value, Failure> {
+    let Sending { path, source: Source { reader, len }, what, rejected, .. } = sending;
     let len_text = len.map(|len| len.to_string());
     let mut headers = vec![("accept", NDJSON)];
     headers.extend(len_text.as_deref().map(|len| ("content-length", len)));
@@ -251,6 +262,7 @@ async fn follow(mut answer: Answer, progress: &mut Progress, rejected: &mut Reje
             let line = std::mem::replace(&mut ready, rest);
             let unreadable = |error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}"));
             match serde_json::from_slice(&line).map_err(unreadable)? {
+                Line::Progress(ImportProgress::Progress { rows: 0, .. }) => {}
                 Line::Progress(ImportProgress::Progress { done, rows }) => progress.stands_at(done, rows),
                 Line::Progress(ImportProgress::Rejected { error, row }) => rejected.note(&error, &row),
                 Line::Problem(problem) => return Err(client::refused(&problem)),
@@ -260,7 +272,7 @@ async fn follow(mut answer: Answer, progress: &mut Progress, rejected: &mut Reje
     }
     Err(Failure::new(
         Exit::TryAgain,
-        "the answer ends too early; the rows before are stored; repeat the import to go on",
+        "the answer ends too early; the rows before are stored; repeat the command to go on",
     ))
 }
 
@@ -338,6 +350,8 @@ pub(crate) struct Progress {
     plain: bool,
     what: String,
     last_line: std::time::Instant,
+    /// A clone shows a text in place of the counts.
+    has_text: Arc<AtomicBool>,
 }
 
 impl Progress {
@@ -354,15 +368,32 @@ impl Progress {
         if plain {
             bar.set_draw_target(ProgressDrawTarget::hidden());
         }
-        Self { bar, plain: plain || !output::is_terminal(), what: what.to_owned(), last_line: time::mono() }
+        Self {
+            bar,
+            plain: plain || !output::is_terminal(),
+            what: what.to_owned(),
+            last_line: time::mono(),
+            has_text: Arc::default(),
+        }
     }
 
     pub(crate) fn sent(&mut self, len: usize) {
         self.bar.inc(len as u64);
-        if self.is_due() {
+        if !self.has_text.load(Ordering::Relaxed) && self.is_due() {
             let rate = self.bar.per_sec() / 1024.0;
             output::note(format_args!("{}: {} bytes, {rate:.0} KiB/s", self.what, self.bar.position()));
         }
+    }
+
+    pub(crate) fn show_text(&mut self, text: String) {
+        self.has_text.store(true, Ordering::Relaxed);
+        if self.is_due() {
+            output::note(&text);
+        }
+        if let Ok(style) = ProgressStyle::with_template("{msg}") {
+            self.bar.set_style(style);
+        }
+        self.bar.set_message(text);
     }
 
     /// Whether it is time for a plain line.
@@ -387,7 +418,7 @@ impl Progress {
     fn stands_at(&mut self, done: u64, rows: u64) {
         self.bar.set_length(rows);
         self.bar.set_position(done);
-        if self.is_due() {
+        if !self.has_text.load(Ordering::Relaxed) && self.is_due() {
             output::note(format_args!("{}: {done} of {rows} rows, {:.0} a second", self.what, self.bar.per_sec()));
         }
     }
@@ -460,18 +491,27 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     // An encoder that wrote to the file would end it when dropped, and a broken download would look complete.
     let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| Progress::new(None, what, false));
+    let attachment = answer.header("content-disposition").and_then(|value| value.split('"').nth(1));
+    let job = attachment.filter(|name| backup::time_of(name).is_some()).map(|name| backup::plain_name(name).to_owned());
+    let job = job.zip(progress.clone());
+
     let mut write = |bytes: &[u8]| {
         progress.iter_mut().for_each(|progress| progress.sent(bytes.len()));
         // `raw` escapes what a terminal would act on.
         if is_stdout { output::raw(bytes) } else { to.write_all(bytes) }
     };
-    while let Some(piece) = answer.piece().await? {
-        let written = match &mut encoder {
-            Some(encoder) => encoder.write_all(&piece).and_then(|()| write(&std::mem::take(encoder.get_mut()))),
-            None => write(&piece),
-        };
-        written.map_err(failed)?;
-    }
+    let copy = async {
+        while let Some(piece) = answer.piece().await? {
+            let written = match &mut encoder {
+                Some(encoder) => encoder.write_all(&piece).and_then(|()| write(&std::mem::take(encoder.get_mut()))),
+                None => write(&piece),
+            };
+            written.map_err(failed)?;
+        }
+        Ok::<(), Failure>(())
+    };
+    Box::pin(showing(client, job, copy)).await?;
+
     encoder.map_or(Ok(()), |encoder| write(&encoder.finish()?)).map_err(failed)?;
     to.finish().map_err(failed)?;
     if let Some(Progress { bar, .. }) = progress {

@@ -155,6 +155,37 @@ pub(super) fn check_backup_keys(value: &str) -> Result<(), String> {
 }
 
 /// A backup of the whole cluster in less time than that would be one without end.
+pub(super) fn check_s3_url(value: &str) -> Result<(), String> {
+    if value.is_empty() {
+        return Ok(());
+    }
+
+    let is_http = value.starts_with("https://") || value.starts_with("http://");
+    let uri = value.parse::<http::Uri>().ok().filter(|_| is_http && !value.contains(['@', '?', '#']));
+    let uri = uri.ok_or("write it as https://HOST/BUCKET or https://BUCKET.HOST, without a login")?;
+    if uri.path().trim_matches('/').contains('/') {
+        return Err("must end with the bucket; put the rest into `backup_s3_folder`".to_owned());
+    }
+    Ok(())
+}
+
+pub(super) fn check_s3_folder(value: &str) -> Result<(), String> {
+    let is_plain = value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
+    let good = is_plain && value.len() <= 512 && !value.split('/').any(|name| name == "." || name == "..");
+    good.then_some(())
+        .ok_or_else(|| "must be a path such as sites/north, with up to 512 of A-Z a-z 0-9 . _ - /".to_owned())
+}
+
+/// A signature joins the region and the access key with slashes.
+pub(super) fn check_s3_word(value: &str) -> Result<(), String> {
+    let good = value.len() <= 256 && value.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
+    good.then_some(()).ok_or_else(|| "must be one word of up to 256 ASCII characters, without /".to_owned())
+}
+
+pub(super) fn check_buckets(value: &str) -> Result<(), String> {
+    words(value).try_for_each(ringfort_proto::kv::key::check_bucket_name).map_err(|error| error.to_string())
+}
+
 pub(super) fn check_backup_every(value: &str) -> Result<(), String> {
     match units::parse_duration_ms(value) {
         // Machines take turns, and look for theirs once a minute.

@@ -21,7 +21,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. Only an address can hold a secret, as its login or signature.
-pub(super) const KEYS: [KeyDefinition; 51] = [
+pub(super) const KEYS: [KeyDefinition; 56] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -315,6 +315,41 @@ pub(super) const KEYS: [KeyDefinition; 51] = [
         help: "public keys (`age1…`, of age-keygen) to which all backups are encrypted; comma-separated",
         live: true,
         check: check::check_backup_keys,
+    },
+    KeyDefinition {
+        name: "backup_without",
+        default: "",
+        help: "buckets whose values automatic backups leave out; comma-separated",
+        live: true,
+        check: check::check_buckets,
+    },
+    KeyDefinition {
+        name: "backup_s3_url",
+        default: "",
+        help: "the S3 bucket for backups: https://HOST/BUCKET or https://BUCKET.HOST",
+        live: true,
+        check: check::check_s3_url,
+    },
+    KeyDefinition {
+        name: "backup_s3_folder",
+        default: "",
+        help: "the folder within that bucket",
+        live: true,
+        check: check::check_s3_folder,
+    },
+    KeyDefinition {
+        name: "backup_s3_region",
+        default: "us-east-1",
+        help: "that bucket's region",
+        live: true,
+        check: check::check_s3_word,
+    },
+    KeyDefinition {
+        name: "backup_s3_access_key",
+        default: "",
+        help: "the id of the access key for that bucket",
+        live: true,
+        check: check::check_s3_word,
     },
     KeyDefinition {
         name: "syslog_url",

@@ -413,9 +413,13 @@ impl Config {
     /// When and where backups are made.
     #[must_use]
     pub fn backups(&self) -> Option<Schedule> {
+        self.backup_schedule(self.given("backup_dir").filter(|dir| !dir.is_empty())?.into())
+    }
+
+    pub fn backup_schedule<Dir>(&self, dir: Dir) -> Option<Schedule<Dir>> {
         let every = Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
         let keep = self.value("backup_keep").parse().ok()?;
-        self.given("backup_dir").filter(|dir| !dir.is_empty()).map(|dir| Schedule { dir: dir.into(), every, keep })
+        Some(Schedule { dir, every, keep })
     }
 
     /// The items of a comma-separated value.

@@ -9,7 +9,7 @@ use ringfort_base::{checksum, codec};
 use ringfort_proto::control::difference;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::settings::OIDC_SECRET;
-use ringfort_proto::control::settings::{MAIL_PASSWORD, Settings};
+use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, S3_URL, Settings};
 
 /// The value of `backup_dir` that means a directory of this name inside each machine's data directory.
 pub const BACKUPS_INSIDE: &str = "backups";
@@ -28,8 +28,9 @@ pub const GUARDS: Group = Group {
     keys: &["may_call", "call_proxy", "call_direct", "import_dir", "update_keys", "app_unsigned"],
 };
 
-pub const GROUPS: [Group; 10] = [
-    Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key"] },
+pub const GROUPS: [Group; 11] = [
+    Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key", "backup_without"] },
+    Group { name: "s3", keys: &[S3_URL, "backup_s3_folder", "backup_s3_region", "backup_s3_access_key", S3_SECRET] },
     Group {
         name: "mail",
         keys: &["mail_server", "mail_to", "mail_from", "mail_user", MAIL_PASSWORD, "mail_weekly", "mail_ca"],
@@ -61,6 +62,8 @@ pub fn about(name: &str) -> (&'static str, &'static str) {
     let key = KEYS.iter().find(|key| key.name == name);
     let of_password = if name == OIDC_SECRET {
         "the client's secret; it can be set and never read"
+    } else if name == S3_SECRET {
+        "the secret of that access key; it can be set and never read"
     } else {
         "the password at the relay; it can be set and never read"
     };
@@ -80,6 +83,10 @@ pub fn why_not_shared(name: &str) -> String {
 /// The format level at which every machine heeds this key.
 #[must_use]
 pub fn level(key: &str) -> Level {
+    if key == "backup_without" || key.starts_with("backup_s3_") {
+        return Level::THREE;
+    }
+
     let is_new = ["call_", "syslog_", "oidc_", "backup_key"].iter().any(|start| key.starts_with(start));
     if is_new { Level::TWO } else { Level::ONE }
 }
@@ -87,7 +94,7 @@ pub fn level(key: &str) -> Level {
 /// Whether a key can be set and never read.
 #[must_use]
 pub fn is_password(key: &str) -> bool {
-    [MAIL_PASSWORD, OIDC_SECRET].contains(&key)
+    [MAIL_PASSWORD, OIDC_SECRET, S3_SECRET].contains(&key)
 }
 
 #[must_use]
@@ -124,7 +131,7 @@ pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
     }
     let shown = |value: &str| match value {
         "" => "nothing".to_owned(),
-        _ if key.starts_with("backup_") && key != "backup_dir" || ["mail_weekly", "app_unsigned"].contains(&key) => {
+        _ if ["backup_every", "backup_keep", "backup_key", "mail_weekly", "app_unsigned"].contains(&key) => {
             value.to_owned()
         }
         _ => difference::private(&short(value)),

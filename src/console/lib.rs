@@ -316,6 +316,7 @@ const ROUTES: &[Route] = &[
         get(running::configuration)
     }),
     Route::new("GET", "/settings/backups", Need::Admin, "Backups, and the way back", || get(backups::show)),
+    Route::new("GET", backups::PROGRESS, Need::Admin, "Backups and restores in progress", || get(backups::progress)),
     Route::new("POST", "/settings/backups/restore", Need::Admin, "Restore a backup", || post(backups::restore)),
     Route::new("GET", updates::PATH, Need::Observe, "Which release runs where, and the update to another", || {
         get(updates::show)

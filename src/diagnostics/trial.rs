@@ -15,6 +15,7 @@ use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_base::sort;
 use ringfort_config::shared;
 use ringfort_features::backup::Backups;
+use ringfort_features::backup::s3::S3Backups;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::diagnostics::diagnosis::Question;
@@ -44,6 +45,7 @@ pub struct Trials {
     control: Arc<Control>,
     outbox: Arc<Outbox>,
     backups: Arc<Backups>,
+    s3_backups: Arc<S3Backups>,
     sign_on: Arc<SignOn>,
     contacts: Arc<Contacts>,
 }
@@ -53,6 +55,7 @@ impl Trials {
         runtime: &Runtime,
         outbox: Arc<Outbox>,
         backups: Arc<Backups>,
+        s3_backups: Arc<S3Backups>,
         sign_on: Arc<SignOn>,
         contacts: Arc<Contacts>,
     ) -> Self {
@@ -62,6 +65,7 @@ impl Trials {
             control: runtime.control.clone(),
             outbox,
             backups,
+            s3_backups,
             sign_on,
             contacts,
         }
@@ -100,6 +104,8 @@ impl Trials {
         let missing = |key: &str| format!("`{key}` is not set");
         let listed = |items: &[String]| if items.is_empty() { "nothing".to_owned() } else { items.join(", ") };
         match group {
+            "s3" => self.s3_backups.test().await,
+            "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => self.s3_backups.test().await,
             "backups" => {
                 self.backups.try_directory(settings.backups.clone().ok_or_else(|| missing("backup_dir"))?).await
             }

@@ -2,6 +2,7 @@
 //! many owners of each key as a read does, so it contains every write that was acknowledged before it began. With an
 //! app or a queue it reads a snapshot, because work then moves between keys.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -9,14 +10,16 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use ringfort_proto::control::schemas::Schema;
-use ringfort_proto::control::{Bucket, Command, Refused, State};
+use ringfort_proto::control::{Command, Refused, State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::backup::claim::Attempts;
 use crate::backup::format::{Access, BucketHead, Head, Part, SavedTask, Writer};
+use crate::backup::pace::{Pace, PageRetries};
+use crate::backup::plan::Planned;
+use crate::backup::progress::{Job, Jobs, Step};
 use crate::documents::DocumentService;
 use crate::export;
 use crate::export::Lines;
@@ -24,12 +27,12 @@ use crate::files::Files;
 use crate::fleets::manage;
 use crate::sinks::{SinkService, saved};
 use crate::tasks::TaskService;
-use ringfort_base::{release, sort, time};
+use ringfort_base::{release, time};
 use ringfort_kv::Keys;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
-use ringfort_proto::kv::bucket::{Kind, PartitionBy};
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::register::refused_bucket;
 use ringfort_runtime::admission::Permits;
@@ -41,6 +44,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, shared};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::open::DiskStore;
 
 pub mod app;
 mod claim;
@@ -49,7 +53,12 @@ pub mod file_buckets;
 mod files;
 pub mod format;
 mod health;
+pub(crate) mod pace;
+mod plan;
+pub mod progress;
 pub mod restore;
+mod room;
+pub mod s3;
 pub mod scheduler;
 pub mod view;
 
@@ -65,6 +74,9 @@ pub struct NewBackup {
     pub pieces: Pieces,
     /// Set once a value is saved.
     has_values: Arc<OnceLock<()>>,
+    job: Arc<Job>,
+    /// An estimate of the values before compression.
+    raw_bytes: u64,
 }
 
 /// Makes backups, on request and by a schedule, and restores them.
@@ -78,6 +90,7 @@ pub struct Backups {
     files: Arc<Files>,
     packages: Arc<dyn app::AppPackages>,
     disk: Arc<DataDisk>,
+    store: Arc<DiskStore>,
     permits: Arc<Permits>,
     stopping: Stopping,
     configuration: Arc<Configuration>,
@@ -88,6 +101,7 @@ pub struct Backups {
     /// When this node was last up to date with its backups, by the steady clock.
     good_ms: AtomicU64,
     attempts: Attempts,
+    jobs: Jobs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -125,6 +139,7 @@ impl Backups {
             files,
             packages,
             disk: runtime.disk.clone(),
+            store: runtime.store.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
             configuration: runtime.configuration.clone(),
@@ -132,6 +147,7 @@ impl Backups {
             failed: Mutex::default(),
             good_ms: AtomicU64::new(time::steady_ms().0),
             attempts: Attempts::default(),
+            jobs: Jobs::default(),
         }
     }
 
@@ -154,17 +170,38 @@ impl Backups {
 
     /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
     pub async fn make(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
-        let mut name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, time::wall_ms());
-        let has_values = Arc::default();
-        let mut pieces = self.stream(caller, Arc::clone(&has_values)).await?;
+        self.make_without(caller, BTreeSet::new()).await
+    }
+
+    async fn make_automatic(&self) -> Result<NewBackup, NodeError> {
+        self.make_without(&Caller::local(), self.left_out()).await
+    }
+
+    /// The buckets whose values automatic backups lack. An older release would restore them empty without a word.
+    pub fn left_out(&self) -> BTreeSet<String> {
+        let state = self.control.state();
+        let mut names = self.configuration.now().backup_without.clone();
+        names.retain(|name| state.level() >= Level::THREE && state.buckets.contains_key(name));
+        names
+    }
+
+    async fn make_without(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
+        let mut made = Box::pin(self.stream(caller, without)).await?;
+
         // The key may have been set at another machine a moment ago.
         self.configuration.change_machine(|_| {});
         let keys = &self.configuration.now().backup_keys;
         if !keys.is_empty() {
-            pieces = encryption::encrypted(keys, pieces).map_err(failed)?;
-            name += ringfort_proto::kv::backup::ENCRYPTED;
+            made.pieces = encryption::encrypted(keys, made.pieces).map_err(failed)?;
+            made.name += ringfort_proto::kv::backup::ENCRYPTED;
         }
-        Ok(NewBackup { name, pieces, has_values })
+        Ok(made)
+    }
+
+    /// Whether the cluster may be waiting for a restore.
+    fn is_cluster_empty(&self) -> bool {
+        let state = self.control.state();
+        state.visible_buckets().next().is_none() && state.tasks.all.is_empty()
     }
 
     /// `None` if the cluster has no work that moves between keys.
@@ -179,12 +216,14 @@ impl Backups {
         self.keys.snapshot().await?.ok_or_else(|| Refused::Level(why.to_owned()).into()).map(Some)
     }
 
-    async fn stream(&self, caller: &Caller, has_values: Arc<OnceLock<()>>) -> Result<Pieces, NodeError> {
+    async fn stream(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
+        let name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, time::wall_ms());
         let place = Arc::new(self.permits.long_job()?);
         // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
         // runs.
         if self.control.group.catch_up().await.is_ok() {
-            self.control.order_in_words(caller, "makes a backup".to_owned(), Command::Note).await?;
+            let lacking: String = without.iter().map(|name| format!(", without bucket `{name}`")).collect();
+            self.control.order_in_words(caller, format!("makes a backup{lacking}"), Command::Note).await?;
         }
 
         let at_ms = self.cluster.time_ms();
@@ -198,23 +237,32 @@ impl Backups {
                 .try_for_each(|name| view.check_open(&name))?;
         }
         let writer = self.begin_file(&state, at_ms).await?;
+
+        let buckets = plan::buckets(&view, &self.store, self.cluster.who.node, &without);
+        let job = self.jobs.start(name.clone(), Step::Saving, buckets.iter().map(Planned::weight).sum());
+        let has_values = Arc::new(OnceLock::new());
+        let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        let made = NewBackup { name, pieces, has_values: has_values.clone(), job: job.clone(), raw_bytes };
+
         let keys = self.keys.clone();
         let documents = Arc::clone(&self.documents);
         let sinks = Arc::clone(&self.sinks);
-        let permits = Arc::clone(&self.permits);
+        let pace = Pace::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
-            let output = Output { to: &to, permits: &permits, has_values: &has_values };
             let rows_of = |bucket| export::rows_of(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&place));
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
-            for (name, bucket) in in_order_of_saving(&state) {
-                // Skip a bucket that is being restored, because a partial one would later look complete.
-                if view.check_open(name).is_err() {
+            for planned @ Planned { bucket, head: BucketHead { name, left_out, .. }, .. } in &buckets {
+                let Ok(mut writer) = saved else { break };
+                let head = Part::Bucket(planned.head.clone());
+                if *left_out {
+                    saved = writer.part(&head).map(|()| writer).map_err(failed);
                     continue;
                 }
-                let Ok(writer) = saved else { break };
-                let head = Part::Bucket(head_of(&state, name, bucket));
+
+                let row_weight = planned.row_weight();
+                let output = Output { to: &to, pace: &pace, has_values: &has_values, job: &job, row_weight };
                 let versions_from =
                     (state.level() >= Level::THREE).then(|| state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
                 saved = if bucket.definition.kind == Kind::File {
@@ -241,55 +289,38 @@ impl Backups {
             };
             let _gone = to.send(last).await;
         });
-        Ok(pieces)
-    }
-}
-
-/// Files come first: one that is deleted before its turn is much slower to read from the snapshot.
-fn in_order_of_saving(state: &State) -> Vec<(&String, &Bucket)> {
-    let mut buckets: Vec<_> = state.visible_buckets().collect();
-    sort::by_key(&mut buckets, |(_, bucket)| bucket.definition.kind != Kind::File);
-    buckets
-}
-
-fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
-    let Schema { strong, indexes } = state.schema(bucket.id).clone();
-    BucketHead {
-        name: name.to_owned(),
-        definition: bucket.definition.clone(),
-        columns: bucket.columns.clone(),
-        fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
-        strong_fields: strong,
-        partition_by: PartitionBy::of(bucket.id),
-        // A queue gets its own when it is created.
-        indexes: if bucket.definition.kind == Kind::Queue { Default::default() } else { indexes },
+        Ok(made)
     }
 }
 
 /// Where the buckets of a backup go.
 struct Output<'o> {
     to: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
-    permits: &'o Permits,
+    pace: &'o Pace,
+    job: &'o Job,
+    row_weight: u64,
     has_values: &'o OnceLock<()>,
 }
 
 impl Output<'_> {
-    /// Compresses and sends one piece. While this node serves requests, it then pauses for as long as the piece took.
+    /// Compresses and sends one piece.
     async fn write(
         &self,
         mut writer: Writer,
         began: Instant,
         piece: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<Writer, NodeError> {
+        let lines_before = writer.line_count();
         writer = worker::block(DOING, move || piece(&mut writer).map(|()| writer).map_err(failed)).await?;
+        self.has_values.get_or_init(|| ());
+        self.job.advance((writer.line_count() - lines_before) * self.row_weight);
+
         let ready = writer.take();
         let took = began.elapsed();
         if !ready.is_empty() && self.to.send(Ok(ready.into())).await.is_err() {
             return Err(NodeError::Unknown);
         }
-        if self.permits.inside_now() > 0 {
-            tokio::time::sleep(took).await;
-        }
+        self.pace.yield_after(took).await;
         Ok(writer)
     }
 }
@@ -313,9 +344,6 @@ async fn save(
             return Ok(writer);
         };
         lines = rest;
-        if !piece.is_empty() {
-            output.has_values.get_or_init(|| ());
-        }
         writer = output.write(writer, began, move |writer| writer.lines(&piece)).await?;
     }
 }
@@ -327,7 +355,7 @@ async fn save_undelivered(
     to: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<Writer, NodeError> {
     for mut walk in walks {
-        while let Some(changes) = sinks.undelivered(&mut walk).await? {
+        while let Some(changes) = next_undelivered(sinks, &mut walk).await? {
             let write = move || {
                 changes
                     .into_iter()
@@ -343,6 +371,19 @@ async fn save_undelivered(
         }
     }
     Ok(writer)
+}
+
+async fn next_undelivered(
+    sinks: &SinkService,
+    walk: &mut saved::Undelivered,
+) -> Result<Option<Vec<saved::SavedChange>>, NodeError> {
+    let mut retries = PageRetries::new();
+    loop {
+        match sinks.undelivered(walk).await {
+            Err(error) => retries.after(error).await?,
+            page => return page,
+        }
+    }
 }
 
 async fn save_documents(

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::backup::pace::PageRetries;
 use crate::export::columns::Columns;
 use crate::export::table::CsvStyle;
 use crate::import::exported;
@@ -152,7 +153,11 @@ pub(crate) fn rows_of(
 ) -> Lines {
     let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
     let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place).in_any_order();
-    Lines(Job { at_ms: Some(at_ms), ..Job::new(Text::Lines { definition: None, spacing: Spacing::Exact }, walk) })
+    Lines(Job {
+        at_ms: Some(at_ms),
+        retries_pages: true,
+        ..Job::new(Text::Lines { definition: None, spacing: Spacing::Exact }, walk)
+    })
 }
 
 fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Joined {
@@ -183,7 +188,7 @@ async fn gather(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
         let wants;
         (wants, job, piece) = written.await?;
         match wants {
-            Wants::More => job.walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+            Wants::More => job.fill().await?,
             Wants::Thread => {}
             Wants::Nothing => return Ok(((!piece.is_empty()).then(|| piece.into()), job)),
         }
@@ -195,6 +200,7 @@ struct Job {
     text: Text,
     walk: Joined,
     has_begun: bool,
+    retries_pages: bool,
     /// Decides which values have expired, in place of this node's clock.
     at_ms: Option<u64>,
     highest_stamp: Option<Stamp>,
@@ -222,7 +228,18 @@ enum Wants {
 
 impl Job {
     fn new(text: Text, walk: Joined) -> Self {
-        Self { text, walk, has_begun: false, at_ms: None, highest_stamp: None }
+        Self { text, walk, has_begun: false, retries_pages: false, at_ms: None, highest_stamp: None }
+    }
+
+    /// A failed walk stays behind its last complete key.
+    async fn fill(&mut self) -> Result<(), NodeError> {
+        let mut retries = PageRetries::new();
+        loop {
+            match self.walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await {
+                Err(error) if self.retries_pages => retries.after(error).await?,
+                filled => return filled,
+            }
+        }
     }
 
     /// Appends the entries that are already fetched to a piece.

@@ -269,6 +269,7 @@ impl Problem {
             NodeError::RestoreIncomplete { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete"),
             NodeError::Object(error) => of_object(&error, detail),
             NodeError::OtherSite(_) => new(StatusCode::BAD_GATEWAY, "other_site"),
+            NodeError::S3(_) => new(StatusCode::BAD_GATEWAY, "s3_failed"),
             NodeError::Unsuitable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
             NodeError::BadConfig(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_config"),
             NodeError::Io { .. } => new(StatusCode::INTERNAL_SERVER_ERROR, "internal"),

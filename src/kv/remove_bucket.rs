@@ -19,10 +19,8 @@ impl Keys {
         }
         let restore = self.0.control.state().unfinished_restores().find(|restore| restore.closed.contains(name));
         if let Some(restore) = restore {
-            self.0
-                .control
-                .order_in_words(caller, format!("gives up the restore of `{name}`"), restore.without(name))
-                .await?;
+            let give_up = restore.retaining(|closed| closed != name, self.0.control.state().level());
+            self.0.control.order_in_words(caller, format!("gives up the restore of `{name}`"), give_up).await?;
         }
         tracing::info!(bucket = name, at = time::rfc3339(time::wall_ms()), "bucket removed");
         Ok(())

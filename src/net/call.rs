@@ -91,6 +91,18 @@ impl Endpoint {
         Ok(Self { uri, host, port, is_tls, proxy: None })
     }
 
+    /// An address that an admin may name without `may_call`, like the mail relay. It must not be link-local.
+    pub fn of_admin(url: &str) -> Result<Self, String> {
+        let uri: Uri = url.parse().map_err(|_invalid| "the address is no URL")?;
+        let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
+        let endpoint = Self::new(url, &[format!("{}:{port}", uri.host().unwrap_or_default())])?;
+
+        if endpoint.host.parse().is_ok_and(|ip| is_link_local(&SocketAddr::new(ip, port))) {
+            return Err("a link-local address is not allowed".to_owned());
+        }
+        Ok(endpoint)
+    }
+
     /// `HOST:PORT`, as `may_call` lists it.
     #[must_use]
     pub fn address(&self) -> String {
@@ -277,6 +289,9 @@ mod tests {
         {
             assert!(Endpoint::new(url, &may_call).is_err(), "{url}");
         }
+        assert!(
+            Endpoint::of_admin("https://s3.example/b").is_ok() && Endpoint::of_admin("http://[fe80::1]/b").is_err()
+        );
         let named = Endpoint::new("https://erp.example", &may_call).unwrap();
         let leads_to =
             ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"].map(|it| named.may_lead_to(&it.parse().unwrap()));

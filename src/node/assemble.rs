@@ -55,6 +55,7 @@ use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
 use ringfort_features::backup::Backups;
+use ringfort_features::backup::s3::S3Backups;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::export::Exports;
@@ -165,6 +166,7 @@ pub(crate) fn assemble(
         files.clone(),
         packages,
     ));
+    let s3_backups = Arc::new(S3Backups::new(backups.clone()));
     let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
     let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone(), files.clone()));
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
@@ -218,6 +220,7 @@ pub(crate) fn assemble(
         keys.strong().clone(),
         tasks.clone(),
         backups.clone(),
+        s3_backups.clone(),
         availability.clone(),
         repair.clone(),
         membership.clone(),
@@ -326,7 +329,14 @@ pub(crate) fn assemble(
         mailer: Arc::new(Mailer::new(runtime, outbox.clone(), availability.clone(), alarms.clone(), bundles.clone())),
         doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
         skew: Arc::new(Skew::new(runtime)),
-        trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone(), sign_on.clone(), contacts.clone())),
+        trials: Arc::new(Trials::new(
+            runtime,
+            outbox.clone(),
+            backups.clone(),
+            s3_backups.clone(),
+            sign_on.clone(),
+            contacts.clone(),
+        )),
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
         deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),
         app,
@@ -343,6 +353,7 @@ pub(crate) fn assemble(
         watches,
         sinks,
         backups,
+        s3_backups,
         presence,
         fleets,
         site,

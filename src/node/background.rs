@@ -23,6 +23,7 @@ use ringfort_diagnostics::series::Sampler;
 use ringfort_diagnostics::snmp::SnmpAgent;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_features::backup::Backups;
+use ringfort_features::backup::s3::S3Backups;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
 use ringfort_features::indexes::Indexes;
@@ -57,6 +58,7 @@ pub fn keep_all(node: &Node) {
     kept("clock", &node.clock, move |clock| clock.run(stopping.clone()));
     worker::spawn("trusted time", node.clock.clone().adopt_trusted_time(node.cluster.clone()));
     kept("backups", &node.backups, Backups::run);
+    kept("backups to S3", &node.s3_backups, S3Backups::run);
     kept("black box", &node.black_box, BlackBox::run);
     kept("operators", &node.identity_files, IdentityFiles::run);
     kept("trust", &node.trust, TrustService::run);

@@ -228,6 +228,7 @@ impl Node {
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.of_this_machine().await),
             Question::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),
+            Question::S3Upload => answer(&self.s3_backups.announcement()),
             Question::Locks => answer(&self.configuration.locks()),
             Question::Outcomes(part) => answer(&self.trends.part(part)),
             Question::TrustedTime => answer(&self.clock.trusted_ms()),

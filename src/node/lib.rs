@@ -55,6 +55,7 @@ use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
 use ringfort_features::backup::Backups;
+use ringfort_features::backup::s3::S3Backups;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::export::Exports;
@@ -133,6 +134,7 @@ pub struct Parts {
     pub topics: Topics,
     pub sinks: Arc<SinkService>,
     pub backups: Arc<Backups>,
+    pub s3_backups: Arc<S3Backups>,
     pub presence: Arc<Presence>,
     pub fleets: Arc<Fleets>,
     pub site: Arc<SiteService>,

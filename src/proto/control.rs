@@ -323,6 +323,11 @@ pub enum Command {
         bucket: String,
         floor_ms: u64,
     },
+    /// A compare-and-set of the record of a restore.
+    UpdateRestore {
+        old: Box<restore::Unfinished>,
+        new: Box<restore::Unfinished>,
+    },
 }
 
 /// Sent between nodes: variants are appended, never reordered.
@@ -497,6 +502,7 @@ impl State {
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
             Command::RaiseStamps { bucket, floor_ms } => self.raise_stamps(bucket, floor_ms),
+            Command::UpdateRestore { old, new } => self.update_restore(&old, &new),
             Command::RaiseFloors { at_ms } => Ok(self.raise_floors(at_ms)),
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::StartCacheDrops => Ok(self.start_cache_drops()),

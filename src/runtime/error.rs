@@ -168,6 +168,9 @@ pub enum NodeError {
     /// The second site refused the request, or was unreachable.
     #[error("{0}")]
     OtherSite(String),
+    /// The storage for backups refused the request, or was unreachable.
+    #[error("{0}")]
+    S3(String),
     #[error("a file has at most 1 GiB; nothing was changed")]
     FileTooLarge,
     #[error("the upload has the SHA-256 {found}, not the one that it named; nothing was changed")]

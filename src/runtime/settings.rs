@@ -4,11 +4,13 @@
 pub mod calls;
 pub mod mail;
 pub mod release_keys;
+pub mod s3;
 pub mod secrets;
 pub mod shared;
 pub mod sign_on;
 pub mod support;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -64,8 +66,11 @@ pub struct Settings {
     /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
     pub token_volume: u64,
     pub backups: Option<Schedule>,
+    pub s3_backups: Option<Schedule<s3::S3Folder>>,
     /// If there is one, all backups are encrypted.
     pub backup_keys: Vec<AgeKey>,
+    /// Buckets whose values automatic backups leave out.
+    pub backup_without: BTreeSet<String>,
     pub mail: Option<MailOptions>,
     pub support: Support,
     pub vendor: Option<Vendor>,
@@ -245,7 +250,9 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         cors_origins: config.cors_origins(),
         token_volume: config.token_volume(),
         backups: config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule }),
+        s3_backups: s3::S3Folder::of(&config, shared).and_then(|folder| config.backup_schedule(folder)),
         backup_keys: config.list("backup_key").iter().filter_map(|checked| checked.parse().ok()).collect(),
+        backup_without: config.list("backup_without").into_iter().collect(),
         mail: MailOptions::of(&config, shared.get(MAIL_PASSWORD), name),
         support: Support {
             key: config.support_key(),

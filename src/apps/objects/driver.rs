@@ -35,6 +35,8 @@ const PUT_WEIGHT: usize = 256;
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// While the clocks disagree by more than this, a method that reads `me.now` is refused.
 const DOUBT_MS_MAX: u64 = 5 * 60_000;
+/// Nothing records when the restore of a single bucket began.
+const BUCKET_RESTORE_PAUSE_MS: u64 = 30_000;
 
 /// For `prelude/object.js`.
 #[derive(Serialize)]
@@ -140,6 +142,7 @@ impl Objects {
                 Step::Deliver => {
                     let (places, outcome) = Box::pin(self.deliver_all(&object, &turn.row().out)).await;
                     turn.delivered_some(&places);
+                    turn.wait_for_restore(self.restore_pause_ms(&turn.row().out));
                     turn.delivered(outcome, now_ms())
                 }
                 Step::Write(action, condition) => match self.write(&object, &turn, action, condition).await {
@@ -267,6 +270,17 @@ impl Objects {
         Ok(self.keys.write_strong_despite_a_full_log(&object.key, Update { condition, ..update }).await?.1)
     }
 
+    /// `None` unless all these puts wait for a restore. Each look at them is a write, so the pause grows with the restore.
+    fn restore_pause_ms(&self, puts: &[Put]) -> Option<u64> {
+        let view = self.control.view();
+        if puts.is_empty() || puts.iter().any(|put| view.check_open(&put.bucket).is_ok()) {
+            return None;
+        }
+
+        let elapsed_ms = self.cluster.time_ms().saturating_sub(view.state.sections.restored_ms);
+        Some(if view.state.is_being_restored() { elapsed_ms / 4 } else { BUCKET_RESTORE_PAUSE_MS })
+    }
+
     /// Also returns the places of those that arrived. The jobs of a group go one after the other, up to the first failure.
     async fn deliver_all(&self, object: &Located, puts: &[Put]) -> (BTreeSet<usize>, Result<(), String>) {
         let mut lines = BTreeMap::<_, Vec<_>>::new();
@@ -298,6 +312,8 @@ impl Objects {
         if !is_allowed {
             return Err(format!("app.toml allows no puts into bucket `{}`", cut(bucket, 64).escape_debug()));
         }
+        self.control.view().check_open(bucket).map_err(cause_of)?;
+
         let (content_type, body) = content_of(value)?;
         if let Some(options) = job {
             let once = format!("object {key}");

@@ -13,11 +13,13 @@ use crate::{page, show};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_base::redact::Redacted;
 use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
+use ringfort_features::backup::s3::{DetachedRestore, S3Backup};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 
 pub const PATH: &str = "/settings/backups";
+pub const PROGRESS: &str = "/settings/backups/progress";
 
 #[derive(Template)]
 #[template(path = "settings/backups.html")]
@@ -27,13 +29,35 @@ pub(super) struct Backups {
     machines: Vec<MachineBackups>,
     restored: Option<RestoreReport>,
     wrong: String,
+    /// `None` if S3 is not set up, or cannot be listed.
+    in_s3: Option<Vec<S3Backup>>,
+    s3_failure: Option<String>,
+    has_restore_result: bool,
+}
+
+#[derive(Template)]
+#[template(path = "settings/backup_progress.html")]
+struct Progress {
+    page: Page,
+    machines: Vec<MachineBackups>,
+    is_running: bool,
+    restored: Option<RestoreReport>,
+    wrong: String,
 }
 
 impl Backups {
     pub(super) async fn of(node: &Node, visit: &Visit, forms: Forms) -> Self {
         // The forms name the machines that do not answer.
-        let (machines, _) = node.backups.of_all_machines().await;
+        let ((machines, _), listed) = tokio::join!(node.backups.of_all_machines(), Box::pin(node.s3_backups.list()));
+        let (in_s3, s3_failure) = match listed {
+            Ok(in_s3) => (in_s3, node.s3_backups.failure()),
+            Err(error) => (None, Some(error.to_string())),
+        };
+
         Self {
+            in_s3,
+            s3_failure,
+            has_restore_result: matches!(node.s3_backups.detached_restore(), Some(DetachedRestore::Ended(_))),
             page: Page::new(node, visit, Section::Settings, "Backups"),
             forms,
             machines,
@@ -53,6 +77,21 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Backups::of(&node, &visit, forms).await)
 }
 
+pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
+    let detached = node.s3_backups.detached_restore();
+    let (machines, _) = node.backups.of_all_machines().await;
+    let is_running =
+        matches!(detached, Some(DetachedRestore::Running)) || machines.iter().any(|it| !it.running.is_empty());
+
+    let (restored, wrong) = match detached {
+        Some(DetachedRestore::Ended(Ok(report))) => (Some(report), String::new()),
+        Some(DetachedRestore::Ended(Err(why))) => (None, show::sentence(&without_flags(&why))),
+        Some(DetachedRestore::Running) | None => (None, String::new()),
+    };
+    let page = Page::new(&node, &visit, Section::Settings, "Backups");
+    page::render(&Progress { page, machines, is_running, restored, wrong })
+}
+
 pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
@@ -66,10 +105,18 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
         hold_app: text("hold_app").is_some(),
         key: text("key").map(Redacted::new),
     };
-    let restored = match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
-        Ok(restore) => restore.finish().await,
-        Err(error) => Err(error),
+
+    let restored = match text("from_s3") {
+        Some(name) => match node.s3_backups.restore_detached(visit.caller.clone(), name, options) {
+            Ok(()) => return Ok(page::see_other(PROGRESS)),
+            Err(error) => Err(error),
+        },
+        None => match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
+            Ok(restore) => Box::pin(restore.finish()).await,
+            Err(error) => Err(error),
+        },
     };
+
     let page = Backups::of(&node, &visit, Forms::of(&node, &visit, PATH, Outcome::default()).await).await;
     match restored {
         Ok(report) => page::render(&Backups { restored: Some(report), ..page }),

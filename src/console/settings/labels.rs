@@ -14,13 +14,20 @@ pub struct GroupLabel {
     pub about: &'static str,
 }
 
-pub static GROUPS: [GroupLabel; 10] = [
+pub static GROUPS: [GroupLabel; 11] = [
     GroupLabel {
         name: "backups",
         path: super::backups::PATH,
         page: "Backups",
         title: "Automatic backups",
         about: "Each machine saves the whole cluster in a file of its own. The test writes a small file.",
+    },
+    GroupLabel {
+        name: "s3",
+        path: super::backups::PATH,
+        page: "Backups",
+        title: "Backups to S3",
+        about: "The cluster uploads one backup in each interval, with the settings of the automatic backups. Save the public keys there first. The test uploads, reads and deletes a small file.",
     },
     GroupLabel {
         name: "mail",
@@ -62,7 +69,7 @@ pub static GROUPS: [GroupLabel; 10] = [
         path: CONNECTIONS,
         page: "Connections",
         title: "Outgoing calls",
-        about: "For sinks, sources, tasks, the app, the second site and single sign-on. The test connects to each allowed server and sends no data.",
+        about: "For sinks, sources, tasks, the app, the second site, single sign-on and S3. The test connects to each allowed server and sends no data.",
     },
     GroupLabel {
         name: "syslog",
@@ -88,14 +95,24 @@ pub static GROUPS: [GroupLabel; 10] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 33] = [
+const FIELDS: [(&str, &str, &str); 39] = [
     (
         "backup_dir",
         "Directory",
-        "A path on another disk, such as /mnt/backup. Type backups for a directory beside the data, which a disk failure takes too. Empty: no backups.",
+        "A path on another disk, such as /mnt/backup. Type backups for a directory beside the data, which a disk failure takes too. Empty: no backups on the machines.",
     ),
     ("backup_every", "Every", "Such as 6h or 1d."),
-    ("backup_keep", "Backups to keep", "On each machine."),
+    ("backup_keep", "Backups to keep", "On each machine, and in S3."),
+    ("backup_without", "Buckets to leave out", "Names with commas. A restore brings them back empty. Empty: none."),
+    (
+        "backup_s3_url",
+        "Address of the bucket",
+        "Such as https://s3.example.com/backups or https://backups.s3.eu-central-1.amazonaws.com. Empty: no uploads.",
+    ),
+    ("backup_s3_folder", "Folder", "Such as sites/north. Empty: the top of the bucket."),
+    ("backup_s3_region", "Region", "As the provider names it."),
+    ("backup_s3_access_key", "Access key", "Its id."),
+    ("backup_s3_secret", "Secret key", "It is never shown again. Another address needs it again."),
     (
         "mail_server",
         "Relay",

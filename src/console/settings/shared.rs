@@ -17,7 +17,7 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::secret::Secret;
-use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
+use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, VALUE_BYTES_MAX};
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::secrets;
@@ -152,7 +152,11 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
     let set = changes.iter().filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());
     let set = set.map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned())))).collect();
     if let Some(key) = secrets::dropped_passwords(&stored, &set, visit.caller.may(Need::Owner)).pop() {
-        let old = if key == MAIL_PASSWORD { "relay and its authority" } else { "issuer" };
+        let old = match key {
+            MAIL_PASSWORD => "relay and its authority",
+            S3_SECRET => "address",
+            _ => "issuer",
+        };
         let detail = format!(
             "the stored password is for the old {old}; type the password for the new one, or remove it; nothing was changed"
         );

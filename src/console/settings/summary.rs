@@ -28,7 +28,7 @@ static CARDS: [Card; 9] = [
         about: "Saves the whole cluster by a schedule.",
         path: "/settings/backups",
         need: Need::Admin,
-        keys: &["backup_dir"],
+        keys: &["backup_dir", "backup_s3_url"],
     },
     Card {
         title: "Alarm mail",

@@ -13,7 +13,11 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 21] = [
+const OF_CUSTOMER: [&str; 25] = [
+    "backup_s3_url",
+    "backup_s3_folder",
+    "backup_s3_access_key",
+    "backup_without",
     "support_mail",
     "may_call",
     "oidc_scopes",

@@ -13,7 +13,7 @@ use ringfort_admin::access::TOKEN_PREFIX;
 use ringfort_base::codec;
 use ringfort_proto::cluster::invite;
 use ringfort_proto::control::State;
-use ringfort_proto::control::settings::OIDC_SECRET;
+use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_proto::log::sink;
 
 /// Bytes of each piece of a secret to search for: too many for a chance match, fewer than a line of a PEM file.
@@ -67,6 +67,7 @@ impl Secrets {
                 .chain(of_proxy.map(|it| ("the password for the proxy", it)))
                 .chain(authorizations.map(|it| ("the authorization of a sink", it)))
                 .chain(setting(OIDC_SECRET).map(|it| ("the secret for single sign-on", it)))
+                .chain(setting(S3_SECRET).map(|it| ("the secret key for S3", it)))
                 .chain(of_sources)
                 .chain(of_servers.map(|secret| ("the secret of a server of the app", secret)))
                 .chain(of_site),

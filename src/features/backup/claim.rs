@@ -1,6 +1,6 @@
-//! Closes the buckets of a restore for one attempt, and opens them at its end. `proto::control::restore` has the rules.
+//! Closes the buckets of a restore for one attempt, and opens them as they are filled. `proto::control::restore` has the rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use crate::backup::format::BucketHead;
 use crate::backup::{Backups, refused};
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
 use ringfort_proto::control::{Applied, Bucket, Command};
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -44,7 +45,7 @@ impl Backups {
     }
 }
 
-/// The right to fill some buckets. If it is dropped before [`Claim::open`], they stay closed and an alarm is raised.
+/// The right to fill some buckets. If it is dropped before [`Claim::finish`], some stay closed and an alarm is raised.
 pub(super) struct Claim {
     backups: Arc<Backups>,
     caller: Caller,
@@ -53,6 +54,8 @@ pub(super) struct Claim {
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
     leftovers: BTreeSet<String>,
+    /// An earlier attempt has restored the definitions and all other buckets.
+    pub(super) is_resumed: bool,
 }
 
 impl Drop for Claim {
@@ -62,15 +65,16 @@ impl Drop for Claim {
 }
 
 impl Claim {
-    /// Closes the buckets `targets`. `what` is the entry for the audit.
+    /// Closes the buckets `targets` for the backup of the time `made`.
     pub(super) async fn take(
         backups: &Arc<Backups>,
         caller: &Caller,
-        what: String,
+        made: &str,
         marker: String,
         mut targets: BTreeSet<String>,
     ) -> Result<Self, NodeError> {
-        let start = plan(backups, &marker, &targets).await?;
+        let what = format!("restores a backup of {made}");
+        let start = plan(backups, &marker, made, &targets).await?;
         backups.control.recheck(caller)?;
         let attempt = Attempt { node: backups.cluster.who.node, number: draw() };
         backups.attempts.0.lock().insert(attempt.number);
@@ -80,12 +84,14 @@ impl Claim {
             attempt,
             marker: None,
             leftovers: BTreeSet::new(),
+            is_resumed: false,
         };
-        match start {
+
+        let earlier = match start {
             Start::Unrecorded => {
                 return backups.control.order_in_words(caller, what, Command::Note).await.map(|_| claim);
             }
-            Start::Again(earlier) => claim.leftovers = earlier.closed,
+            Start::Again(earlier) => earlier,
             Start::New => {
                 let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
                 if backups.control.order_in_words(caller, "prepares a restore".to_owned(), create).await?
@@ -93,21 +99,33 @@ impl Claim {
                 {
                     return Err(refused("the same restore has just been started elsewhere"));
                 }
+                Unfinished { marker: marker.clone(), attempt: None, closed: BTreeSet::new(), opened_from: None }
             }
-        }
+        };
+        claim.leftovers.clone_from(&earlier.closed);
+        claim.is_resumed = earlier.opened_from.is_some();
+
+        targets.retain(|name| claim.includes(name));
         targets.extend(claim.leftovers.iter().cloned());
-        let record = Unfinished { marker: marker.clone(), attempt: Some(attempt), closed: targets };
-        backups.control.order_in_words(caller, what, record.save()).await?;
+        let level = backups.control.state().level();
+        let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
+        backups.control.order_in_words(caller, what, record.clone().replacing(&earlier, level)).await?;
+
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
         backups.control.group.catch_up().await?;
         let state = backups.control.state();
         if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
-            let undo = Unfinished { closed: claim.leftovers.clone(), ..record.clone() }.without(name);
+            let undo = record.retaining(|name| claim.leftovers.contains(name), level);
             backups.control.order_in_words(caller, "gives up a restore".to_owned(), undo).await?;
             return Err(refused(Obstacle::Taken(name.clone())));
         }
         claim.marker = Some(marker);
         Ok(claim)
+    }
+
+    /// False for a bucket that an earlier attempt has finished, or that was given up since.
+    pub(super) fn includes(&self, bucket: &str) -> bool {
+        !self.is_resumed || self.leftovers.contains(bucket)
     }
 
     /// Whether clients are kept out of the buckets.
@@ -125,7 +143,7 @@ impl Claim {
             }
         }
         let mut buckets = Vec::new();
-        for BucketHead { name, definition, columns, fence_floor, strong_fields, partition_by, indexes } in heads {
+        for BucketHead { name, definition, columns, fence_floor, strong_fields, partition_by, indexes, .. } in heads {
             self.check(Some(&name)).await?;
             let options = BucketOptions {
                 strong_fields: Some(strong_fields),
@@ -149,10 +167,24 @@ impl Claim {
         Ok(buckets)
     }
 
-    /// Ends the restore, and lets clients into the buckets that it has filled.
-    pub(super) async fn open(&self, filled: &[Bucket]) -> Result<(), NodeError> {
+    /// Lets clients into some buckets. They are from the backup of the time `made`.
+    pub(super) async fn open(&self, made: &str, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
         self.check(None).await?;
-        filled.iter().try_for_each(|bucket| self.check_writable(bucket))?;
+        filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
+
+        let old = self.marker.as_ref().and_then(|marker| self.backups.control.state().unfinished_restore(marker));
+        let old = old.filter(|old| old.attempt == Some(self.attempt)).ok_or_else(superseded)?;
+        let mut new = Unfinished { opened_from: Some(made.to_owned()), ..old.clone() };
+        new.closed.retain(|name| !filled.contains_key(name));
+
+        let what = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
+        self.backups.control.order_in_words(&self.caller, what, new.replacing(&old, Level::THREE)).await.map(drop)
+    }
+
+    /// Opens the last buckets, and ends the restore.
+    pub(super) async fn finish(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
+        self.check(None).await?;
+        filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
         let Some(name) = self.marker.clone() else { return Ok(()) };
         let what = "finishes the restore".to_owned();
         self.backups.control.order_in_words(&self.caller, what, Command::RemoveBucket { name }).await.map(drop)
@@ -181,11 +213,11 @@ fn superseded() -> NodeError {
 }
 
 /// Plans by the leader's state, once no earlier attempt runs.
-async fn plan(backups: &Backups, marker: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
+async fn plan(backups: &Backups, marker: &str, made: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
     let deadline = time::mono() + TAKEOVER_WAIT;
     loop {
         backups.control.group.catch_up().await?;
-        let start = backups.control.state().plan_restore(marker, targets).map_err(refused)?;
+        let start = backups.control.state().plan_restore(marker, made, targets).map_err(refused)?;
         let Start::Again(earlier) = &start else { return Ok(start) };
         if backups.is_interrupted(earlier) {
             return Ok(start);

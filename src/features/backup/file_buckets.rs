@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::format::{Part, Writer};
+use super::pace::PageRetries;
 use super::{Output, failed, refused};
 use crate::files::{FileBucket, FileRef, Files, Retries, UploadOptions};
 use ringfort_base::checksum::Running;
@@ -97,10 +98,18 @@ pub(super) async fn save(
     let mut next = Some(Vec::new());
     while let Some(after) = next {
         let range = Range { prefix: Vec::new(), after, way: Way::Forward };
-        let page = match snapshot {
-            Some(snapshot) => files.list_at(snapshot, bucket, range, LIST_PAGE_MAX).await?,
-            None => files.list(bucket, range, LIST_PAGE_MAX).await?,
+        let mut retries = PageRetries::new();
+        let page = loop {
+            let listed = match snapshot {
+                Some(snapshot) => files.list_at(snapshot, bucket, range.clone(), LIST_PAGE_MAX).await,
+                None => files.list(bucket, range.clone(), LIST_PAGE_MAX).await,
+            };
+            match listed {
+                Ok(page) => break page,
+                Err(error) => retries.after(error).await?,
+            }
         };
+
         for (file, version) in page.files {
             writer = save_file(writer, files, snapshot, &file, version, output).await?;
         }
@@ -122,12 +131,14 @@ async fn save_file(
     while let Some(version) = wanted.take() {
         writer.part(&Part::File(FileHead::of(file.key(), &version))).map_err(failed)?;
         let mut download = files.download(file.clone(), version.clone(), 0..version.size).at(snapshot);
+        let mut retries = PageRetries::new();
         loop {
             let began = time::mono();
             match download.next().await {
                 Ok(Some(bytes)) => {
                     let write = move |writer: &mut Writer| writer.part(&Part::Bytes(codec::base64(&bytes)));
                     writer = output.write(writer, began, write).await?;
+                    retries = PageRetries::new();
                 }
                 Ok(None) => break,
                 // Without the pin, a client that replaces the file in a loop would make every backup fail.
@@ -137,7 +148,7 @@ async fn save_file(
                     is_pinned = true;
                     break;
                 }
-                Err(error) => return Err(error),
+                Err(error) => retries.after(error).await?,
             }
         }
     }

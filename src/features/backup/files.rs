@@ -103,9 +103,28 @@ pub(super) fn publish(schedule: &Schedule, who: &Who, part: &Path, made: &NewBac
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {}
         synced => synced?,
     }
-    let saved = |at_ms, path: &Path| Some(Saved { at_ms, has_values: has_values(path)? });
     let new = backup::time_of(&made.name).and_then(|at_ms| saved(at_ms, &path));
     let new = new.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
+    prune_behind(schedule, who, new)
+}
+
+/// Applies a lower `backup_keep` without a new backup, which may need that room.
+pub(super) fn prune(schedule: &Schedule, who: &Who, now_ms: u64) -> io::Result<()> {
+    let own = own_files(&schedule.dir, who)?;
+    let newest = own.iter().filter(|(at_ms, _)| *at_ms <= now_ms).find_map(|(at_ms, path)| saved(*at_ms, path));
+    newest.map_or(Ok(()), |newest| prune_behind(schedule, who, newest))
+}
+
+/// The size of this node's newest backup, or 0.
+pub(super) fn newest_bytes(dir: &Path, who: &Who) -> io::Result<u64> {
+    own_files(dir, who)?.first().map_or(Ok(0), |(_, path)| Ok(path.metadata()?.len()))
+}
+
+fn saved(at_ms: u64, path: &Path) -> Option<Saved> {
+    Some(Saved { at_ms, has_values: has_values(path)? })
+}
+
+fn prune_behind(schedule: &Schedule, who: &Who, new: Saved) -> io::Result<()> {
     let own = own_files(&schedule.dir, who)?;
     let pushed_out = schedule.pushed_out(own.iter().filter_map(|(at_ms, path)| saved(*at_ms, path)).collect(), new);
     for (_, path) in own.iter().filter(|(at_ms, _)| pushed_out.contains(at_ms)) {
@@ -131,8 +150,9 @@ fn has_values(path: &Path) -> Option<bool> {
     }
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
     while let Some(line) = reader.next_line().ok()? {
-        if matches!(line, Line::Value(_)) {
-            return Some(true);
+        match line {
+            Line::Part(part) if !matches!(*part, Part::Bytes(_)) => {}
+            Line::Part(_) | Line::Value(_) => return Some(true),
         }
     }
     Some(false)

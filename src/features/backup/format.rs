@@ -35,17 +35,19 @@ use crate::sinks::saved::SavedChange;
 use ringfort_base::checksum::Running;
 use ringfort_base::limits::MERGED_BYTES_MAX;
 use ringfort_base::{codec, compressed};
+use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
-use ringfort_proto::kv::bucket::{Definition, PartitionBy};
+use ringfort_proto::kv::bucket::{Definition, Kind, PartitionBy};
 use ringfort_proto::log::sink;
 use ringfort_proto::sources;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
 /// The newest format. Format 2 adds what needs format level 1, and format 3 adds files and the app,
-/// and allows gaps in the numbers of a document's versions. Format 4 adds `versions` and `app_outputs`.
+/// and allows gaps in the numbers of a document's versions. Format 4 adds `versions`, `app_outputs`, and a
+/// bucket's `partition_by` and `left_out`.
 pub const FORMAT: u32 = of_level(Level::NEWEST);
 
 /// The format that a cluster writes. The oldest release that runs at its level can restore it, as after a rollback.
@@ -56,6 +58,7 @@ pub const fn of_level(level: Level) -> u32 {
 
 /// Room for the largest object that a merge can produce, in base64.
 const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The first line.
@@ -130,6 +133,17 @@ pub struct BucketHead {
     /// A restore builds their rows again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub indexes: BTreeMap<String, index::Definition>,
+    /// The backup has none of its values, because of `backup_without`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub left_out: bool,
+}
+
+impl BucketHead {
+    /// Whether it holds jobs or an app's objects.
+    pub(super) fn holds_work(&self) -> bool {
+        let kind = self.definition.kind;
+        kind == Kind::Queue || (kind == Kind::Strong && self.indexes.contains_key(ALARMS_INDEX))
+    }
 }
 
 /// The last line.
@@ -201,6 +215,10 @@ impl Writer {
         self.gzip.write_all(lines)
     }
 
+    pub(super) fn line_count(&self) -> u64 {
+        self.lines
+    }
+
     /// Takes the compressed bytes that are ready.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(self.gzip.get_mut())
@@ -221,12 +239,22 @@ pub enum Line<'l> {
     Value(&'l [u8]),
 }
 
+/// A position between two lines of the unpacked file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Mark {
+    pub bytes: u64,
+    pub lines: u64,
+    /// A fast hash of all earlier lines, with which a later pass checks a part of the file.
+    digest: u64,
+}
+
 /// Reads and verifies a backup. Its errors are sentences for the user.
 pub struct Reader<'r> {
     from: BufReader<Box<dyn Read + 'r>>,
     line: Vec<u8>,
-    lines: u64,
-    sum: Running,
+    mark: Mark,
+    /// `None` once lines were skipped.
+    sum: Option<Running>,
 }
 
 fn damaged(error: io::Error) -> String {
@@ -240,12 +268,26 @@ impl<'r> Reader<'r> {
         let plain = compressed::unpacked(from).map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { damaged(error) }
         })?;
-        Ok(Self { from: BufReader::new(plain), line: Vec::new(), lines: 0, sum: Running::default() })
+        let from = BufReader::with_capacity(READ_BUFFER_BYTES, plain);
+        Ok(Self { from, line: Vec::new(), mark: Mark::default(), sum: Some(Running::default()) })
     }
 
     /// The number of the line that was read last, from 1.
     pub fn number(&self) -> u64 {
-        self.lines
+        self.mark.lines
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        self.mark
+    }
+
+    /// Moves ahead to a mark of an earlier pass. The last line can no longer be read.
+    pub(super) fn skip_to(&mut self, mark: Mark) -> Result<(), String> {
+        let skipped = mark.bytes.saturating_sub(self.mark.bytes);
+        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink()).map_err(damaged)?;
+        self.mark = mark;
+        self.sum = None;
+        Ok(())
     }
 
     /// Returns `None` after the last line, once the checksum has matched.
@@ -258,25 +300,31 @@ impl<'r> Reader<'r> {
             let what = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
             return Err(what.to_owned());
         }
+        let Mark { bytes, lines, digest } = self.mark;
+        let digest = xxhash_rust::xxh3::xxh3_64(&self.line).wrapping_add(digest.rotate_left(1));
+        self.mark = Mark { bytes: bytes + self.line.len() as u64, lines: lines + 1, digest };
+
         // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here is never part of the
         // JSON.
         if self.line.ends_with(b"\r\n") {
             self.line.remove(self.line.len() - 2);
         }
-        if self.lines == 0 && self.line.starts_with(BYTE_ORDER_MARK) {
+        if lines == 0 && self.line.starts_with(BYTE_ORDER_MARK) {
             self.line.drain(..BYTE_ORDER_MARK.len());
         }
-        let before = (self.lines, self.sum.clone());
-        self.lines += 1;
-        self.sum.add(&self.line);
+
         if self.line.starts_with(b"{\"key") {
+            self.sum.iter_mut().for_each(|sum| sum.add(&self.line));
             return Ok(Some(Line::Value(self.line.trim_ascii_end())));
         }
         let part: Part = serde_json::from_slice(&self.line)
-            .map_err(|error| format!("line {} is damaged, or of a newer release: {error}", self.lines))?;
-        let Part::End(end) = &part else { return Ok(Some(Line::Part(Box::new(part)))) };
-        let (lines, sum) = before;
-        if (end.lines, end.sha256.as_str()) != (lines, codec::hex(&sum.sum()).as_str()) {
+            .map_err(|error| format!("line {} is damaged, or of a newer release: {error}", lines + 1))?;
+        let Part::End(end) = &part else {
+            self.sum.iter_mut().for_each(|sum| sum.add(&self.line));
+            return Ok(Some(Line::Part(Box::new(part))));
+        };
+
+        if end.lines != lines || self.sum.as_ref().is_none_or(|sum| codec::hex(&sum.sum()) != end.sha256) {
             return Err("the file is damaged: its checksum is not that of its lines".to_owned());
         }
         match self.from.fill_buf().map_err(damaged)? {

@@ -1,7 +1,8 @@
 //! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
-//! anything changes, and existing data is never replaced. Clients get 503 until all values are back.
+//! anything changes, and existing data is never replaced. Clients get 503 for each bucket until its values are back.
 
 mod contents;
+mod stages;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,14 +11,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::file_buckets::Uploader;
 use crate::backup::claim::Claim;
 use crate::backup::format::{Access, Line, Part};
+use crate::backup::progress::{Job, Step};
 use crate::backup::{Backups, refused};
-use crate::fleets::manage::{self, SavedFleet};
+use crate::fleets::manage;
 use crate::import::storing::{Progress, Storing};
-use crate::import::{ImportProgress, ImportReport, RowError, exported};
-use contents::{Contents, Upload};
+use crate::import::{ImportProgress, ImportReport, RowError};
+use contents::{Contents, Section, Upload};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
@@ -25,13 +26,9 @@ use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::app::AppCommand;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::Change;
-use ringfort_proto::control::{Bucket, Command, Refused, restore};
-use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::control::{Bucket, Command, Refused, State, restore};
 use ringfort_proto::kv::key::check_bucket_name;
-use ringfort_proto::kv::object::Action;
 use ringfort_proto::log::sink;
-use ringfort_proto::queue::row::Row;
-use ringfort_proto::register::refused_bucket;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_runtime::admission::Permit;
@@ -39,8 +36,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use stages::{Cursor, Target};
 
-const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
 const OLD_OBJECTS_WARNING: &str = "the app's objects are as old as the backup; if they number their puts, they will \
     overwrite the newer values of a bucket that you fill from elsewhere, so advance their counters first";
 
@@ -94,8 +91,9 @@ pub struct Restore {
     file: Upload,
     options: RestoreOptions,
     contents: Contents,
-    place: Permit,
+    _place: Permit,
     claim: Claim,
+    job: Arc<Job>,
 }
 
 struct SavedApp {
@@ -106,13 +104,19 @@ struct SavedApp {
 }
 
 /// A backup does not say which secrets it has left out, but its settings tell which there may have been.
-fn missing_secrets(settings: &BTreeMap<String, String>) -> Option<String> {
+fn missing_secrets(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
     let signs = [
         ("mail_user", "`mail_password`"),
         ("oidc_client", "`oidc_secret`"),
+        ("backup_s3_access_key", "`backup_s3_secret`"),
         ("may_call", "a `call_proxy` with a login, and the secrets of sinks and sources"),
     ];
-    let likely: Vec<_> = signs.into_iter().filter(|(key, _)| settings.contains_key(*key)).map(|(_, it)| it).collect();
+    let is_set = |secret: &str| state.sections.settings.contains_key(secret.trim_matches('`'));
+    let likely: Vec<_> = signs
+        .into_iter()
+        .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
+        .map(|(_, it)| it)
+        .collect();
     (!likely.is_empty()).then(|| {
         format!("a backup has no secrets for other servers; set those that you use again: {}", likely.join(", "))
     })
@@ -123,6 +127,11 @@ impl RestoreOptions {
     #[must_use]
     pub fn names_in(list: &str) -> BTreeSet<String> {
         list.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// The bucket that is restored; `None` for a whole backup.
+    pub(super) fn target(&self) -> Option<&str> {
+        self.called.as_deref().or(self.bucket.as_deref())
     }
 
     fn check(&self) -> Result<(), NodeError> {
@@ -158,6 +167,17 @@ impl Backups {
         options: RestoreOptions,
         body: Pieces,
     ) -> Result<Restore, NodeError> {
+        let job = self.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, 0);
+        self.begin_restore_as(job, caller, options, body).await
+    }
+
+    pub(super) async fn begin_restore_as(
+        self: &Arc<Self>,
+        job: Arc<Job>,
+        caller: &Caller,
+        options: RestoreOptions,
+        body: Pieces,
+    ) -> Result<Restore, NodeError> {
         options.check()?;
         self.check_clock().await?;
         drop(self.permits.long_job()?);
@@ -166,32 +186,50 @@ impl Backups {
         let file = Upload { file: file?, key: options.key.clone() };
         let place = self.permits.long_job()?;
         let wanted = options.clone();
-        let read = worker::block("reading a backup", move || Contents::of(&file, &wanted).map(|read| (file, read)));
-        let (file, contents) = read.await?;
-        let wanted = contents.wanted(&options);
+        let read = move || Contents::of(&file, &wanted, &job).map(|contents| (file, contents, job));
+        let (file, contents, job) = worker::block("reading a backup", read).await?;
+
+        let wanted: Vec<_> = contents.wanted(&options).into_iter().map(|section| section.head).collect();
         let unknown = options.without.iter().find(|name| wanted.iter().all(|head| head.name != **name));
         if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()).or(unknown) {
-            let saved = restore::quoted(contents.buckets.iter().map(|head| &head.name));
+            let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
             return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
         }
+        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.iter().any(|head| head.left_out)) {
+            return Err(refused(format!(
+                "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
+            )));
+        }
+
         // Before the saved settings apply, so that a backup cannot vouch for its own app.
-        if !contents.app.is_empty() {
+        let state = self.control.state();
+        let has_definitions = state.is_being_restored() && !state.awaits_first_buckets();
+        if !contents.app.is_empty() && !has_definitions {
             self.packages.check(contents.app.clone().into()).await?;
         }
-        if options.bucket.is_none() {
+        if options.bucket.is_none() && !has_definitions {
             let fits = manage::check_restore(&self.control.state(), &contents.fleets);
             fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
             self.control.require_level(caller, Level::TWO).await?;
         }
         let has_outputs = !contents.app.is_empty() && !contents.access.app_outputs.is_empty();
-        if options.hold_app || has_outputs || !contents.stamp_floors(&options, self.cluster.time_ms()).is_empty() {
+        let has_floors = !contents.stamp_floors(&options, self.cluster.time_ms()).is_empty();
+        if options.hold_app || has_outputs || has_floors || wanted.iter().any(|head| !head.partition_by.is_key()) {
             self.control.require_level(caller, Level::THREE).await?;
         }
 
-        let marker = restore::marker_of(options.called.as_deref().or(options.bucket.as_deref()));
-        let what = format!("restores a backup of {}", contents.made());
-        let claim = Claim::take(self, caller, what, marker, wanted.into_iter().map(|head| head.name).collect()).await?;
-        Ok(Restore { backups: Arc::clone(self), caller: caller.clone(), file, options, contents, place, claim })
+        let names = wanted.into_iter().map(|head| head.name).collect();
+        let claim = Claim::take(self, caller, &contents.made(), restore::marker_of(options.target()), names).await?;
+        Ok(Restore {
+            backups: Arc::clone(self),
+            caller: caller.clone(),
+            file,
+            options,
+            contents,
+            _place: place,
+            claim,
+            job,
+        })
     }
 
     /// A restore drops the values that have expired by this node's clock, and takes fences and versions from it.
@@ -206,7 +244,7 @@ impl Backups {
 
 impl Restore {
     /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped. After
-    /// `RestoreStopped` the buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
+    /// `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
         let (report, rows) = self.fill(to).await.map_err(|error| {
             // A line number would not help the user of a restore.
@@ -220,78 +258,169 @@ impl Restore {
         Err(NodeError::RestoreIncomplete { count: rows.rejected, named: named.collect() })
     }
 
-    async fn fill(self, to: mpsc::Sender<ImportProgress>) -> Result<(RestoreReport, ImportReport), NodeError> {
-        let Self { backups, caller, file, options, mut contents, place, claim } = self;
-        let is_whole = options.bucket.is_none();
-        contents.advance_fences(backups.cluster.time_ms(), is_whole);
-        let heads = contents.wanted(&options);
-        let names = heads.iter().map(|head| head.name.clone()).filter(|name| !options.without.contains(name)).collect();
-        let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
-        let floors = contents.stamp_floors(&options, backups.cluster.time_ms());
-        let outputs = std::mem::take(&mut contents.access.app_outputs);
-        let tasks = std::mem::take(&mut contents.access.tasks);
-        let sources = std::mem::take(&mut contents.access.sources);
-        let sinks = std::mem::take(&mut contents.access.sinks);
-        let settings = std::mem::take(&mut contents.access.settings);
-        if is_whole {
-            backups.control.order(&caller, Command::RaiseFloors { at_ms: backups.cluster.time_ms() }).await?;
-        }
-        // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
-        // buckets that are half full.
-        let mut access = is_whole.then_some((contents.access, contents.fleets));
-        if let Some(access) = access.take_if(|_| claim.is_exclusive()) {
-            backups.restore_access(&caller, access, &mut report).await?;
-        }
-        let file = if is_whole { backups.restore_documents(&caller, file, &mut report).await? } else { file };
-        let buckets = claim.create(heads).await?;
-        for raise in floors {
-            backups.control.order(&caller, raise).await?;
-        }
-        let claim = Arc::new(claim);
-        let progress = Progress::new(to, contents.rows);
-        let stored = worker::block("restoring a backup", {
-            // The attempt lasts as long as this thread, even if the request is gone.
-            let backups = Arc::clone(&backups);
-            let claim = Arc::clone(&claim);
-            let buckets = buckets.clone();
-            let options = options.clone();
-            move || {
-                let _place = place;
-                Ok((store(&backups, &claim, &file, &options, buckets, progress)?, file))
+    async fn fill(mut self, to: mpsc::Sender<ImportProgress>) -> Result<(RestoreReport, ImportReport), NodeError> {
+        let now_ms = self.backups.cluster.time_ms();
+        self.contents.advance_fences(now_ms, self.options.bucket.is_none());
+        let mut report = RestoreReport { made: self.contents.made(), ..RestoreReport::default() };
+
+        if self.restores_definitions() {
+            self.backups.control.order(&self.caller, Command::RaiseFloors { at_ms: now_ms }).await?;
+
+            // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
+            // buckets that are half full.
+            if self.claim.is_exclusive() {
+                self.backups.restore_access(&self.caller, &self.contents, &mut report).await?;
             }
-        });
-        let (stored, file) = stored.await?;
-        (report.stored, report.expired) = (stored.stored + stored.unchanged, stored.expired);
-        if let Some(access) = access {
-            backups.restore_access(&caller, access, &mut report).await?;
+            self.file = self.backups.restore_documents(&self.caller, self.file, &mut report).await?;
         }
-        let paused = tasks.iter().filter(|(_, task)| task.paused_by_app).map(|(name, _)| name.clone()).collect();
-        // After the values, so that jobs do not fail for as long as the restore takes.
-        for (name, task) in if is_whole { tasks } else { Default::default() } {
-            if backups.control.state().tasks.all.contains_key(&name) {
+        let targets = self.create_buckets().await?;
+
+        // The attempt lasts as long as this thread, even if the request is gone.
+        worker::block("restoring a backup", move || {
+            let rows = self.store_and_open(targets, to, &mut report)?;
+            report.stored += rows.stored + rows.unchanged;
+            report.expired = rows.expired;
+            self.report_buckets(&mut report);
+            Ok((report, rows))
+        })
+        .await
+    }
+
+    /// Once the site is in service, a second attempt must not bring back what an admin has removed since.
+    fn restores_definitions(&self) -> bool {
+        self.options.bucket.is_none() && !self.claim.is_resumed
+    }
+
+    async fn create_buckets(&self) -> Result<Vec<Target>, NodeError> {
+        let Self { backups, caller, options, contents, claim, .. } = self;
+        let mut sections = contents.wanted(options);
+        sections.retain(|section| claim.includes(&section.head.name));
+        let buckets = claim.create(sections.iter().map(|section| section.head.clone()).collect()).await?;
+
+        for (bucket, floor_ms) in contents.stamp_floors(options, backups.cluster.time_ms()) {
+            if claim.includes(&bucket) {
+                backups.control.order(caller, Command::RaiseStamps { bucket, floor_ms }).await?;
+            }
+        }
+        Ok(sections.into_iter().zip(buckets).map(|(section, bucket)| Target { section, bucket }).collect())
+    }
+
+    /// Blocks.
+    fn store_and_open(
+        &self,
+        targets: Vec<Target>,
+        to: mpsc::Sender<ImportProgress>,
+        report: &mut RestoreReport,
+    ) -> Result<ImportReport, NodeError> {
+        let Self { backups, caller, contents, claim, job, .. } = self;
+        let runtime = tokio::runtime::Handle::current();
+        let mut cursor = Cursor::new(&self.file);
+        job.begin(Step::Restoring, targets.iter().map(Target::weight).sum());
+
+        let rows = targets.iter().map(|it| it.section.lines.end.lines - it.section.lines.start.lines).sum();
+        let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
+        let mut storing = targets.first().map(|first| {
+            Storing::new(
+                backups.keys.clone(),
+                first.bucket.clone(),
+                existing,
+                ImportReport::default(),
+                Progress::new(to, rows),
+            )
+        });
+
+        let is_whole = self.options.bucket.is_none();
+        let opens_early = is_whole && claim.is_exclusive() && backups.control.state().level() >= Level::THREE;
+        let stages = if opens_early { stages::in_stages(targets) } else { vec![targets] };
+
+        for (number, stage) in stages.iter().enumerate() {
+            for target in stage {
+                report.stored +=
+                    cursor.store(backups, claim, job, storing.as_mut().ok_or(NodeError::Unknown)?, target)?;
+            }
+            let filled = stage.iter().map(|it| (it.section.head.name.clone(), it.bucket.clone())).collect();
+
+            // After the values, or each of them would be logged as a change.
+            if is_whole {
+                let feeds = runtime.block_on(backups.restore_sinks(caller, &contents.access.sinks, &filled, report))?;
+                if !feeds.is_disjoint(&contents.undelivered_feeds) {
+                    cursor.store_undelivered(backups, &contents.undelivered, &feeds)?;
+                }
+            }
+            if number == 0 && self.restores_definitions() {
+                runtime.block_on(Box::pin(self.restore_definitions(report)))?;
+            }
+
+            if number + 1 < stages.len() {
+                runtime.block_on(claim.open(&report.made, &filled))?;
+                job.opened(filled.into_keys());
+            } else {
+                runtime.block_on(claim.finish(&filled))?;
+            }
+        }
+        storing.map_or_else(|| Ok(ImportReport::default()), Storing::finish)
+    }
+
+    /// Restores the jobs, the settings and the app.
+    async fn restore_definitions(&self, report: &mut RestoreReport) -> Result<(), NodeError> {
+        let Self { backups, caller, options, contents, .. } = self;
+        let Access { tasks, sources, settings, app_outputs, .. } = &contents.access;
+        if !self.claim.is_exclusive() {
+            backups.restore_access(caller, contents, report).await?;
+        }
+
+        for (name, task) in tasks {
+            if backups.control.state().tasks.all.contains_key(name) {
                 report.kept.push(format!("task {name}"));
             }
-            backups.control.recheck(&caller)?;
-            if backups.control.state().source(&name).is_err() {
-                backups.tasks.restore(&caller, &name, &task).await?;
+            backups.control.recheck(caller)?;
+            if backups.control.state().source(name).is_err() {
+                backups.tasks.restore(caller, name, task).await?;
             }
         }
-        for (name, source) in if is_whole { sources } else { Default::default() } {
-            backups.restore_source(&caller, name, &source, &mut report).await?;
+        for (name, source) in sources {
+            backups.restore_source(caller, name.clone(), source, report).await?;
         }
-        if is_whole {
-            backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
-            report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
-            report.notes.extend(missing_secrets(&settings));
+
+        report.kept.extend(backups.configuration.restore(caller, settings).await?);
+        if contents.app.is_empty() {
+            return Ok(());
         }
-        if !contents.app.is_empty() {
-            let app = SavedApp { package: contents.app, paused, outputs };
-            backups.restore_app(&caller, app, &options, &mut report).await?;
-            report.notes.extend((!options.without.is_empty()).then(|| OLD_OBJECTS_WARNING.to_owned()));
+
+        let paused = tasks.iter().filter(|(_, task)| task.paused_by_app).map(|(name, _)| name.clone()).collect();
+        let app = SavedApp { package: contents.app.clone(), paused, outputs: app_outputs.clone() };
+        backups.restore_app(caller, app, options, report).await
+    }
+
+    fn report_buckets(&self, report: &mut RestoreReport) {
+        let Self { options, contents, claim, .. } = self;
+        if options.bucket.is_none() {
+            report.notes.extend(missing_secrets(&contents.access.settings, &self.backups.control.state()));
         }
-        report.notes.extend(options.without.iter().map(|name| format!("bucket `{name}` was left out, and is empty")));
-        claim.open(&buckets).await?;
-        Ok((report, stored))
+        if !contents.app.is_empty() && !options.without.is_empty() {
+            report.notes.push(OLD_OBJECTS_WARNING.to_owned());
+        }
+
+        for Section { head, .. } in contents.wanted(options) {
+            let name = head.name;
+            if head.left_out {
+                report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
+            } else if !claim.includes(&name) {
+                report.kept.extend(self.backups.control.bucket_here(&name).ok().map(|_| format!("bucket {name}")));
+            } else if options.without.contains(&name) {
+                report.notes.push(format!("bucket `{name}` was left out, and is empty"));
+            } else {
+                report.buckets.push(name);
+            }
+        }
+
+        if claim.is_resumed {
+            report.users = contents.access.users.len() as u64;
+            report.tokens = contents.access.tokens.len() as u64;
+            let note =
+                "an earlier attempt has restored the definitions; sinks and sources are paused until you resume them";
+            report.notes.push(note.to_owned());
+        }
     }
 
     /// Like [`Restore::run`], without progress events.
@@ -381,60 +510,59 @@ impl Backups {
         self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
     }
 
+    /// A sink gets each of its buckets just before that one opens. Returns the new pairs of sink and bucket.
     async fn restore_sinks(
         &self,
         caller: &Caller,
-        sinks: BTreeMap<String, sink::Document>,
-        file: Option<Upload>,
+        sinks: &BTreeMap<String, sink::Document>,
+        filled: &BTreeMap<String, Bucket>,
         report: &mut RestoreReport,
-    ) -> Result<(), NodeError> {
-        let mut restored = Vec::new();
+    ) -> Result<BTreeSet<(String, String)>, NodeError> {
+        let mut feeds = BTreeSet::new();
         for (name, saved) in sinks {
+            let (buckets, others): (Vec<_>, Vec<_>) =
+                saved.buckets.iter().cloned().partition(|it| filled.contains_key(it));
+            if buckets.is_empty() {
+                continue;
+            }
+
             self.control.recheck(caller)?;
-            if self.control.state().sink(&name).is_ok() {
-                report.kept.push(format!("sink {name}"));
-            } else {
-                report.note_removed(&format!("sink {name}"), &saved.to);
-                self.sinks.restore(caller, name.clone(), saved).await?;
-                report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`"));
-                restored.push(name);
+            let view = self.control.view();
+            match view.state.sink(name) {
+                Ok(sink) if saved.buckets.iter().any(|it| sink.feeds.contains_key(it)) => {
+                    self.sinks.attach(caller, name, &buckets).await?;
+                }
+                Ok(_) => {
+                    report.kept.push(format!("sink {name}"));
+                    continue;
+                }
+                Err(_) if others.iter().any(|it| view.named(it).is_ok()) => {
+                    report.notes.push(format!("sink `{name}` was removed during the restore, and stays removed"));
+                    continue;
+                }
+                Err(_) => {
+                    report.note_removed(&format!("sink {name}"), &saved.to);
+                    self.sinks
+                        .restore(caller, name.clone(), sink::Document { buckets: buckets.clone(), ..saved.clone() })
+                        .await?;
+                    report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`"));
+                }
             }
+            feeds.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));
         }
-        let Some(file) = file else { return Ok(()) };
-        let sinks = Arc::clone(&self.sinks);
-        let runtime = tokio::runtime::Handle::current();
-        worker::block("restoring undelivered changes", move || {
-            let mut reader = file.read()?;
-            let mut page = Vec::new();
-            let mut bytes = 0;
-            while let Some(line) = reader.next_line().map_err(refused)? {
-                if let Line::Part(part) = line
-                    && let Part::Undelivered(change) = *part
-                    && restored.contains(&change.sink)
-                {
-                    bytes += change.entry.len();
-                    page.push(change);
-                }
-                if bytes > UNDELIVERED_BYTES_AT_ONCE {
-                    bytes = 0;
-                    runtime.block_on(sinks.restore_changes(std::mem::take(&mut page)))?;
-                }
-            }
-            runtime.block_on(sinks.restore_changes(page))
-        })
-        .await
+        Ok(feeds)
     }
 
     /// Existing users and tokens are not overwritten, so that the operator keeps access.
     async fn restore_access(
         &self,
         caller: &Caller,
-        (access, fleets): (Access, Vec<SavedFleet>),
+        Contents { access, fleets, .. }: &Contents,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        report.kept.extend(manage::restore(&self.control, caller, &fleets).await?);
+        report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
         let here = self.control.state();
-        for (name, user) in access.users {
+        for (name, user) in access.users.clone() {
             self.control.recheck(caller)?;
             match here.users.get(&name) {
                 // An earlier attempt restored it.
@@ -446,7 +574,7 @@ impl Backups {
                 }
             }
         }
-        for token in access.tokens {
+        for token in access.tokens.iter().cloned() {
             self.control.recheck(caller)?;
             match here.tokens.values().find(|known| known.name == token.name) {
                 Some(known) if *known == token => report.tokens += 1,
@@ -461,74 +589,5 @@ impl Backups {
             self.control.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
         }
         Ok(())
-    }
-}
-
-/// The second pass: stores the values. `buckets` is in the order of the file.
-fn store(
-    backups: &Backups,
-    claim: &Claim,
-    file: &Upload,
-    options: &RestoreOptions,
-    mut buckets: Vec<Bucket>,
-    progress: Progress,
-) -> Result<ImportReport, NodeError> {
-    // Each value has its own expiry. One written before its bucket got a `ttl` has none, and must not get one.
-    buckets.iter_mut().for_each(|bucket| bucket.definition.ttl_ms = None);
-    let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
-    let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
-    let mut storing = Storing::new(backups.keys.clone(), first, existing, ImportReport::default(), progress);
-    let mut reader = file.read()?;
-    let mut buckets = buckets.iter();
-    let mut current = None::<&Bucket>;
-    let mut name = String::new();
-    let mut uploader = Uploader::new(Arc::clone(&backups.files));
-    loop {
-        let number = reader.number() + 1;
-        let Some(line) = reader.next_line().map_err(refused)? else {
-            let report = storing.finish()?;
-            return Ok(ImportReport { stored: report.stored + uploader.finish()?, ..report });
-        };
-        match line {
-            Line::Value(text) => {
-                let Some(bucket) = current else { continue };
-                claim.check_writable(bucket)?;
-                let (mut entry, _) = exported::read(text, time::wall_ms()).map_err(|(_, wrong)| refused(wrong))?;
-                if bucket.definition.kind == Kind::Queue {
-                    entry.values.iter_mut().for_each(release_running_job);
-                }
-                storing.restored(number, &name, entry)?;
-            }
-            Line::Part(part) => {
-                if let Some(bucket) = current.filter(|bucket| bucket.definition.kind == Kind::File) {
-                    claim.check_writable(bucket)?;
-                    uploader.take(&backups.files.bucket_by_id(&name, bucket.id).ok_or(NodeError::Unknown)?, &part)?;
-                    if matches!(*part, Part::File(_) | Part::Bytes(_)) {
-                        storing.count()?;
-                    }
-                }
-                if let (Part::Refused { .. }, Some(register)) = (&*part, current) {
-                    let refused = backups.control.state().buckets.get(&refused_bucket(register.id)).cloned();
-                    storing.turn_to(refused.ok_or(NodeError::Unknown)?)?;
-                }
-                let Part::Bucket(head) = *part else { continue };
-                current = if options.wants(&head.name) { buckets.next() } else { None };
-                current.take_if(|_| options.without.contains(&head.name));
-                if let Some(bucket) = current {
-                    storing.turn_to(bucket.clone())?;
-                    name = head.name;
-                }
-            }
-        }
-    }
-}
-
-fn release_running_job(value: &mut Action) {
-    if let Action::Put { body, .. } = value
-        && let Some(mut row) = Row::decode(&body.0)
-        && row.release_after_restore()
-        && let Some(released) = row.encode()
-    {
-        body.0 = released.into();
     }
 }

@@ -6,13 +6,14 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
 use super::NewBackup;
+use super::room::{self, Room};
 use crate::backup::{BackupFile, Backups, files};
 use ringfort_base::time;
 use ringfort_proto::control::Command;
@@ -21,6 +22,7 @@ use ringfort_proto::kv::backup::Schedule;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker;
 
 /// How often a node checks whether a backup is due.
@@ -28,6 +30,15 @@ const BACKUP_TICK: Duration = Duration::from_secs(60);
 
 const KEEPING: &str = "keeping a backup";
 const PIECE_BYTES: u64 = 256 * 1024;
+
+/// What one attempt leaves to the next, while the settings stay the same.
+struct History {
+    failures: u32,
+    /// The expected size of a backup; `None` for that of the last file.
+    expected_bytes: Option<u64>,
+    /// The data may shrink, so an estimate holds attempts off for one interval only.
+    expected_since: Instant,
+}
 
 fn is_of_the_disk(error: &NodeError) -> bool {
     // An error that aborted the backup's stream has the kind `Other`.
@@ -87,18 +98,24 @@ impl Backups {
     /// Makes backups when they are due, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.configuration.watch();
+        let mut without = settings.borrow().backup_without.clone();
         while !self.stopping.has_begun() {
-            let schedule = settings.borrow_and_update().backups.clone();
+            let current = Arc::clone(&settings.borrow_and_update());
+            let schedule = current.backups.clone();
+            let has_other_buckets = std::mem::replace(&mut without, current.backup_without.clone()) != without;
+            let differs = |next: &Arc<Settings>| next.backups != schedule || next.backup_without != without;
+
             *self.failed.lock() = None;
             [&self.good_ms, &self.scheduled_ms].iter().for_each(|ms| ms.store(time::steady_ms().0, Ordering::Relaxed));
-            let mut tries = 0;
+            let mut history =
+                History { failures: 0, expected_bytes: has_other_buckets.then_some(0), expected_since: time::mono() };
             loop {
                 if let Some(schedule) = &schedule {
-                    self.take_turn(schedule, &mut tries).await;
+                    self.take_turn(schedule, &mut history).await;
                 }
                 tokio::select! {
                  () = self.stopping.begun() => return,
-                 _other = async { settings.wait_for(|settings| settings.backups != schedule).await.is_ok() } => break,
+                 _other = async { settings.wait_for(differs).await.is_ok() } => break,
                  () = tokio::time::sleep(BACKUP_TICK), if schedule.is_some() => {}
                 }
             }
@@ -121,12 +138,13 @@ impl Backups {
         schedule.next_ms(newest_ms, now_ms, (place, members.len() as u64))
     }
 
-    async fn take_turn(&self, schedule: &Schedule, tries: &mut u32) {
-        let failed = self.back_up_if_due(schedule).await.err();
-        *tries = if failed.is_some() { *tries + 1 } else { 0 };
+    async fn take_turn(&self, schedule: &Schedule, history: &mut History) {
+        let failed = self.back_up_if_due(schedule, history).await.err();
+        history.failures = if failed.is_some() { history.failures + 1 } else { 0 };
         // Ignore a first failure, because nodes that start together cannot reach each other yet. A disk error counts at
         // once.
-        let failed = failed.filter(|error| *tries > 1 || is_of_the_disk(error)).map(|error| error.to_string());
+        let failed =
+            failed.filter(|error| history.failures > 1 || is_of_the_disk(error)).map(|error| error.to_string());
         if let Some(why) = &failed {
             tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
         }
@@ -145,7 +163,7 @@ impl Backups {
         Some((schedule.dir.clone(), why))
     }
 
-    async fn back_up_if_due(&self, schedule: &Schedule) -> Result<(), NodeError> {
+    async fn back_up_if_due(&self, schedule: &Schedule, history: &mut History) -> Result<(), NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
         let state = self.control.state();
         let who = self.cluster.who.clone();
@@ -160,8 +178,7 @@ impl Backups {
             return Ok(());
         }
         // An empty cluster may be waiting for a restore, so the newest file must remain the one to restore.
-        let is_empty = state.visible_buckets().next().is_none() && state.tasks.all.is_empty();
-        if is_empty && count > own.len() {
+        if self.is_cluster_empty() && count > own.len() {
             self.good_ms.store(steady_ms, Ordering::Relaxed);
             return Ok(());
         }
@@ -170,7 +187,7 @@ impl Backups {
         }
         // A fixed name, so that failed attempts do not fill the disk.
         let part = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
-        let (file, made) = match self.write_backup(&schedule.dir, &part).await {
+        let (file, made) = match self.write_backup(schedule, &part, history).await {
             Ok(written) => written,
             Err(error) => {
                 // Free the space. If that fails too, the next attempt overwrites the file.
@@ -194,20 +211,58 @@ impl Backups {
     }
 
     /// Creates the file first, so that a backup starts only if the directory is usable.
-    async fn write_backup(&self, dir: &Path, part: &Path) -> Result<(File, NewBackup), NodeError> {
+    async fn write_backup(
+        &self,
+        schedule: &Schedule,
+        part: &Path,
+        history: &mut History,
+    ) -> Result<(File, NewBackup), NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
-        let is_inside = self.is_inside(dir);
+        let is_inside = self.is_inside(&schedule.dir);
         let part = part.to_owned();
         let mut file = worker::block(KEEPING, move || files::create(&part, is_inside).map_err(failed)).await?;
-        let mut made = self.make(&Caller::local()).await?;
+
+        let room = Room::new(&schedule.dir, &self.disk, &self.store);
+        let is_outdated = history.failures > 0 && history.expected_since.elapsed() >= schedule.every;
+        if history.failures == 0 || is_outdated {
+            history.expected_since = time::mono();
+        }
+        self.check_room(schedule, room.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
+
+        let mut made = self.make_automatic().await?;
+        let mut written = 0;
         while let Some(piece) = made.pieces.recv().await {
             let piece = piece.map_err(failed)?;
-            if is_inside {
-                // A backup must not take the room that the data needs.
-                self.disk.check_space()?;
-            }
-            file = worker::block(KEEPING, move || file.write_all(&piece).map(|()| file).map_err(failed)).await?;
+            let bytes = piece.len() as u64;
+            let room = room.clone();
+            let write =
+                move || if room.available()? < bytes { Ok(None) } else { file.write_all(&piece).map(|()| Some(file)) };
+
+            let Some(longer) = worker::block(KEEPING, move || write().map_err(failed)).await? else {
+                let needed = made.job.extrapolate(written).unwrap_or(0).max(written + written / 10 + bytes);
+                history.expected_bytes = Some(needed);
+                return Err(failed(room::lacking(needed, written)));
+            };
+            file = longer;
+            written += bytes;
         }
+
+        history.expected_bytes = None;
         Ok((file, made))
+    }
+
+    async fn check_room(&self, schedule: &Schedule, room: Room, expected_bytes: Option<u64>) -> Result<(), NodeError> {
+        let schedule = schedule.clone();
+        let who = self.cluster.who.clone();
+        let check = move || {
+            let needed = expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
+            if room.available()? <= needed {
+                files::prune(&schedule, &who, time::wall_ms())?;
+            }
+
+            let available = room.available()?;
+            if available > needed { Ok(()) } else { Err(room::lacking(needed, available)) }
+        };
+        worker::block(KEEPING, move || check().map_err(|source| NodeError::Io { doing: KEEPING, source })).await
     }
 }

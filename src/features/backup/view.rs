@@ -1,17 +1,20 @@
 //! Lists the scheduled backups of all machines, and tests a backup directory.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::progress::Running;
+use super::room::Room;
 use super::{BackupFile, Backups, files};
 use ringfort_base::{sort, time};
+use ringfort_proto::control::restore::quoted;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{self, Schedule};
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::worker;
-use ringfort_store::space;
 
 /// Files that one machine lists to the others.
 const LISTED_MAX: usize = 100;
@@ -27,6 +30,12 @@ pub struct MachineBackups {
     pub failure: Option<String>,
     /// Those that it made, the newest first.
     pub backups: Vec<BackupFile>,
+    /// Its backups and restores in progress.
+    #[serde(default)]
+    pub running: Vec<Running>,
+    /// The buckets whose values its automatic backups leave out.
+    #[serde(default)]
+    pub without: BTreeSet<String>,
 }
 
 impl Backups {
@@ -39,7 +48,13 @@ impl Backups {
     pub async fn of_this_machine(&self) -> MachineBackups {
         let who = self.cluster.who.clone();
         let url = self.control.state().member(who.node).and_then(|member| member.url.clone());
-        let mut view = MachineBackups { machine: who.name.clone(), url, ..MachineBackups::default() };
+        let mut view = MachineBackups {
+            machine: who.name.clone(),
+            url,
+            running: self.jobs.running(),
+            without: self.left_out(),
+            ..MachineBackups::default()
+        };
         let Some(schedule) = self.schedule() else { return view };
         let dir = schedule.dir.clone();
         let list = move || Ok(files::list(&dir).and_then(|all| Ok((files::own(&dir, &who)?, all))));
@@ -68,13 +83,35 @@ impl Backups {
         let is_inside = self.is_inside(&dir);
         let path = dir.join(format!("ringfort-{}.test", self.cluster.who.name));
         let shown = dir.display().to_string();
+        let room = Room::new(&dir, &self.disk, &self.store);
         let write = move || {
             let synced = files::create(&path, is_inside).and_then(|file| file.sync_all());
-            Ok(synced.and_then(|()| fs::remove_file(&path)).and_then(|()| space::look(&dir)))
+            Ok(synced.and_then(|()| fs::remove_file(&path)).and_then(|()| room.available()))
         };
         let space = worker::block("trying a setting", write).await.map_err(|error| error.to_string())?;
-        let free_mib = space.map_err(|error| format!("it cannot write in {shown}: {error}"))?.free >> 20;
-        let not = if self.configuration.now().backup_keys.is_empty() { "not " } else { "" };
-        Ok(format!("it can write in {shown}, where {free_mib} MiB are free; backups are {not}encrypted"))
+        let free_mib = space.map_err(|error| format!("it cannot write in {shown}: {error}"))? >> 20;
+        if free_mib == 0 {
+            return Err(super::room::lacking(0, 0).to_string());
+        }
+        Ok(format!("it can write in {shown}, where {free_mib} MiB are free; {}", self.contents_in_words()))
+    }
+
+    /// For the result of a test.
+    pub(super) fn contents_in_words(&self) -> String {
+        let settings = self.configuration.now();
+        let left_out = self.left_out();
+        let not = if settings.backup_keys.is_empty() { "not " } else { "" };
+
+        let mut text = format!("backups are {not}encrypted");
+        if !left_out.is_empty() {
+            text += &format!(", and lack the values of {}", quoted(&left_out));
+        }
+        if left_out != settings.backup_without {
+            text += &format!(
+                "; `backup_without` has no effect on {}",
+                quoted(settings.backup_without.difference(&left_out))
+            );
+        }
+        text
     }
 }

@@ -91,6 +91,10 @@ impl Storing {
         Ok(self.report)
     }
 
+    pub(crate) fn flush(&mut self) -> Result<(), NodeError> {
+        self.wait_until(0)
+    }
+
     /// Waits for pending writes, then switches to another bucket.
     pub(crate) fn turn_to(&mut self, bucket: Bucket) -> Result<(), NodeError> {
         self.wait_until(0)?;

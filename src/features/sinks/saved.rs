@@ -83,6 +83,7 @@ impl Undelivered {
 
 impl SinkService {
     /// The next waiting and parked changes; none at the end. Copies are left out, because a restored sink makes a new one.
+    /// An error leaves the walk where it was.
     pub async fn undelivered(&self, walk: &mut Undelivered) -> Result<Option<Vec<SavedChange>>, NodeError> {
         // Before the log, so that a version which moves there meanwhile is not missed.
         if walk.outboxes.is_none() {
@@ -91,13 +92,15 @@ impl SinkService {
             }
             walk.outboxes = Some(self.keys_with_outboxes(&walk.fed.bucket).await?);
         }
-        if let Some(key) = walk.outboxes.as_mut().and_then(Vec::pop) {
+        if let Some(key) = walk.outboxes.as_ref().and_then(|keys| keys.last()).cloned() {
             let versions = self.keys.strong().outbox(&key).await?.into_iter();
+            walk.outboxes.as_mut().and_then(Vec::pop);
             return Ok(Some(
                 versions.map(|it| walk.saved(&Change::of_strong(key.user_key(), it, time::wall_ms()))).collect(),
             ));
         }
-        let Some(after) = walk.after.take() else { return Ok(None) };
+        let Some(after) = walk.after.clone() else { return Ok(None) };
+        let mut next = None;
         let Fed { id: feed, log, .. } = &walk.fed;
         let mut page = Vec::new();
         let mut bytes = 0;
@@ -106,8 +109,8 @@ impl SinkService {
                 bytes += change.bytes();
                 page.push((id, change));
             }
-            walk.after = (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
-            walk.after.is_none()
+            next = (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
+            next.is_none()
         };
         self.keys
             .visit_objects_at(
@@ -130,6 +133,7 @@ impl SinkService {
                 saved.push(walk.saved(&change));
             }
         }
+        walk.after = next;
         Ok(Some(saved))
     }
 
@@ -143,6 +147,7 @@ impl SinkService {
         let range = Range { prefix: Vec::new(), after: walk.outboxes_after.clone(), way: Way::Forward };
         let mut saved = Vec::new();
         let mut bytes = 0;
+        let mut last = Vec::new();
 
         let collect = |key: &[u8], object: &Object| {
             for version in Cell::of(Some(object)).state.outbox.0 {
@@ -150,13 +155,14 @@ impl SinkService {
                 bytes += change.bytes();
                 saved.push(walk.saved(&change));
             }
-            key.clone_into(&mut walk.outboxes_after);
+            key.clone_into(&mut last);
             bytes < pace::BYTES_MAX
         };
         if bucket.definition.kind.is_strong() {
             self.keys.visit_objects_at(Some(snapshot), bucket.id, range, PAGE_ENTRIES, collect).await?;
         }
 
+        walk.outboxes_after = last;
         if bytes < pace::BYTES_MAX {
             walk.outboxes = Some(Vec::new());
         }
@@ -167,6 +173,20 @@ impl SinkService {
     pub async fn restore(&self, caller: &Caller, name: String, saved: Document) -> Result<(), NodeError> {
         let command =
             SinkCommand::Put { name, definition: saved.parse()?, buckets: saved.buckets, secret: None, paused: true };
+        self.control.order(caller, Command::Sink(command)).await.map(drop)
+    }
+
+    /// Adds restored buckets to a sink, and keeps all that an admin has changed meanwhile.
+    pub(crate) async fn attach(&self, caller: &Caller, name: &str, more: &[String]) -> Result<(), NodeError> {
+        let sink = self.control.state().sink(name)?.clone();
+        let buckets = sink.feeds.keys().filter(|bucket| !more.contains(bucket)).chain(more).cloned().collect();
+        let command = SinkCommand::Put {
+            name: name.to_owned(),
+            definition: sink.definition,
+            buckets,
+            secret: None,
+            paused: true,
+        };
         self.control.order(caller, Command::Sink(command)).await.map(drop)
     }
 

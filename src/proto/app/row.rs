@@ -133,7 +133,7 @@ impl Row {
     }
 
     /// Sets the fields that follow from the others.
-    pub(super) fn settle(&mut self, now_ms: u64) {
+    pub(super) fn settle(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
         self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DONE_KEPT_MS) > now_ms);
         let mut bytes = 0;
         let mut age_ms = 0;
@@ -146,7 +146,8 @@ impl Row {
         self.done.drain(..self.done.len().saturating_sub(kept.count().max(DONE_MIN)));
 
         let forget = self.done.last().filter(|_| self.state.is_none()).map(|last| last.at.saturating_add(DONE_KEPT_MS));
-        let deliver = (!self.out.is_empty()).then_some(now_ms + DELIVERY_MS);
+        let delivery_ms = delivery_pause_ms.unwrap_or(0).clamp(DELIVERY_MS, PAUSE_MS_MAX);
+        let deliver = (!self.out.is_empty()).then_some(now_ms + delivery_ms);
         let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);
         let pause_ms_max = if has_due_timer { PAUSE_MS_MAX } else { DELIVERY_PAUSE_MS_MAX };
         let retry = self.failure.as_ref().map_or(0, |failure| {

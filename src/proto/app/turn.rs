@@ -104,6 +104,8 @@ pub struct Turn {
     job: Option<RunningJob>,
     /// Why the puts of earlier turns are still in the row.
     blocked: Option<String>,
+    /// See [`Turn::wait_for_restore`].
+    restore_pause_ms: Option<u64>,
     has_new_puts: bool,
     phase: Phase,
     answer: Option<Result<Json, Refusal>>,
@@ -132,6 +134,7 @@ impl Turn {
             is_dirty: false,
             job: None,
             blocked: None,
+            restore_pause_ms: None,
             has_new_puts: false,
             phase: Phase::Preparing,
             answer: None,
@@ -159,6 +162,7 @@ impl Turn {
         let (bytes, etag) = found.unzip();
         self.is_dirty = false;
         self.blocked = None;
+        self.restore_pause_ms = None;
         let Some(row) = bytes.map_or(Some(Row::default()), Row::decode) else {
             return self.finish(Err(Refusal::Unreadable), now_ms);
         };
@@ -187,6 +191,12 @@ impl Turn {
         self.is_dirty |= !places.is_empty();
     }
 
+    /// Call before [`Self::delivered`], with a pause if all remaining puts are for buckets that a restore keeps closed. That
+    /// is no failure of the object, and further puts may queue behind them.
+    pub fn wait_for_restore(&mut self, pause_ms: Option<u64>) {
+        self.restore_pause_ms = pause_ms;
+    }
+
     pub fn delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
             self.row.out.clear();
@@ -201,6 +211,7 @@ impl Turn {
         let has_no_method = self.trigger == Trigger::Timer && self.row.wake_at.is_none_or(|at| at > now_ms);
         match outcome {
             Ok(()) => self.row.failure = None,
+            Err(why) if self.restore_pause_ms.is_some() => self.blocked = Some(why),
             Err(why) if has_no_method || Mutant::BacklogRefusesEveryCall.is_on() => {
                 return self.fail(Refusal::Undelivered(why), now_ms);
             }
@@ -236,7 +247,7 @@ impl Turn {
         if let Err(refusal) = self.check_backlog(&out) {
             return self.fail(refusal, now_ms);
         }
-        if let Some(why) = self.blocked.clone() {
+        if let Some(why) = self.blocked.clone().filter(|_| self.restore_pause_ms.is_none()) {
             self.note_failure(&Refusal::Undelivered(why), now_ms);
         }
 
@@ -289,6 +300,7 @@ impl Turn {
             )),
             // The other half is for the jobs that make room.
             Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
+            None if bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_pause_ms.is_some() => Ok(()),
             _ if bytes <= BACKLOG_BYTES_MAX && !new.iter().any(must_wait) => Ok(()),
             _ => Err(Refusal::Undelivered(why.clone())),
         }
@@ -335,7 +347,7 @@ impl Turn {
     fn write(&mut self, now_ms: u64) -> Step {
         self.is_dirty = false;
         let due_before = self.row.due;
-        self.row.settle(now_ms);
+        self.row.settle(now_ms, self.restore_pause_ms);
         // Steady calls must not postpone the timer that raises the alarm about a backlog.
         if let Some(due) = due_before.filter(|_| self.blocked.is_some() && self.trigger != Trigger::Timer) {
             self.row.due = self.row.due.min(Some(due.max(now_ms)));

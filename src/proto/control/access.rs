@@ -50,6 +50,7 @@ impl State {
             | Command::StartPresence { .. }
             | Command::RaiseFloors { .. }
             | Command::RaiseStamps { .. }
+            | Command::UpdateRestore { .. }
             | Command::StartCacheDrops
             | Command::StopPresence { .. }
             | Command::App(_)

@@ -67,7 +67,7 @@ impl State {
     /// Whether a restore keeps the app's code from running.
     #[must_use]
     pub fn is_app_held(&self) -> bool {
-        self.sections.app_site.is_held || self.is_being_restored()
+        self.sections.app_site.is_held || self.awaits_first_buckets()
     }
 
     pub fn current_app(&self) -> Result<&Deployed, Refused> {

@@ -64,6 +64,7 @@ impl Command {
                 "raises new fences and version numbers above those of the lost cluster".to_owned()
             }
             Self::RaiseStamps { bucket, .. } => format!("raises new versions in `{bucket}` above the saved ones"),
+            Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
             Self::App(command) => command.in_words(),
@@ -122,6 +123,7 @@ impl Command {
             | Self::StartPresence { .. }
             | Self::RaiseFloors { .. }
             | Self::RaiseStamps { .. }
+            | Self::UpdateRestore { .. }
             | Self::StartCacheDrops
             | Self::StopPresence { .. }
             | Self::Document(_)

@@ -74,7 +74,7 @@ impl Command {
             Self::Schema(SchemaCommand::PutIndex { index, .. }) if index.of_type == index::Type::NumberWithComma => {
                 Level::TWO
             }
-            Self::Schema(SchemaCommand::PutByPrefix { .. }) => Level::THREE,
+            Self::Schema(SchemaCommand::PutByPrefix { .. }) | Self::UpdateRestore { .. } => Level::THREE,
             Self::Sink(SinkCommand::PutAuthorized { .. }) | Self::Trust(_) => Level::TWO,
             Self::Sink(SinkCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,
             Self::Task(TaskCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,

@@ -1,30 +1,36 @@
 //! Records unfinished restores in the control state, and decides whether a restore may start.
 //!
-//! A restore closes its buckets before it creates them, and opens them when all values are on disk. So a closed bucket
+//! A restore closes its buckets before it creates them, and opens each when its values are on disk. So a closed bucket
 //! holds no acknowledged write, and the next attempt may empty it.
 //!
 //! The record is a hidden, empty bucket, because every release can store and replicate one. Its first column names the
-//! attempt (`NODE/NUMBER`), and the others name the closed buckets.
+//! attempt (`NODE/NUMBER`), and the others name the closed buckets. Once some are open, a column `=TIME` names the backup.
 
 use std::collections::BTreeSet;
 
-use crate::control::{Bucket, Command, State};
+use serde::{Deserialize, Serialize};
+
+use crate::control::format::Level;
+use crate::control::rejection::Reason;
+use crate::control::{Applied, Bucket, Command, Refused, State};
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 const MARKER_PREFIX: &str = "ringfort.unfinished-restore.";
 const WHOLE: &str = "all";
+/// No name of a bucket begins so.
+const OPENED_FROM: char = '=';
 
 /// One run of a restore.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     pub node: NodeId,
     pub number: u64,
 }
 
 /// A restore that runs or was interrupted.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unfinished {
     /// The name of the bucket that records it.
     pub marker: String,
@@ -32,6 +38,8 @@ pub struct Unfinished {
     pub attempt: Option<Attempt>,
     /// These refuse reads and writes, whether they exist yet or not.
     pub closed: BTreeSet<String>,
+    /// The time of the backup, once its definitions and its first buckets are in service. Needs format level 3.
+    pub opened_from: Option<String>,
 }
 
 /// How a restore starts.
@@ -52,6 +60,11 @@ pub enum Obstacle {
     Taken(String),
     #[error("bucket `{0}` belongs to another unfinished restore; finish that one, or remove the bucket")]
     OtherRestore(String),
+    #[error(
+        "the backup of {0} is partly restored and in service; finish with that file, or remove the closed buckets and \
+         restore each with `--bucket`"
+    )]
+    OtherBackup(String),
     #[error("the cluster would have more than {BUCKETS_MAX} buckets; remove some first")]
     TooManyBuckets,
 }
@@ -86,22 +99,38 @@ impl Unfinished {
             let (node, number) = first.split_once('/')?;
             Some(Attempt { node: NodeId(node.parse().ok()?), number: number.parse().ok()? })
         });
-        Self { marker: marker.to_owned(), attempt, closed: bucket.columns.iter().skip(1).cloned().collect() }
+        let others = || bucket.columns.iter().skip(1);
+        Self {
+            marker: marker.to_owned(),
+            attempt,
+            closed: others().filter(|column| !column.starts_with(OPENED_FROM)).cloned().collect(),
+            opened_from: others().find_map(|column| column.strip_prefix(OPENED_FROM)).map(str::to_owned),
+        }
     }
 
-    /// Stores this record. The command fails if the restore has finished meanwhile.
-    #[must_use]
-    pub fn save(&self) -> Command {
+    fn columns(&self) -> Vec<String> {
         let attempt = self.attempt.map(|Attempt { node, number }| format!("{node}/{number}")).unwrap_or_default();
-        let columns = std::iter::once(attempt).chain(self.closed.iter().cloned()).collect();
-        Command::SetColumns { bucket: self.marker.clone(), columns }
+        let opened_from = self.opened_from.as_ref().map(|time| format!("{OPENED_FROM}{time}"));
+        std::iter::once(attempt).chain(opened_from).chain(self.closed.iter().cloned()).collect()
     }
 
-    /// Takes one bucket out of the restore, and ends the restore with the last one.
+    /// Stores this record in place of `old`. The command fails if the restore has finished meanwhile. From level 3 on it
+    /// fails after any change, because a stale record would close a bucket that has been opened since.
     #[must_use]
-    pub fn without(mut self, bucket: &str) -> Command {
-        self.closed.remove(bucket);
-        if self.closed.is_empty() { Command::RemoveBucket { name: self.marker } } else { self.save() }
+    pub fn replacing(self, old: &Self, level: Level) -> Command {
+        if level >= Level::THREE {
+            Command::UpdateRestore { old: Box::new(old.clone()), new: Box::new(self) }
+        } else {
+            Command::SetColumns { columns: self.columns(), bucket: self.marker }
+        }
+    }
+
+    /// Keeps only some buckets closed, and ends the restore if none is left.
+    #[must_use]
+    pub fn retaining(&self, stays_closed: impl FnMut(&String) -> bool, level: Level) -> Command {
+        let mut rest = self.clone();
+        rest.closed.retain(stays_closed);
+        if rest.closed.is_empty() { Command::RemoveBucket { name: rest.marker } } else { rest.replacing(self, level) }
     }
 }
 
@@ -127,8 +156,32 @@ impl State {
         self.unfinished_restore(&marker_of(None)).is_some_and(|restore| !restore.closed.is_empty())
     }
 
-    /// Decides how a restore with this marker may fill `targets`. Fails if it would replace or mix with existing data.
-    pub fn plan_restore(&self, marker: &str, targets: &BTreeSet<String>) -> Result<Start, Obstacle> {
+    /// Whether the restore of a whole backup has yet to open its objects and queues.
+    #[must_use]
+    pub fn awaits_first_buckets(&self) -> bool {
+        self.unfinished_restore(&marker_of(None)).is_some_and(|it| !it.closed.is_empty() && it.opened_from.is_none())
+    }
+
+    pub(super) fn update_restore(&mut self, old: &Unfinished, new: &Unfinished) -> Result<Applied, Refused> {
+        if self.unfinished_restore(&new.marker).as_ref() != Some(old) {
+            return Err(Reason::Conflict.because("the restore has changed meanwhile; try again"));
+        }
+        self.set_columns(new.marker.clone(), new.columns())
+    }
+
+    /// Decides how a restore with this marker may fill `targets` from the backup of the time `made`. Fails if it would
+    /// replace or mix with existing data.
+    pub fn plan_restore(&self, marker: &str, made: &str, targets: &BTreeSet<String>) -> Result<Start, Obstacle> {
+        if let Some(earlier) = self.unfinished_restore(marker)
+            && let Some(opened_from) = earlier.opened_from.clone()
+        {
+            return if opened_from == made {
+                Ok(Start::Again(earlier))
+            } else {
+                Err(Obstacle::OtherBackup(opened_from))
+            };
+        }
+
         for other in self.unfinished_restores().filter(|other| other.marker != marker) {
             if let Some(name) = other.closed.intersection(targets).next() {
                 return Err(Obstacle::OtherRestore(name.clone()));
@@ -158,7 +211,7 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Attempt, Obstacle, Start, Unfinished, marker_of};
+    use super::{Attempt, Level, Obstacle, Start, Unfinished, marker_of};
     use crate::control::{Command, State};
     use crate::kv::bucket::Definition;
     use ringfort_base::id::NodeId;
@@ -176,29 +229,57 @@ mod tests {
     fn a_restore_takes_over_only_the_buckets_that_its_earlier_attempt_closed() {
         let mut state = State::default();
         let whole = marker_of(None);
-        assert_eq!(state.plan_restore(&whole, &names(&["a", "b"])), Ok(Start::New));
+        assert_eq!(state.plan_restore(&whole, "t1", &names(&["a", "b"])), Ok(Start::New));
         let attempt = Some(Attempt { node: NodeId(2), number: 7 });
-        let first = Unfinished { marker: whole.clone(), attempt, closed: names(&["a", "b"]) };
+        let first = Unfinished { marker: whole.clone(), attempt, closed: names(&["a", "b"]), opened_from: None };
         create(&mut state, &whole);
-        state.apply(first.save()).unwrap();
+        state.apply(first.clone().replacing(&first, Level::TWO)).unwrap();
         assert_eq!(state.buckets["ringfort.unfinished-restore.all"].columns, ["2/7", "a", "b"], "the stored form");
         create(&mut state, "a");
         create(&mut state, "later");
         assert_eq!(state.visible_buckets().count(), 2);
-        assert_eq!(state.plan_restore(&whole, &first.closed), Ok(Start::Again(first.clone())));
-        assert_eq!(state.plan_restore(&whole, &names(&["a", "later"])), Err(Obstacle::Taken("later".into())));
-        assert_eq!(state.plan_restore(&marker_of(Some("b")), &names(&["b"])), Err(Obstacle::OtherRestore("b".into())));
-        assert_eq!(state.plan_restore(&marker_of(Some("c")), &names(&["c"])), Ok(Start::New));
+        assert_eq!(state.plan_restore(&whole, "t1", &first.closed), Ok(Start::Again(first.clone())));
+        assert_eq!(state.plan_restore(&whole, "t1", &names(&["a", "later"])), Err(Obstacle::Taken("later".into())));
+        assert_eq!(
+            state.plan_restore(&marker_of(Some("b")), "t1", &names(&["b"])),
+            Err(Obstacle::OtherRestore("b".into()))
+        );
+        assert_eq!(state.plan_restore(&marker_of(Some("c")), "t1", &names(&["c"])), Ok(Start::New));
 
         state.apply(Command::RemoveBucket { name: whole.clone() }).unwrap();
-        assert!(state.apply(first.save()).is_err(), "a late attempt cannot close the buckets again");
-        assert_eq!(state.plan_restore(&whole, &first.closed), Err(Obstacle::NotEmpty("`a`, `later`".into())));
+        assert!(
+            state.apply(first.clone().replacing(&first, Level::TWO)).is_err(),
+            "a late attempt cannot close the buckets again"
+        );
+        assert_eq!(state.plan_restore(&whole, "t1", &first.closed), Err(Obstacle::NotEmpty("`a`, `later`".into())));
+    }
+
+    #[test]
+    fn an_opened_bucket_is_never_closed_again_and_the_rest_needs_the_same_backup() {
+        let mut state = State::default();
+        state.sections.format = Level::THREE.format();
+        let whole = marker_of(None);
+        create(&mut state, &whole);
+        let empty = state.unfinished_restore(&whole).unwrap();
+        let closed = Unfinished { closed: names(&["a", "b", "c"]), ..empty.clone() };
+        state.apply(closed.clone().replacing(&empty, Level::THREE)).unwrap();
+        assert!(state.is_app_held());
+
+        let opened = Unfinished { closed: names(&["b", "c"]), opened_from: Some("t1".into()), ..empty };
+        state.apply(opened.clone().replacing(&closed, Level::THREE)).unwrap();
+        assert_eq!(state.buckets[&whole].columns, ["", "=t1", "b", "c"], "the stored form");
+        assert!(!state.is_app_held() && state.is_being_restored());
+
+        assert!(state.apply(closed.retaining(|name| name != "c", Level::THREE)).is_err());
+        assert_eq!(state.plan_restore(&whole, "t1", &closed.closed), Ok(Start::Again(opened)));
+        assert_eq!(state.plan_restore(&whole, "t2", &closed.closed), Err(Obstacle::OtherBackup("t1".into())));
     }
 
     #[test]
     fn a_backup_with_the_most_buckets_still_fits() {
-        let plan =
-            |count| State::default().plan_restore(&marker_of(None), &(0..count).map(|n| format!("b{n}")).collect());
+        let plan = |count| {
+            State::default().plan_restore(&marker_of(None), "t1", &(0..count).map(|n| format!("b{n}")).collect())
+        };
         assert_eq!(plan(BUCKETS_MAX - 1), Ok(Start::New));
         assert_eq!(plan(BUCKETS_MAX), Ok(Start::Unrecorded));
         assert_eq!(plan(BUCKETS_MAX + 1), Err(Obstacle::TooManyBuckets));

@@ -13,6 +13,8 @@ const SETTINGS_MAX: usize = 64;
 pub const MAIL_SERVER: &str = "mail_server";
 pub const MAIL_PASSWORD: &str = "mail_password";
 pub const OIDC_SECRET: &str = "oidc_secret";
+pub const S3_URL: &str = "backup_s3_url";
+pub const S3_SECRET: &str = "backup_s3_secret";
 
 /// By key. Any value may hold a secret: an address can have a password or a signature.
 pub type Settings = BTreeMap<String, Secret>;

@@ -189,7 +189,7 @@ impl State {
         let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
         // The next attempt of an interrupted restore removes its buckets, and restores their sinks again.
         if self.unfinished_restores().any(|restore| restore.closed.contains(bucket)) {
-            return sinks.iter().try_for_each(|sink| self.remove_sink(sink).map(drop));
+            return sinks.iter().try_for_each(|sink| self.detach_closed_bucket(sink, bucket).map(drop));
         }
         match sinks.first().map(String::as_str) {
             None => Ok(()),
@@ -197,6 +197,16 @@ impl State {
             Some(sink) => Err(format!("sink `{sink}` sends bucket `{bucket}`; change or remove the sink first")),
         }
         .map_err(|why| Reason::Conflict.because(why))
+    }
+
+    /// From level 3 on, the sink's other buckets may be open and have changes that exist nowhere else.
+    fn detach_closed_bucket(&mut self, name: &str, bucket: &str) -> Result<Applied, Refused> {
+        let mut sink = self.sink(name)?.clone();
+        sink.feeds.remove(bucket);
+        if sink.feeds.is_empty() || self.level() < Level::THREE {
+            return self.remove_sink(name);
+        }
+        Ok(self.store_sink(name.to_owned(), sink))
     }
 }
 

@@ -102,6 +102,8 @@ pub enum Question {
     },
     /// A bucket's keys in each partition. Needs format level 3.
     KeyCounts(BucketId),
+    /// Whether it is uploading a backup, and the newest one that it knows. The node must understand format level 3.
+    S3Upload,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

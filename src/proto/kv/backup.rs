@@ -24,14 +24,15 @@ pub struct Saved {
 
 /// When and where a node makes backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Schedule {
-    pub dir: PathBuf,
+pub struct Schedule<Dir = PathBuf> {
+    /// A local directory, or a folder in S3.
+    pub dir: Dir,
     pub every: Duration,
     /// How many of this node's own backups are kept.
     pub keep: usize,
 }
 
-impl Schedule {
+impl<Dir> Schedule<Dir> {
     /// `turn` is the node's position and the number of nodes. `newest_ms` is the time of its last backup.
     #[must_use]
     pub fn is_due(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> bool {
@@ -102,7 +103,7 @@ mod tests {
     #[test]
     fn nodes_take_turns_and_each_has_one_in_every_span() {
         const MINUTE: u64 = 60_000;
-        let schedule = Schedule { dir: "/b".into(), every: Duration::from_secs(3600), keep: 2 };
+        let schedule = Schedule { dir: "/b", every: Duration::from_secs(3600), keep: 2 };
         let begin = 600_007 * MINUTE;
         let mut newest = [0, begin, begin];
         let mut made = Vec::new();
@@ -123,7 +124,7 @@ mod tests {
     #[test]
     fn neither_an_empty_backup_nor_a_wrong_clock_pushes_out_a_good_one() {
         const DAY: u64 = 86_400_000;
-        let schedule = Schedule { dir: "/b".into(), every: Duration::from_millis(DAY), keep: 2 };
+        let schedule = Schedule { dir: "/b", every: Duration::from_millis(DAY), keep: 2 };
         let good = |day| Saved { at_ms: day * DAY, has_values: true };
         let empty = |day| Saved { at_ms: day * DAY, has_values: false };
         assert_eq!(schedule.pushed_out(vec![good(10), good(11), good(400)], good(12)), [10 * DAY]);

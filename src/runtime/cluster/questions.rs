@@ -110,7 +110,7 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        let needed = if matches!(question, Question::TrustedTime | Question::TablesIntact { .. }) {
+        let needed = if matches!(question, Question::TrustedTime | Question::TablesIntact { .. } | Question::S3Upload) {
             Level::THREE
         } else if matches!(question, Question::Outcomes(_) | Question::Load) {
             Level::TWO

@@ -2,8 +2,8 @@
 //! naming one of their own. The owner of a machine can read its disk anyway.
 
 use ringfort_base::redact;
-use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
+use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET, S3_URL};
 
 const ADDRESSES: [&str; 2] = ["update_url", "support_url"];
 pub(super) const WAYS: [&str; 2] = ["update_proxy", "update_ca"];
@@ -29,10 +29,14 @@ pub(super) fn revealed(settings: &Settings, changes: &Changes) -> Option<(&'stat
 /// The passwords that these changes must also remove.
 #[must_use]
 pub fn dropped_passwords(settings: &Settings, changes: &Changes, is_owner: bool) -> Vec<&'static str> {
-    let moves = is_new(settings, changes, "oidc_issuer") && (!is_owner || settings.contains_key("oidc_issuer"));
-    let drops_secret = moves && settings.contains_key(OIDC_SECRET) && !changes.contains_key(OIDC_SECRET);
-    let of_mail = drops_mail_password(settings, changes, is_owner).then_some(MAIL_PASSWORD);
-    of_mail.into_iter().chain(drops_secret.then_some(OIDC_SECRET)).collect()
+    let mut dropped = Vec::from_iter(drops_mail_password(settings, changes, is_owner).then_some(MAIL_PASSWORD));
+    for (address, secret) in [("oidc_issuer", OIDC_SECRET), (S3_URL, S3_SECRET)] {
+        let moves = is_new(settings, changes, address) && (!is_owner || settings.contains_key(address));
+        if moves && settings.contains_key(secret) && !changes.contains_key(secret) {
+            dropped.push(secret);
+        }
+    }
+    dropped
 }
 
 /// Whether these changes must also remove the mail password. The relay that it was set for may be in a machine's file.

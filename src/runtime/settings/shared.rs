@@ -56,7 +56,7 @@ pub struct SettingsView {
 /// The side effects of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Changed {
-    /// The relay, its authority or the issuer has changed, so its password must be set again.
+    /// The address of a server or its authority has changed, so its password must be set again.
     pub dropped_password: bool,
 }
 

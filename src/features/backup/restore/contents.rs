@@ -1,18 +1,19 @@
 //! The first pass of a restore verifies the whole file, and collects all but its values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Seek;
+use std::ops::Range;
 
 use super::RestoreOptions;
 use crate::backup::file_buckets::Verifier;
-use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
+use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Mark, Part, Reader};
+use crate::backup::progress::{Job, Step};
 use crate::backup::{app, encryption, refused};
 use crate::fleets::manage::SavedFleet;
 use crate::import::exported;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
-use ringfort_proto::control::Command;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::register::floor_after_restore;
 use ringfort_proto::tasks::state::FENCE_JUMP;
@@ -20,6 +21,18 @@ use ringfort_runtime::error::NodeError;
 
 /// How often the lost cluster may have removed or restored a register after its backup. Each time its fences jump.
 const LOST_JUMPS_MAX: u64 = 256;
+/// Rows of each bucket that this pass parses. The checksum covers the others, and parsing them would delay the first stage.
+const PARSED_ROWS: u64 = 10_000;
+/// Unpacked bytes between two updates of the progress.
+const PROGRESS_BYTES: u64 = 1024 * 1024;
+
+/// A bucket in the file.
+#[derive(Debug, Clone)]
+pub(super) struct Section {
+    pub(super) head: BucketHead,
+    /// Its values or files.
+    pub(super) lines: Range<Mark>,
+}
 
 /// A backup as it was uploaded. An encrypted one stays so on the disk.
 pub(super) struct Upload {
@@ -40,10 +53,10 @@ impl Upload {
 pub(super) struct Contents {
     pub(super) head: Option<Head>,
     pub(super) access: Access,
-    pub(super) buckets: Vec<BucketHead>,
-    /// The number of lines with values or files in the selected buckets.
-    pub(super) rows: u64,
-    pub(super) has_undelivered: bool,
+    pub(super) buckets: Vec<Section>,
+    pub(super) undelivered: Range<Mark>,
+    /// The pairs of sink and bucket in those lines.
+    pub(super) undelivered_feeds: BTreeSet<(String, String)>,
     /// The time in the highest version of each bucket.
     pub(super) highest_ms: BTreeMap<String, u64>,
     pub(super) fleets: Vec<SavedFleet>,
@@ -64,82 +77,110 @@ impl Contents {
         let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
         self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
         // A register that is created again begins above the highest removed one.
-        let highest = self.buckets.iter().filter_map(|head| head.fence_floor).max().unwrap_or(0);
+        let highest = self.buckets.iter().filter_map(|section| section.head.fence_floor).max().unwrap_or(0);
         let above_all = floor_after_restore(advance(highest), now_ms).saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
-        for floor in self.buckets.iter_mut().filter_map(|head| head.fence_floor.as_mut()) {
+        for floor in self.buckets.iter_mut().filter_map(|section| section.head.fence_floor.as_mut()) {
             *floor = if is_whole { above_all } else { advance(*floor) };
         }
     }
 
-    /// Raises the buckets whose saved versions are ahead of the clock, so that a sink's receiver accepts their next events.
-    pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<Command> {
+    /// New floors for the buckets whose saved versions are ahead of the clock, so that a sink's receiver accepts their next events.
+    pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
         // The lost cluster went on counting after its backup, and so did each earlier restore.
         let margin_ms = 1 + now_ms.abs_diff(time::parse_rfc3339(&self.made()).unwrap_or(now_ms));
 
-        let raise = |head: &BucketHead| {
+        let raise = |Section { head, .. }: &Section| {
             // In other buckets a floor would only keep the clock from ordering concurrent writes.
             let has_sink = self.access.sinks.values().any(|sink| sink.buckets.contains(&head.name));
             let is_restored = options.wants(&head.name) && !options.without.contains(&head.name);
             let is_needed = is_restored && (has_sink || head.definition.kind == Kind::Strong);
             let highest_ms = self.highest_ms.get(&head.name).filter(|ms| is_needed && **ms >= now_ms)?;
-            Some(Command::RaiseStamps {
-                bucket: options.name_of(&head.name),
-                floor_ms: highest_ms.saturating_add(margin_ms),
-            })
+            Some((options.name_of(&head.name), highest_ms.saturating_add(margin_ms)))
         };
         self.buckets.iter().filter_map(raise).collect()
     }
 
     /// The selected buckets, under their new names.
-    pub(super) fn wanted(&self, options: &RestoreOptions) -> Vec<BucketHead> {
-        let wanted = self.buckets.iter().filter(|head| options.wants(&head.name));
-        wanted.map(|head| BucketHead { name: options.name_of(&head.name), ..head.clone() }).collect()
+    pub(super) fn wanted(&self, options: &RestoreOptions) -> Vec<Section> {
+        let mut wanted: Vec<_> = self.buckets.iter().filter(|it| options.wants(&it.head.name)).cloned().collect();
+        for Section { head, lines } in &mut wanted {
+            head.name = options.name_of(&head.name);
+            if options.without.contains(&head.name) {
+                lines.end = lines.start;
+            }
+        }
+        wanted
     }
 
     /// The first pass: reads and verifies the whole file.
-    pub(super) fn of(file: &Upload, options: &RestoreOptions) -> Result<Self, NodeError> {
+    pub(super) fn of(file: &Upload, options: &RestoreOptions, job: &Job) -> Result<Self, NodeError> {
+        job.begin(Step::Checking, file.file.metadata().map_err(refused)?.len());
         let mut reader = file.read()?;
         let mut contents = Self::default();
-        let mut is_wanted = false;
         let mut verifier = Verifier::default();
-        let now_ms = time::wall_ms();
+        let mut position = 0;
+
         loop {
-            let number = reader.number() + 1;
+            let before = reader.mark();
+            let number = before.lines + 1;
             let line = reader.next_line().map_err(|wrong| match number {
                 1 => refused(format!("this is no backup of ringfort ({wrong})")),
                 _ => refused(wrong),
             })?;
-            if let Some(Line::Part(part)) = &line {
-                verifier.take(part)?;
-            }
+
             match line {
                 None => return verifier.end_file().map(|()| contents),
                 Some(Line::Value(text)) => {
-                    exported::read(text, now_ms).map_err(|(_, wrong)| refused(format!("line {number}: {wrong}")))?;
-                    contents.rows += u64::from(is_wanted);
+                    if contents.buckets.last().is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS) {
+                        exported::read(text, time::wall_ms())
+                            .map_err(|(_, wrong)| refused(format!("line {number}: {wrong}")))?;
+                    }
+                    contents.extend_last_bucket(reader.mark());
                 }
-                Some(Line::Part(part)) => match *part {
-                    Part::Backup(head) if head.format > FORMAT => {
-                        let what = format!("release {} made this backup, and this one cannot read it", head.release);
-                        return Err(refused(format!("{what}; update this cluster first")));
-                    }
-                    Part::Backup(head) => contents.head = Some(head),
-                    Part::Access(access) => contents.access = access,
-                    Part::Bucket(bucket) => {
-                        is_wanted = options.wants(&bucket.name) && !options.without.contains(&bucket.name);
-                        contents.buckets.push(bucket);
-                    }
-                    Part::Versions { highest_ms } => {
-                        contents.highest_ms.extend(contents.buckets.last().map(|head| (head.name.clone(), highest_ms)));
-                    }
-                    Part::Fleet(fleet) => contents.fleets.push(fleet),
-                    Part::App(_) if options.without_app || options.bucket.is_some() => {}
-                    Part::App(line) => app::append(&mut contents.app, &line)?,
-                    Part::Undelivered(_) => contents.has_undelivered = true,
-                    Part::File(_) | Part::Bytes(_) => contents.rows += u64::from(is_wanted),
-                    Part::Version(_) | Part::Refused { .. } | Part::Abandoned {} | Part::End(_) => {}
-                },
+                Some(Line::Part(part)) => {
+                    verifier.take(&part)?;
+                    contents.take(*part, before..reader.mark(), options)?;
+                }
+            }
+
+            if before.bytes / PROGRESS_BYTES != reader.mark().bytes / PROGRESS_BYTES {
+                let earlier = std::mem::replace(&mut position, (&file.file).stream_position().map_err(refused)?);
+                job.advance(position - earlier);
             }
         }
+    }
+
+    fn extend_last_bucket(&mut self, end: Mark) {
+        if let Some(last) = self.buckets.last_mut() {
+            last.lines.end = end;
+        }
+    }
+
+    fn take(&mut self, part: Part, line: Range<Mark>, options: &RestoreOptions) -> Result<(), NodeError> {
+        match part {
+            Part::Backup(head) if head.format > FORMAT => {
+                let what = format!("release {} made this backup, and this one cannot read it", head.release);
+                return Err(refused(format!("{what}; update this cluster first")));
+            }
+            Part::Backup(head) => self.head = Some(head),
+            Part::Access(access) => self.access = access,
+            Part::Bucket(head) => self.buckets.push(Section { head, lines: line.end..line.end }),
+            Part::Versions { highest_ms } => {
+                self.highest_ms.extend(self.buckets.last().map(|last| (last.head.name.clone(), highest_ms)));
+            }
+            Part::Fleet(fleet) => self.fleets.push(fleet),
+            Part::App(_) if options.without_app || options.bucket.is_some() => {}
+            Part::App(text) => app::append(&mut self.app, &text)?,
+            Part::Undelivered(change) => {
+                let start = if self.undelivered_feeds.is_empty() { line.start } else { self.undelivered.start };
+                self.undelivered = start..line.end;
+                self.undelivered_feeds.insert((change.sink, change.bucket));
+            }
+            Part::File(_) | Part::Bytes(_) | Part::Refused { .. } | Part::Abandoned {} => {
+                self.extend_last_bucket(line.end)
+            }
+            Part::Version(_) | Part::End(_) => {}
+        }
+        Ok(())
     }
 }

@@ -33,7 +33,7 @@ fn turn(
 fn the_stored_bytes_stay_as_they_are() {
     let golden = include_bytes!("golden_v1.json").trim_ascii();
     let mut row = Row::decode(golden).unwrap();
-    row.settle(9);
+    row.settle(9, None);
     assert_eq!(row.encode().unwrap(), golden);
 }
 
@@ -136,7 +136,7 @@ fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
 fn an_old_backlog_is_tried_twice_a_minute() {
     let failure = Some(super::TimerFailure { at: 0, tries: 100, error: String::new() });
     let mut row = Row { out: enqueueing("full", "job").out, failure, ..Row::default() };
-    row.settle(0);
+    row.settle(0, None);
     assert_eq!(row.due, Some(30_000));
 }
 

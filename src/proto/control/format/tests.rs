@@ -180,6 +180,23 @@ fn a_broken_end_of_the_state_is_an_error_and_never_an_unused_part() {
 }
 
 #[test]
+fn prefix_buckets_and_staged_restores_have_these_bytes() {
+    use crate::control::restore::Unfinished;
+    use crate::control::schemas::SchemaCommand::PutByPrefix;
+
+    let put = PutByPrefix { name: "b".to_owned(), definition: Default::default(), strong: Default::default() };
+    let old = Unfinished { marker: "m".to_owned(), attempt: None, closed: ["b".to_owned()].into(), opened_from: None };
+    let update = Unfinished { opened_from: Some("t".to_owned()), ..old.clone() }.replacing(&old, Level::THREE);
+
+    for (command, golden) in
+        [(Command::Schema(put), "1d03016201030202000100"), (update, "26016d0001016200016d00010162010174")]
+    {
+        assert_eq!(command.level(), Level::THREE);
+        assert_eq!(codec::hex(&postcard::to_stdvec(&command).unwrap()), golden);
+    }
+}
+
+#[test]
 fn level_three_has_these_bytes() {
     use crate::app::AppCommand::{AddOutputs, Hold};
 

@@ -1,0 +1,94 @@
+//! `/v1/s3-backups`: the backups in S3, and the restore from there.
+
+use std::collections::BTreeSet;
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::describe::{self, Answer, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::parameter::{self, Form};
+use ringfort_base::redact::Redacted;
+use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
+use ringfort_features::backup::s3::S3Backup;
+use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
+use ringfort_http::{body, lines, path, routing};
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+
+const S3_FAILS: Answer = (502, "S3 is unreachable or refuses the request", Content::Problem);
+
+pub(crate) const ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/s3-backups", Need::Admin, "The backups in S3, of any cluster", || {
+                routing::get(list)
+            }),
+            || describe::ok::<S3Backups>("The newest first; `backups` is null if S3 is not set up").with(&[S3_FAILS]),
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/s3-backups/{name}/restore", Need::Admin, "Restore a backup from S3", || {
+                routing::post(restore)
+            }),
+            describe_restore,
+        ),
+    ],
+    in_path: &[parameter::path("name", "The backup, as the list names it", Form::Text, "backup.gz")],
+};
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct S3Backups {
+    pub backups: Option<Vec<S3Backup>>,
+}
+
+/// The parameters of `POST /v1/restore`, and a key.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct S3RestoreRequest {
+    pub bucket: Option<String>,
+    #[serde(rename = "as")]
+    pub called: Option<String>,
+    pub without: BTreeSet<String>,
+    pub hold_app: bool,
+    pub without_app: bool,
+    /// The text of the file of age-keygen, for an encrypted backup. The machine does not keep it.
+    pub key: Option<String>,
+}
+
+async fn list(State(node): State<Node>) -> Result<Json<S3Backups>, Problem> {
+    Ok(Json(S3Backups { backups: node.s3_backups.list().await? }))
+}
+
+async fn restore(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let name = path::segment(parts.uri.path(), 2)?;
+    let S3RestoreRequest { bucket, called, without, hold_app, without_app, key } =
+        body::document(&node, &parts.headers, body).await?;
+    let options = RestoreOptions { bucket, called, without_app, without, hold_app, key: key.map(Redacted::new) };
+
+    if lines::are_wanted(&parts.headers) {
+        return Ok(lines::tell(move |to| async move { node.s3_backups.restore(&caller, &name, options, to).await }));
+    }
+    Ok(Json(node.s3_backups.restore_quietly(&caller, &name, options).await?).into_response())
+}
+
+fn describe_restore() -> Described {
+    describe::named_change()
+        .with(&[
+            (200, "What was restored", Content::json::<RestoreReport>()),
+            (404, "There is no such backup", Content::Problem),
+            S3_FAILS,
+        ])
+        .document::<S3RestoreRequest>(json!({ "hold_app": true }))
+        .optional()
+}

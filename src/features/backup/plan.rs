@@ -1,0 +1,84 @@
+//! Chooses the buckets of a backup and their order, and estimates their sizes from this node's Merkle sums.
+
+use std::collections::BTreeSet;
+
+use super::format::BucketHead;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::PARTITIONS;
+use ringfort_base::sort;
+use ringfort_proto::control::schemas::Schema;
+use ringfort_proto::control::{Bucket, State};
+use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
+use ringfort_runtime::cluster::view::View;
+use ringfort_store::partition::open::DiskStore;
+
+/// A row takes as long as so many further bytes.
+pub(super) const ROW_WEIGHT: u64 = 500;
+/// Such a bucket is saved in about a second.
+const SMALL_WEIGHT: u64 = 50_000_000;
+
+pub(super) struct Planned {
+    pub head: BucketHead,
+    pub bucket: Bucket,
+    pub size: BucketSize,
+}
+
+impl Planned {
+    pub fn weight(&self) -> u64 {
+        self.size.bytes + self.size.keys * ROW_WEIGHT
+    }
+
+    /// Of an average value or chunk.
+    pub fn row_weight(&self) -> u64 {
+        self.weight() / self.size.keys.max(1)
+    }
+}
+
+/// What a restore opens first comes first. Files precede large buckets, because one that is deleted before its turn is much
+/// slower to read from the snapshot.
+pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTreeSet<String>) -> Vec<Planned> {
+    let mut all = Vec::new();
+
+    // Skip a bucket that is being restored, because a partial one would later look complete.
+    for (name, bucket) in view.state.visible_buckets().filter(|(name, _)| view.check_open(name).is_ok()) {
+        let head = head_of(&view.state, name, bucket, without.contains(name));
+        let stored = view.state.chunks_of(bucket.id).unwrap_or(bucket);
+        let size = if head.left_out { BucketSize::default() } else { estimate(&view.state, store, me, stored) };
+        all.push(Planned { head, bucket: bucket.clone(), size });
+    }
+
+    sort::by_key(&mut all, |planned| {
+        let is_large = planned.weight() > SMALL_WEIGHT && !planned.head.holds_work();
+        (is_large, planned.head.definition.kind != Kind::File, if is_large { planned.weight() } else { 0 })
+    });
+    all
+}
+
+/// Extrapolates from the partitions that this node owns and has counted.
+fn estimate(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
+    let owned = state.layout.assignments().filter(|(_, it)| it.reads(bucket.numbers).owners.contains(&me));
+    let mut size = BucketSize::default();
+    let mut counted = 0;
+    for totals in owned.filter_map(|(partition, _)| store.summaries().bucket(partition, bucket.id)) {
+        size.add(totals.size);
+        counted += 1;
+    }
+
+    let of_all = |part: u64| part * PARTITIONS as u64 / counted.max(1);
+    BucketSize { keys: of_all(size.keys), bytes: of_all(size.bytes) }
+}
+
+fn head_of(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> BucketHead {
+    let Schema { strong, indexes } = state.schema(bucket.id).clone();
+    BucketHead {
+        name: name.to_owned(),
+        definition: bucket.definition.clone(),
+        columns: bucket.columns.clone(),
+        fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
+        strong_fields: strong,
+        partition_by: PartitionBy::of(bucket.id),
+        // A queue gets its own when it is created.
+        indexes: if bucket.definition.kind == Kind::Queue { Default::default() } else { indexes },
+        left_out,
+    }
+}

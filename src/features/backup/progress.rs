@@ -1,0 +1,126 @@
+//! Tracks the backups and restores that run on this node, for the commands and the console.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use ringfort_base::{time, units};
+
+/// A shorter time says little about the rate.
+const ESTIMATE_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "BackupStep")]
+pub enum Step {
+    Saving,
+    Receiving,
+    Checking,
+    Restoring,
+}
+
+/// A backup or restore in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "RunningBackup")]
+pub struct Running {
+    /// The file of a backup, or the bucket of a restore; empty for the restore of a whole backup.
+    pub name: String,
+    pub step: Step,
+    /// Of this step; null if its size is unknown.
+    pub percent: Option<u64>,
+    pub seconds_left: Option<u64>,
+    /// The buckets that a restore has opened.
+    pub open: Vec<String>,
+}
+
+impl Running {
+    /// Such as `restoring: 40 %, about 3 min left`.
+    #[must_use]
+    pub fn in_words(&self) -> String {
+        let step = match self.step {
+            Step::Saving => "backing up",
+            Step::Receiving => "receiving the backup",
+            Step::Checking => "checking the backup",
+            Step::Restoring => "restoring",
+        };
+        let percent = self.percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
+        let left = self.seconds_left.map(|left| format!(", about {} left", units::duration(left))).unwrap_or_default();
+        format!("{step}{percent}{left}")
+    }
+}
+
+/// It is listed until its last handle is dropped.
+pub(super) struct Job {
+    name: String,
+    position: Mutex<Position>,
+    open: Mutex<Vec<String>>,
+}
+
+#[derive(Clone, Copy)]
+struct Position {
+    step: Step,
+    since: Instant,
+    done: u64,
+    /// An estimate; 0 if there is none.
+    total: u64,
+}
+
+impl Position {
+    fn start_of(step: Step, total: u64) -> Self {
+        Self { step, since: time::mono(), done: 0, total }
+    }
+}
+
+impl Job {
+    pub fn begin(&self, step: Step, total: u64) {
+        *self.position.lock() = Position::start_of(step, total);
+    }
+
+    pub fn advance(&self, amount: u64) {
+        self.position.lock().done += amount;
+    }
+
+    pub fn opened(&self, buckets: impl IntoIterator<Item = String>) {
+        self.open.lock().extend(buckets);
+    }
+
+    /// What an amount that has grown with the step so far will be at its end.
+    pub fn extrapolate(&self, so_far: u64) -> Option<u64> {
+        let Position { done, total, .. } = *self.position.lock();
+        let whole = (u128::from(so_far) * u128::from(total)).checked_div(done.into())?;
+        whole.try_into().ok().filter(|_| done <= total)
+    }
+
+    fn view(&self) -> Running {
+        let Position { step, since, done, total } = *self.position.lock();
+        let elapsed_ms = time::millis(since.elapsed());
+        let whole_ms = self.extrapolate(elapsed_ms).filter(|_| since.elapsed() >= ESTIMATE_AFTER);
+        Running {
+            name: self.name.clone(),
+            step,
+            percent: done.saturating_mul(100).checked_div(total).map(|percent| percent.min(99)),
+            seconds_left: whole_ms.map(|whole_ms| whole_ms.saturating_sub(elapsed_ms).div_ceil(1000)),
+            open: self.open.lock().clone(),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Jobs(Mutex<Vec<Weak<Job>>>);
+
+impl Jobs {
+    pub fn start(&self, name: String, step: Step, total: u64) -> Arc<Job> {
+        let job = Arc::new(Job { name, position: Position::start_of(step, total).into(), open: Mutex::default() });
+        let mut all = self.0.lock();
+        all.retain(|job| job.strong_count() > 0);
+        all.push(Arc::downgrade(&job));
+        job
+    }
+
+    pub fn running(&self) -> Vec<Running> {
+        self.0.lock().iter().filter_map(Weak::upgrade).map(|job| job.view()).collect()
+    }
+}

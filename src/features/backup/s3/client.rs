@@ -1,0 +1,366 @@
+//! The requests of the S3 API that backups need. `rusty_s3` signs each URL, and `net::call` sends it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use hyper::{HeaderMap, StatusCode, header};
+use md5::{Digest, Md5};
+use rusty_s3::Method;
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+use url::Url;
+
+use super::error::{ErrorDocument, S3Error};
+use ringfort_base::backoff::Backoff;
+use ringfort_base::{codec, time};
+use ringfort_net::call::Endpoint;
+use ringfort_net::client::Response;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::settings::s3::S3Folder;
+use ringfort_runtime::worker;
+
+/// A signed URL is valid for as long as S3 lets clocks differ.
+const SIGNATURE_SECONDS: u64 = 900;
+/// How long a server may be silent.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A slower upload counts as stalled.
+const BYTES_PER_S_MIN: u64 = 32 * 1024;
+/// Joining the parts of a large upload takes minutes.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
+/// A page of a list has 1,000 objects.
+const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+const LIST_PAGES_MAX: usize = 100;
+/// All our names begin so.
+const NAME_PREFIX: &str = "ringfort-";
+
+#[derive(Clone)]
+pub(super) struct Client {
+    pub folder: S3Folder,
+    pub cluster: Arc<Cluster>,
+    pub configuration: Arc<Configuration>,
+    /// How long a request is repeated after transient errors.
+    pub retry_for: Duration,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Object {
+    /// Within the folder.
+    #[serde(rename = "Key")]
+    pub name: String,
+    #[serde(rename = "Size")]
+    pub bytes: u64,
+}
+
+/// A multipart upload.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Upload {
+    /// Within the folder.
+    #[serde(rename = "Key")]
+    pub name: String,
+    #[serde(rename = "UploadId")]
+    id: String,
+}
+
+/// A response, by the name of its root element.
+#[derive(Deserialize)]
+#[serde(rename_all_fields = "PascalCase")]
+enum Document {
+    Error(ErrorDocument),
+    ListBucketResult {
+        #[serde(default)]
+        contents: Vec<Object>,
+        is_truncated: bool,
+        next_continuation_token: Option<String>,
+    },
+    ListMultipartUploadsResult {
+        #[serde(default)]
+        upload: Vec<Upload>,
+    },
+    InitiateMultipartUploadResult {
+        upload_id: String,
+    },
+    CompleteMultipartUploadResult {},
+}
+
+struct Request<'r> {
+    method: Method,
+    /// `None` for the bucket itself.
+    name: Option<&'r str>,
+    /// Sorted by name, like `headers`.
+    query: &'r [(&'r str, &'r str)],
+    headers: Vec<(&'static str, String)>,
+    body: Bytes,
+    timeout: Duration,
+}
+
+impl<'r> Request<'r> {
+    fn new(method: Method, name: Option<&'r str>, query: &'r [(&'r str, &'r str)]) -> Self {
+        Self { method, name, query, headers: Vec::new(), body: Bytes::new(), timeout: TIMEOUT }
+    }
+}
+
+/// The pauses between the tries of one request.
+struct Retries {
+    backoff: Backoff,
+    retry_for: Duration,
+    first_failure: Option<Instant>,
+}
+
+impl Retries {
+    async fn after(&mut self, error: S3Error) -> Result<(), S3Error> {
+        if !error.is_transient || self.first_failure.get_or_insert_with(time::mono).elapsed() >= self.retry_for {
+            return Err(error);
+        }
+
+        tracing::debug!(error = error.text, "a request to S3 is repeated");
+        sleep(self.backoff.wait(draw())).await;
+        Ok(())
+    }
+}
+
+impl Client {
+    /// The objects in the folder that may be ours.
+    pub async fn list(&self) -> Result<Vec<Object>, S3Error> {
+        let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
+        let mut all = Vec::new();
+        let mut token = None::<String>;
+
+        for _ in 0..LIST_PAGES_MAX {
+            let mut query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
+            query.extend([("list-type", "2"), ("prefix", &prefix)]);
+            let (_, Some(Document::ListBucketResult { contents, is_truncated, next_continuation_token })) =
+                self.call(&Request::new(Method::Get, None, &query)).await?
+            else {
+                return Err(S3Error::unexpected());
+            };
+
+            all.extend(contents.into_iter().filter_map(|it| Some(Object { name: self.name_in(&it.name)?, ..it })));
+            if !is_truncated {
+                return Ok(all);
+            }
+            token = Some(next_continuation_token.ok_or_else(S3Error::unexpected)?);
+        }
+        Err(S3Error::permanent("the list of the folder in S3 has no end; choose another `backup_s3_folder`"))
+    }
+
+    /// The first thousand unfinished uploads in the folder.
+    pub async fn uploads(&self) -> Result<Vec<Upload>, S3Error> {
+        let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
+        let (_, document) =
+            self.call(&Request::new(Method::Get, None, &[("prefix", &prefix), ("uploads", "")])).await?;
+        let Some(Document::ListMultipartUploadsResult { upload }) = document else { return Err(S3Error::unexpected()) };
+        Ok(upload.into_iter().filter_map(|it| Some(Upload { name: self.name_in(&it.name)?, ..it })).collect())
+    }
+
+    pub async fn create_upload(&self, name: &str) -> Result<Upload, S3Error> {
+        let (_, document) = self.call(&Request::new(Method::Post, Some(name), &[("uploads", "")])).await?;
+        let Some(Document::InitiateMultipartUploadResult { upload_id }) = document else {
+            return Err(S3Error::unexpected());
+        };
+        Ok(Upload { name: name.to_owned(), id: upload_id })
+    }
+
+    /// Parts count from 1. Returns the part's ETag.
+    pub async fn upload_part(&self, upload: &Upload, number: usize, body: Bytes) -> Result<String, S3Error> {
+        // The signature does not cover the body, and a bucket with object lock requires this checksum.
+        let hashed = worker::block("hashing a part", move || Ok((codec::base64(&Md5::digest(&body)), body))).await;
+        let (md5, body) = hashed.map_err(|error| S3Error::permanent(error.to_string()))?;
+
+        let query = [("partNumber", &*number.to_string()), ("uploadId", &upload.id)];
+        let request = Request {
+            headers: vec![("content-md5", md5)],
+            timeout: TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_S_MIN),
+            body,
+            ..Request::new(Method::Put, Some(&upload.name), &query)
+        };
+        let (headers, _) = self.call(&request).await?;
+        headers.get(header::ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned).ok_or_else(S3Error::unexpected)
+    }
+
+    /// Returns once the folder lists the object with this size.
+    pub async fn complete(&self, upload: &Upload, etags: &[String], bytes: u64) -> Result<(), S3Error> {
+        let mut xml = r#"<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#.to_owned();
+        for (number, etag) in (1..).zip(etags) {
+            let etag = quick_xml::escape::partial_escape(etag);
+            xml += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
+        }
+
+        let query = [("uploadId", &*upload.id)];
+        let request = Request {
+            headers: vec![("content-type", "application/xml".to_owned())],
+            body: (xml + "</CompleteMultipartUpload>").into(),
+            timeout: COMPLETION_TIMEOUT,
+            ..Request::new(Method::Post, Some(&upload.name), &query)
+        };
+        let doubt = match self.call(&request).await {
+            Ok((_, Some(Document::CompleteMultipartUploadResult {}))) => S3Error {
+                is_transient: true,
+                ..S3Error::permanent("S3 has accepted the upload, but does not list it with its size")
+            },
+            Ok(_) => S3Error::unexpected(),
+            // An earlier try may have succeeded.
+            Err(error) if error.is_absent => error,
+            Err(error) => return Err(error),
+        };
+
+        let mut retries = self.retries();
+        while !self.list().await?.iter().any(|object| object.name == upload.name && object.bytes == bytes) {
+            retries.after(doubt.clone()).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn abort(&self, upload: &Upload) -> Result<(), S3Error> {
+        self.remove(&upload.name, &[("uploadId", &upload.id)]).await
+    }
+
+    pub async fn delete(&self, name: &str) -> Result<(), S3Error> {
+        self.remove(name, &[]).await
+    }
+
+    async fn remove(&self, name: &str, query: &[(&str, &str)]) -> Result<(), S3Error> {
+        match self.call(&Request::new(Method::Delete, Some(name), query)).await {
+            Err(error) if !error.is_absent => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Sends no request yet.
+    pub fn download(&self, object: Object) -> Download {
+        Download { client: self.clone(), object, offset: 0, response: None }
+    }
+
+    /// `None` for a key in a subfolder, or one that we cannot have written.
+    fn name_in(&self, key: &str) -> Option<String> {
+        let is_plain = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        key.strip_prefix(&self.folder.prefix).filter(is_plain).map(str::to_owned)
+    }
+
+    fn retries(&self) -> Retries {
+        let backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
+        Retries { backoff, retry_for: self.retry_for, first_failure: None }
+    }
+
+    /// Returns a successful response. Its document is `None` if it has none that we know.
+    async fn call(&self, request: &Request<'_>) -> Result<(HeaderMap, Option<Document>), S3Error> {
+        let mut retries = self.retries();
+        loop {
+            match within(request.timeout, async { self.read(Box::pin(self.send(request)).await?).await }).await {
+                Err(error) => retries.after(error).await?,
+                response => return response,
+            }
+        }
+    }
+
+    async fn read(&self, mut response: Response) -> Result<(HeaderMap, Option<Document>), S3Error> {
+        let mut xml = Vec::new();
+        while let Some(piece) = response.piece().await.map_err(S3Error::connection)? {
+            xml.extend_from_slice(&piece);
+            if xml.len() > DOCUMENT_BYTES_MAX {
+                return Err(S3Error::unexpected());
+            }
+        }
+
+        // The completion of an upload can fail after its status 200.
+        let error = match quick_xml::de::from_reader(xml.trim_ascii()).ok() {
+            Some(Document::Error(error)) => error,
+            document if response.head.status.is_success() => return Ok((response.head.headers, document)),
+            Some(_) | None => ErrorDocument::default(),
+        };
+        Err(S3Error::of_response(&response.head, &error, &self.folder.region, self.cluster.time_ms()))
+    }
+
+    async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
+        let mut endpoint = Endpoint::of_admin(self.sign(request)?.as_str()).map_err(S3Error::permanent)?;
+        let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(S3Error::connection)?;
+
+        let method = request.method.to_str().parse().map_err(|_unknown| S3Error::unexpected())?;
+        endpoint.request(stream, method, &request.headers, request.body.clone()).await.map_err(S3Error::connection)
+    }
+
+    fn sign(&self, request: &Request<'_>) -> Result<Url, S3Error> {
+        let S3Folder { url, prefix, region, access_key, secret } = &self.folder;
+        let (Some(access_key), Some(secret)) = (access_key, secret) else {
+            let missing = if access_key.is_none() { "backup_s3_access_key" } else { "backup_s3_secret" };
+            return Err(S3Error::permanent(format!("`{missing}` is not set")));
+        };
+
+        let url = request.name.map_or_else(|| url.clone(), |name| format!("{url}/{prefix}{name}"));
+        let url = Url::parse(&url).map_err(|error| S3Error::permanent(format!("`backup_s3_url`: {error}")))?;
+        let now = jiff::Timestamp::from_millisecond(self.cluster.time_ms().cast_signed())
+            .map_err(|_range| S3Error::permanent("the cluster's clock is wrong"))?;
+
+        let query = request.query.iter().copied();
+        let headers = request.headers.iter().map(|(name, value)| (*name, value.as_str()));
+        let secret = secret.reveal();
+        Ok(rusty_s3::signing::sign(
+            &now,
+            request.method,
+            url,
+            access_key,
+            secret,
+            None,
+            region,
+            SIGNATURE_SECONDS,
+            query,
+            headers,
+        ))
+    }
+}
+
+pub(super) async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, S3Error>>) -> Result<T, S3Error> {
+    let late = |_| Err(S3Error::connection(format!("no response within {} s", limit.as_secs())));
+    timeout(limit, step).await.unwrap_or_else(late)
+}
+
+/// Reads an object, and resumes after a broken connection. A backup's own checksum detects a replaced object.
+pub(super) struct Download {
+    client: Client,
+    object: Object,
+    offset: u64,
+    response: Option<Response>,
+}
+
+impl Download {
+    /// `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
+        let mut retries = self.client.retries();
+        while self.offset < self.object.bytes {
+            match within(TIMEOUT, self.read_piece()).await {
+                Ok(piece) => return Ok(Some(piece)),
+                Err(error) => retries.after(error).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_piece(&mut self) -> Result<Bytes, S3Error> {
+        let mut response = match self.response.take() {
+            Some(response) => response,
+            None => Box::pin(self.open()).await?,
+        };
+        let piece = response.strict_piece().await.map_err(S3Error::connection)?;
+        let piece = piece.ok_or_else(|| S3Error::connection("the file ends too early"))?;
+
+        self.offset += piece.len() as u64;
+        self.response = Some(response);
+        Ok(piece)
+    }
+
+    async fn open(&mut self) -> Result<Response, S3Error> {
+        let range = (self.offset > 0).then(|| ("range", format!("bytes={}-", self.offset)));
+        let expected = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+        let request =
+            Request { headers: Vec::from_iter(range), ..Request::new(Method::Get, Some(&self.object.name), &[]) };
+
+        let response = self.client.send(&request).await?;
+        match response.head.status {
+            status if status == expected => Ok(response),
+            status if status.is_success() => Err(S3Error::permanent("the download broke off, and S3 cannot resume it")),
+            _ => self.client.read(response).await.and(Err(S3Error::unexpected())),
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The settings of backups to S3.
+
+use ringfort_base::checksum;
+use ringfort_config::Config;
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::control::settings::{S3_SECRET, S3_URL, Settings};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct S3Folder {
+    /// Of the bucket, without a final `/`.
+    pub url: String,
+    /// Empty, or with a final `/`.
+    pub prefix: String,
+    pub region: String,
+    pub access_key: Option<String>,
+    pub secret: Option<Secret>,
+}
+
+impl S3Folder {
+    pub(super) fn of(config: &Config, shared: &Settings) -> Option<Self> {
+        let folder = config.named("backup_s3_folder").unwrap_or_default();
+        Some(Self {
+            url: config.named(S3_URL)?.trim_end_matches('/').to_owned(),
+            prefix: folder.split('/').filter(|name| !name.is_empty()).flat_map(|name| [name, "/"]).collect(),
+            region: config.named("backup_s3_region").unwrap_or_default(),
+            access_key: config.named("backup_s3_access_key"),
+            secret: shared.get(S3_SECRET).cloned(),
+        })
+    }
+
+    #[must_use]
+    pub fn has_keys(&self) -> bool {
+        self.access_key.is_some() && self.secret.is_some()
+    }
+
+    /// Equal on machines that have the same settings. It depends on the secret, so only peers may see it.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        let access_key = self.access_key.as_deref().unwrap_or_default();
+        let secret = self.secret.as_ref().map_or("", Secret::reveal);
+        checksum::sha256_u64(&[[&self.url, &self.prefix, &self.region, access_key, secret].join("\n").as_bytes()])
+    }
+}
