@@ -224,9 +224,11 @@ impl Reading {
     /// As the watch gives it: `value` if it is JSON, else `text` if it is UTF-8, else `value_b64`.
     pub(crate) fn listed(sibling: &Sibling, now_ms: u64) -> Option<Self> {
         let reading = Self::of(sibling, now_ms, coding::may_be_json)?;
-        let text = std::str::from_utf8(&sibling.live(now_ms)?.1.0)
-            .ok()
-            .filter(|_| reading.value.is_none() && sibling.coding().is_empty());
+        if reading.value.is_some() || reading.content_encoding.is_some() {
+            return Some(reading);
+        }
+
+        let text = std::str::from_utf8(&sibling.live(now_ms)?.1.0).ok();
         Some(Self { value_b64: reading.value_b64.filter(|_| text.is_none()), text: text.map(str::to_owned), ..reading })
     }
 }

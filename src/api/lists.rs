@@ -1,9 +1,8 @@
 //! `GET /v1/kv/{bucket}`: pages of keys, in their own order or in that of an index.
 
 use axum::Extension;
-use axum::Json;
 use axum::extract::State;
-use axum::http::Uri;
+use axum::http::{HeaderValue, Uri, header};
 use axum::response::IntoResponse;
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX};
 use ringfort_base::{codec, schema, time};
@@ -32,6 +31,8 @@ use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_http::outcomes::Remark;
 use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
+
+const ROW_BYTES_ABOUT: usize = 256;
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
@@ -88,10 +89,13 @@ pub(crate) fn spelled(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
 }
 
 fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> ListRow {
-    let mut siblings: Vec<Reading> =
-        object.iter().flat_map(|it| &it.siblings).filter_map(|it| Reading::listed(it, now_ms)).collect();
+    let mut values = object.iter().flat_map(|it| &it.siblings).filter_map(|it| Reading::listed(it, now_ms));
+    let (value, siblings) = match (values.next(), values.next()) {
+        (Some(first), Some(second)) => (None, [first, second].into_iter().chain(values).collect()),
+        (only, _) => (only, Vec::new()),
+    };
+
     let (key, key_b64) = spelled(key);
-    let value = if siblings.len() == 1 { siblings.pop() } else { None };
     let etag = object.map(|it| it.etag(now_ms));
     let expires_ms = object.and_then(|it| it.live(now_ms).filter_map(|sibling| sibling.expires_ms).min());
     let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
@@ -120,8 +124,13 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         result: found.rows.is_empty().then_some(if goes_on { NOTHING_NEW } else { EMPTY }),
         detail: index.map(|name| format!("(index `{name}`)")).unwrap_or_default(),
     };
+
+    // A presized buffer takes the many short writes faster than that of `axum::Json`.
+    let mut json = Vec::with_capacity(found.rows.len() * ROW_BYTES_ABOUT);
     let keys = found.rows.into_iter().map(|(listed, object)| row(listed, object.as_deref(), now_ms)).collect();
-    Ok((Extension(remark), Json(ListPage { keys, next, next_b64 })))
+    serde_json::to_writer(&mut json, &ListPage { keys, next, next_b64 })
+        .unwrap_or_else(|error| unreachable!("a page is JSON: {error}"));
+    Ok((Extension(remark), [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], json))
 }
 
 async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {

@@ -12,6 +12,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
 use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{Depth, Entry, Way, key_before};
 use ringfort_runtime::cluster::view::now_ms;
@@ -253,30 +254,31 @@ impl Keys {
         let mut has_skipped = false;
         let mut passed = None;
         let mut taken = None;
+        let user_key = |key: &IndexKey| key.user_key().to_vec();
+
         // One extra row shows whether more follow.
         let mut walk = Joined::new(self, bucket, range, depth, limit + 1, turn);
         loop {
             match walk.ready() {
                 Ready::Entry(entry) if end.as_ref().is_none_or(|end| way.is_before(entry.key(), end)) => {
-                    let key = entry.key().to_vec();
-                    let live = entry.live(wall_ms);
-                    match live.map_or(Taken::No, |(size, at_ms)| take(*entry, Listed { key: key.clone(), size, at_ms }))
-                    {
-                        Taken::Full => return Ok(taken),
+                    let key = entry.key.clone();
+                    let listed = entry.live(wall_ms).map(|(size, at_ms)| Listed { key: user_key(&key), size, at_ms });
+                    match listed.map_or(Taken::No, |listed| take(*entry, listed)) {
+                        Taken::Full => return Ok(taken.as_ref().map(user_key)),
                         Taken::Yes => taken = Some(key.clone()),
                         Taken::No => has_skipped = true,
                     }
                     passed = Some(key);
                 }
                 Ready::Entry(_) | Ready::End => return Ok(None),
-                Ready::Wanting if has_skipped && now_ms() >= skip_until_ms => return Ok(passed),
+                Ready::Wanting if has_skipped && now_ms() >= skip_until_ms => return Ok(passed.as_ref().map(user_key)),
                 Ready::Wanting => {
                     if has_skipped {
                         walk.widen();
                     }
                     match walk.fill(until_ms).await {
                         // The page is complete up to that key.
-                        Err(NodeError::TooSlow { .. }) if passed.is_some() => return Ok(passed),
+                        Err(NodeError::TooSlow { .. }) if passed.is_some() => return Ok(passed.as_ref().map(user_key)),
                         filled => filled?,
                     }
                 }

@@ -67,7 +67,7 @@ pub struct Here {
 /// The next key of a partition. The greatest `Head` is the next key of the whole scan.
 #[derive(PartialEq, Eq)]
 struct Head {
-    key: Vec<u8>,
+    key: IndexKey,
     at: usize,
     way: Way,
 }
@@ -75,8 +75,8 @@ struct Head {
 impl Ord for Head {
     fn cmp(&self, other: &Self) -> Ordering {
         match self.way {
-            Way::Forward => other.key.cmp(&self.key),
-            Way::Back => self.key.cmp(&other.key),
+            Way::Forward => other.key.user_key().cmp(self.key.user_key()),
+            Way::Back => self.key.user_key().cmp(other.key.user_key()),
         }
     }
 }
@@ -208,7 +208,7 @@ impl Here {
             return self.lose(at, why);
         }
         if let Some((first, _)) = source.ready.front() {
-            self.heap.push(Head { key: first.key().to_vec(), at, way: self.part.range.way });
+            self.heap.push(Head { key: first.key.clone(), at, way: self.part.range.way });
         }
     }
 
@@ -243,7 +243,7 @@ impl Source {
                 *more = true;
                 return ControlFlow::Break(());
             }
-            *after = key.to_vec();
+            key.clone_into(after);
             ready.push_back(if part.depth == Depth::Whole && object.bytes_about() <= share {
                 (Entry::whole(index_key.clone(), object), true)
             } else {

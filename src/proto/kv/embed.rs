@@ -25,7 +25,7 @@ impl<'b> Json<'b> {
     #[must_use]
     pub fn of(body: &'b [u8]) -> Self {
         match serde_json::from_slice::<&RawValue>(body) {
-            Ok(json) if is_portable(json.get()) => Self::Portable(json),
+            Ok(json) if is_plain(body) || is_portable(json.get()) => Self::Portable(json),
             Ok(_) => Self::Extreme,
             Err(_) => Self::Invalid,
         }
@@ -46,6 +46,16 @@ pub fn even_null<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Box
 #[must_use]
 pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
+}
+
+/// A fast path for most readings: too short for any limit, and without escapes, exponents and reserved names.
+fn is_plain(json: &[u8]) -> bool {
+    // Without an early exit, the loop is vectorised.
+    let is_special = |found, (before, byte): (&u8, &u8)| {
+        found | matches!(byte, b'\\' | b'$') | (before.is_ascii_digit() & matches!(byte, b'e' | b'E'))
+    };
+    json.len() <= NUMBER_BYTES_MAX.min(2 * DEPTH_MAX)
+        && !json.iter().zip(json.get(1..).unwrap_or_default()).fold(false, is_special)
 }
 
 /// `json` is valid.

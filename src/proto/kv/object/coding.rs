@@ -32,7 +32,7 @@ pub fn split(stored: &str) -> (&str, &str) {
 /// Whether a value of this type is shown as JSON if it parses. `curl -d` labels JSON as a form.
 #[must_use]
 pub fn may_be_json(content_type: &str) -> bool {
-    content_type.is_empty()
+    matches!(content_type, "" | "application/json")
         || content_type.to_ascii_lowercase().contains("json")
         || content_type.ends_with("urlencoded")
 }
