@@ -50,7 +50,9 @@ mod backup {
     mod merged;
     mod restore;
     mod round_trip;
+    mod s3;
     mod schedule;
+    mod stages;
 }
 
 /// The console in Chromium. These tests fail without the tools that `tests/browser-tools` installs.
@@ -197,6 +199,7 @@ mod kv {
     mod buckets;
     mod idempotency;
     mod lists;
+    mod prefixes;
     mod values;
 }
 

@@ -12,7 +12,7 @@ use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::register::{self, Gate};
 use crate::support::timing::{PATIENCE, eventually_within, poll_fast, until};
-use crate::support::{self, Ask, call, damage, eventually};
+use crate::support::{self, Ask, call, damage, eventually, files};
 
 fn accept_loss(cluster: &Cluster, node: usize) {
     let output = damage::doctor(&cluster.data(node), &["--accept-loss"], "accept loss\n");
@@ -30,7 +30,11 @@ async fn damage_a_table(cluster: &mut Cluster) {
 }
 
 fn flip_a_bit(cluster: &Cluster, node: usize) {
-    let tables = cluster.data(node).join("index/db/keyspaces/1/tables").read_dir().unwrap().map(Result::unwrap);
+    flip_a_bit_in(&cluster.data(node).join("index/db/keyspaces/1/tables"));
+}
+
+fn flip_a_bit_in(dir: &std::path::Path) {
+    let tables = dir.read_dir().unwrap().map(Result::unwrap);
     let largest = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap().path();
     let bytes = std::fs::read(&largest).unwrap();
     let at = bytes.len() / 3;
@@ -74,6 +78,29 @@ async fn a_member_replaces_a_damaged_table_by_itself() {
 
     let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.json().to_string();
     assert!(audit.contains("to restart and rebuild its damaged index"), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
+    let cluster = cluster().await;
+    let client = cluster.client(0);
+    let chunk_bytes = async || metric(&client, "ringfort_file_chunk_bytes").await;
+    cluster.bucket("firmware", json!({ "kind": "file" })).await;
+    let image = files::noise(3 * files::MIB);
+    files::put(&client, files::FILE, &image).await;
+    until("the chunks in their file", async || chunk_bytes().await >= 3 << 20).await;
+
+    flip_a_bit_in(&cluster.data(0).join("index/chunks"));
+    assert!(files::get(&client, files::FILE).await.body == image, "the other owners have it");
+    cluster.cut("clock=86500");
+    let set_aside = cluster.data(0).join("index/db.broken-1");
+    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
+    cluster.ready(0).await;
+    equal(&cluster).await;
+    until_alarm(&client, "scrub_failed", false).await;
+
+    assert_eq!(call(&client, "DELETE", files::FILE, &[], "").await.status, 204);
+    until("the space", async || chunk_bytes().await < 256 << 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,188 @@
+//! Backups to a mock of S3 with planted faults, and the restore from there.
+
+use std::process::Command;
+
+use ringfort::base::time;
+use ringfort::cli::client::Client;
+use serde_json::{Value, json};
+
+use crate::support::apps::set;
+use crate::support::backup::{ask, fill, values};
+use crate::support::cluster::{Cluster, free_ports, kill};
+use crate::support::files::{self, FILE, MIB};
+use crate::support::manual::{code_blocks, shell};
+use crate::support::metrics::metric;
+use crate::support::queues::until_alarm;
+use crate::support::servers::Daemon;
+use crate::support::timing::{PATIENCE, eventually_within, until};
+use crate::support::{Node, call, client, eventually, objects, spawn_logged};
+
+const MANUAL: &str = include_str!("../../../docs/operation/s3.md");
+const SECRET: &str = "not/a+real=secret-0123456789";
+const DAY_MS: u64 = 86_400_000;
+
+struct Mock {
+    url: String,
+    control: Client,
+    _server: (Daemon, tempfile::TempDir),
+}
+
+impl Mock {
+    async fn start() -> Self {
+        let port = free_ports(1);
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new("python3");
+        command.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/random/s3_mock.py"), &port.to_string()]);
+        let server = Daemon(spawn_logged(command, &dir.path().join("log")));
+        eventually("the mock", async || std::net::TcpStream::connect(("127.0.0.1", port)).ok()).await;
+
+        let origin = format!("http://127.0.0.1:{port}");
+        Self { url: format!("{origin}/b"), control: client(&origin, None), _server: (server, dir) }
+    }
+
+    async fn configure(&self, admin: &Client) {
+        for (key, value) in [("url", &*self.url), ("access_key", "key"), ("secret", SECRET)] {
+            set(admin, &format!("backup_s3_{key}"), value).await;
+        }
+    }
+
+    async fn plant(&self, faults: Value) {
+        assert_eq!(ask(&self.control, "PUT", "/faults", faults.to_string()).await.status, 200);
+    }
+
+    async fn add_backup(&self, cluster: &str, days_ago: u64) -> String {
+        let name = format!("ringfort-{cluster}-{}.backup.gz", time::wall_ms() - days_ago * DAY_MS);
+        assert_eq!(ask(&self.control, "PUT", &format!("/b/{name}"), "old").await.status, 200);
+        name
+    }
+
+    async fn state(&self) -> Value {
+        ask(&self.control, "GET", "/state", "").await.json()
+    }
+}
+
+async fn until_uploads(owner: &Client, count: u64) {
+    until("an upload", async || metric(owner, "ringfort_s3_backups_total").await == count).await;
+}
+
+#[tokio::test]
+async fn the_manual_uploads_through_faults_and_a_new_cluster_restores_by_command_and_console() {
+    let mock = Mock::start().await;
+    let (dir, old) = files::start().await;
+    let image = files::noise(9 * MIB);
+    files::put(&old.owner(), FILE, &image).await;
+    fill(&old.owner()).await;
+
+    let blocks = code_blocks(MANUAL, "sh");
+    let setup = blocks[0].replace("https://s3.example.com/backups", &mock.url);
+    shell(&old, &format!("echo {SECRET} > secret.txt; age-keygen -o backup.key; age-keygen -o other.key"), 0);
+    shell(&old, "ringfort config set backup_key $(age-keygen -y backup.key)", 0);
+    mock.plant(json!([
+        { "on": "create", "times": 1, "cut": true },
+        { "on": "part", "times": 1, "cut": true },
+        { "on": "part", "times": 1, "status": 503, "code": "SlowDown" },
+        { "on": "complete", "times": 1, "status": 200, "code": "InternalError" },
+        { "on": "complete", "times": 1, "cut": true },
+    ]))
+    .await;
+    shell(&old, &setup.replace("ringfort config test s3", ""), 0);
+    until_uploads(&old.owner(), 1).await;
+    until("no abandoned upload", async || mock.state().await["uploads"] == 0).await;
+    assert_eq!(mock.state().await["faults"], 0);
+
+    let new = Node::start(&dir.path().join("new")).await;
+    assert!(shell(&new, &setup, 0).contains("it can upload"));
+    assert!(shell(&new, &blocks[1].replace("backup.key", "other.key"), 65).contains("encrypted to another key"));
+    let name = ask(&new.owner(), "GET", "/v1/s3-backups", "").await.json()["backups"][0]["name"].clone();
+    mock.plant(json!([{ "on": "get", "times": 3, "cut": true }])).await;
+    shell(&new, blocks[1], 0);
+    assert!(files::get(&new.owner(), FILE).await.body == image);
+
+    let key = std::fs::read_to_string(dir.path().join("backup.key")).unwrap();
+    let name = name.as_str().unwrap();
+    assert!(files::get(&new.owner(), "/settings/backups").await.text().contains(name));
+    let fields = [("bucket", "l"), ("as", "again"), ("key", &key), ("from_s3", name), ("file", "")]
+        .map(|(field, value)| format!("--b\r\nContent-Disposition: form-data; name=\"{field}\"\r\n\r\n{value}\r\n"));
+    let form = [("content-type", "multipart/form-data; boundary=b")];
+    let started = call(&new.owner(), "POST", "/settings/backups/restore", &form, fields.concat() + "--b--\r\n").await;
+    assert_eq!(started.status, 303, "{started:?}");
+    objects::until(&new.owner(), "/settings/backups/progress", "is restored", true).await;
+    assert_eq!(values(&new.owner(), "again").await, values(&old.owner(), "l").await);
+}
+
+#[tokio::test]
+async fn a_refusal_names_its_cause_and_only_a_good_upload_prunes() {
+    let mock = Mock::start().await;
+    let (_dir, node) = files::start().await;
+    let owner = node.owner();
+    fill(&owner).await;
+    set(&owner, "backup_keep", "2").await;
+    let cluster = node.status().await["cluster"].as_str().unwrap().to_owned();
+    let old = [mock.add_backup(&cluster, 3).await, mock.add_backup(&cluster, 2).await, mock.add_backup("z", 9).await];
+
+    let refusals = [
+        (json!({ "on": "list", "status": 403, "code": "SignatureDoesNotMatch" }), "the secret key is wrong"),
+        (json!({ "on": "list", "status": 403, "code": "InvalidAccessKeyId" }), "does not know the access key"),
+        (
+            json!({ "on": "list", "status": 400, "code": "AuthorizationQueryParametersError", "region": "eu-1" }),
+            "`eu-1`",
+        ),
+        (json!({ "on": "list", "status": 403, "code": "AccessDenied", "skew_s": 3600 }), "behind that of S3"),
+        (json!({ "on": "part", "status": 403, "code": "QuotaExceeded" }), "the bucket is full"),
+    ];
+    for (mut fault, cause) in refusals {
+        fault["times"] = 100.into();
+        mock.plant(json!([fault])).await;
+        set(&owner, "backup_s3_access_key", "another").await;
+        mock.configure(&owner).await;
+
+        objects::until(&owner, "/v1/status", cause, true).await;
+        until_alarm(&owner, "backup_failed", true).await;
+        assert!(ask(&owner, "POST", "/v1/settings/s3/test", "").await.text().contains(cause));
+        let state = mock.state().await;
+        assert_eq!((&state["objects"], &state["uploads"]), (&json!(old), &json!(0)));
+    }
+
+    mock.plant(json!([])).await;
+    set(&owner, "backup_s3_access_key", "right").await;
+    until_uploads(&owner, 1).await;
+    let kept = json!([old[1], mock.state().await["completed"][0], old[2]]);
+    until("the pruning", async || mock.state().await["objects"] == kept).await;
+    until_alarm(&owner, "backup_failed", false).await;
+
+    let texts = shell(&node, "ringfort backup - | gunzip; ringfort config list; ringfort audit", 0) + &node.log();
+    assert!(texts.contains("backup_s3_url") && !texts.contains(SECRET));
+    assert!(shell(&node, &format!("ringfort config set backup_s3_url {}2", mock.url), 0).contains("it is removed"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_machine_replaces_a_killed_uploader_and_object_lock_is_no_failure() {
+    let mock = Mock::start().await;
+    let cluster = Cluster::start(3).await;
+    let admin = cluster.client(0);
+    cluster.bucket("t", json!({})).await;
+    assert_eq!(ask(&admin, "PUT", "/v1/kv/t/k", "1").await.status, 200);
+    set(&admin, "backup_keep", "1").await;
+    mock.add_backup(ask(&admin, "GET", "/v1/status", "").await.json()["cluster"].as_str().unwrap(), 2).await;
+
+    mock.plant(json!([{ "on": "part", "times": 1000, "status": 503, "code": "SlowDown" }])).await;
+    mock.configure(&admin).await;
+    until("an upload", async || mock.state().await["uploads"] == 1).await;
+    let uploader = eventually("the uploader", async || {
+        let machines = ask(&admin, "GET", "/v1/backups", "").await.json()["machines"].take();
+        machines.as_array().filter(|all| all.len() == 3)?.iter().position(|machine| machine["running"] != json!([]))
+    })
+    .await;
+    kill(&cluster, uploader).await;
+    mock.plant(json!([{ "on": "delete", "times": 1, "status": 403, "code": "AccessDenied" }])).await;
+
+    for other in (0..3).filter(|node| *node != uploader).map(|node| cluster.client(node)) {
+        let is_fresh =
+            async || metric(&other, "ringfort_s3_backup_timestamp_seconds").await * 1000 + DAY_MS > time::wall_ms();
+        eventually_within(2 * PATIENCE, "the backup", async || is_fresh().await.then_some(())).await;
+        until("the refused deletion", async || mock.state().await["faults"] == 0).await;
+        until_alarm(&other, "backup_failed", false).await;
+    }
+    let state = mock.state().await;
+    assert_eq!((state["completed"].as_array().unwrap().len(), &state["uploads"]), (1, &json!(0)), "{state}");
+}
