@@ -1,4 +1,4 @@
-// Stores the last reading of each sensor. Every request below /app/ arrives here.
+// Stores the readings of each sensor. Every request below /app/ arrives here.
 
 /** @type {Ringfort.App} */
 export default {
@@ -8,13 +8,14 @@ export default {
 
     switch (`${request.method} ${new URL(request.url).pathname}`) {
       case "GET /app/": {
-        const last = await ctx.get("readings", id);
-        return Response.json({ device: id, last: last?.value ?? null });
+        const { entries } = await ctx.list("readings", { prefix: `${id}/`, reverse: true, limit: 1 });
+        return Response.json({ device: id, last: entries[0]?.value ?? null });
       }
       case "POST /app/readings": {
         const reading = await request.json().catch(() => null);
         if (typeof reading?.celsius !== "number") return new Response('send {"celsius": 21.5}\n', { status: 422 });
-        await ctx.put("readings", id, { celsius: reading.celsius, at: new Date().toISOString() });
+        const at = new Date().toISOString();
+        await ctx.put("readings", `${id}/${at}`, { celsius: reading.celsius, at });
         console.log("stored a reading of", id);
         return new Response(null, { status: 204 });
       }
