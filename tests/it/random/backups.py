@@ -2,12 +2,15 @@
 import copy
 import shutil
 import subprocess
+import threading
 
+import s3_mock
 from buckets import NAMES
-from nodes import require
+from nodes import eventually, require
 from world import AFTER_RESTORE, AFTER_STEP, BEFORE_RESTORE, TRAITS, Site, step
 
 TRAITS["backup-keys"] = "encrypted backups; they need age-keygen"
+TRAITS["s3"] = "backups that are uploaded to S3"
 
 
 class Backup:
@@ -32,11 +35,28 @@ def bring_back(world, site, saved, name):
     world.check_bucket(site.buckets[name])
 
 
+def upload(world, node, file):
+    with s3_mock.Server() as s3:
+        threading.Thread(target=s3.serve_forever, daemon=True).start()
+        for key, value in ("url", f"http://127.0.0.1:{s3.server_port}/b"), ("access_key", "k"), ("secret", "0123456789-not-real"):
+            node.ask("PUT", f"/v1/settings/backup_s3_{key}", {"value": value})
+        eventually(lambda: require(s3.completed, "no backup was uploaded"))
+        node.command("config", "unset", "backup_s3_url")
+        s3.shutdown()
+
+    with open(file, "wb") as stream:
+        stream.write(s3.objects[s3.completed[0]])
+    world.counts["(backups in S3)"] += 1
+
+
 @step(2, lambda world: [site for site in [world.office, *world.sites] if site.buckets])
 def backup(world, site):
     world.cross()
     file = f"{world.directory}/{site}.backup.gz"
-    world.via(site).command("backup", file)
+    if world.has("s3") and world.number % 3 == 0:
+        upload(world, world.via(site), file)
+    else:
+        world.via(site).command("backup", file)
     saved = world.notes["backups"][site.name] = Backup(site, file)
     with open(file, "rb") as stream:
         head = stream.read(20)

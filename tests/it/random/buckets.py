@@ -3,13 +3,16 @@ from model import LONG, SHORT, Bucket
 from world import AT_END, step
 
 NAMES = ["ash", "birch", "cedar", "elm", "fir", "oak", "pine"]
+BY_PREFIX = NAMES[::2]  # A link or a restore can still give these names the other partitioning.
 SORTS = ["lww", "strong", "register", "file"] + ["siblings", "map", "map with a strong field"] * 2
 
 
-def define(node, bucket, ttl, **more):
+def define(node, bucket, ttl, is_new=False, **more):
     majority = bucket.n // 2 + 1
     definition = {"kind": bucket.kind, "n": bucket.n, "r": majority, "w": majority, "ttl": ttl and f"{ttl}s",
                   "fields": {"balance": "strong"} if bucket.has_strong_field else {}}
+    if is_new and bucket.name in BY_PREFIX and bucket.kind not in ("register", "file"):
+        definition["partition_by"] = "prefix"
     node.ask("PUT", f"/v1/buckets/{bucket.name}", definition, **more)
     bucket.site.agree()
 
@@ -39,7 +42,7 @@ def create_bucket(world, site):
     elif world.has("ttls") and sort in ("lww", "siblings", "map"):
         bucket.ttl = random.choice([None] * 8 + [SHORT, LONG])
     world.say(f"{bucket}, n {bucket.n}, ttl {bucket.ttl}" + ", a strong field" * bucket.has_strong_field)
-    define(world.via(site), bucket, bucket.ttl)
+    define(world.via(site), bucket, bucket.ttl, is_new=True)
     site.buckets[name] = bucket
 
 
@@ -50,7 +53,7 @@ def remove_bucket(world, bucket):
     elif world.random.random() < 0.5:
         # So operators empty a bucket. Only the same name, kind and machines can repeat an ETag or a fence.
         world.say("and create it again")
-        define(world.via(bucket.site), bucket, bucket.ttl)
+        define(world.via(bucket.site), bucket, bucket.ttl, is_new=True)
         bucket.site.buckets[bucket.name] = bucket.like(bucket.site, bucket.name)
 
 

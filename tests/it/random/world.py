@@ -2,6 +2,7 @@
 import base64
 import collections
 import contextlib
+import copy
 import hashlib
 import http.server
 import itertools
@@ -16,7 +17,7 @@ from nodes import (BROKEN, HOST, PATIENCE, BadAnswer, Line, Node, Violation, eve
                    reserve_ports)
 
 # Few keys, so that steps meet.
-KEYS = [b"plain", b"a/b c", b"\xff\x00%2F?#", "grüß\n".encode(), b"k" * 1024]
+KEYS = [b"plain", b"a/b c", b"\xff\x00%2F?#", "a/grüß\n".encode(), b"k" * 1024]
 FULL_KEY = b"full"  # for the limits; seldom overwritten, so that backups and links meet it
 SENT_KINDS = "lww", "siblings", "map"  # those that the link takes; a sink also takes "strong"
 Step = collections.namedtuple("Step", "run weight targets bears_outage")
@@ -24,6 +25,7 @@ STEPS = {}
 TRAITS = {"etags": "the check that no ETag names two contents", "ttls": "lifetimes of buckets and writes"}
 AT_END = []  # checks that take the world
 AFTER_STEP = []  # moves that take the world, and change nothing that steps choose by
+AFTER_LIST = []  # checks that take the world and a bucket of values
 AFTER_RESTART = []  # checks that take the world and the site
 BEFORE_RESTORE = []  # preparations that take the world, the new machine and the backup
 AFTER_RESTORE = []  # checks that take the world, the restored site, the saved one, and its notes as they were saved
@@ -315,6 +317,12 @@ class World:
             self.check_file_list(bucket)
         elif bucket.kind != "register":
             self.check_list(bucket)
+
+            # With a generator of their own, so that they do not shift the draws of the step.
+            of_step, self.random = self.random, copy.copy(self.random)
+            for check in AFTER_LIST:
+                check(self, bucket)
+            self.random = of_step
 
     def check_file_list(self, bucket):
         node, begin = self.via(bucket.site), time.time()
