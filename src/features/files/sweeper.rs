@@ -278,7 +278,16 @@ impl Files {
 
     async fn delete_chunks(&self, file: &FileRef, chunks: Vec<Chunk>) -> Result<(), NodeError> {
         let count = chunks.len() as u64;
-        let delete = |chunk| self.write_chunk(file, chunk, Action::Delete);
+        let delete = |chunk| async move {
+            match self.write_chunk(file, chunk, Action::Delete).await {
+                // A damaged chunk cannot be overwritten until it is repaired, and must not keep the others.
+                Err(NodeError::Corrupt { .. }) => {
+                    self.health.has_orphans.store(true, Ordering::Relaxed);
+                    Ok(())
+                }
+                deleted => deleted,
+            }
+        };
         stream::iter(chunks.into_iter().map(Ok)).try_for_each_concurrent(WRITES_AT_ONCE, delete).await?;
         self.health.deleted_chunks.fetch_add(count, Ordering::Relaxed);
         Ok(())

@@ -39,6 +39,7 @@ impl DiskStore {
                 if needs_checkpoint {
                     self.progress.force_checkpoint();
                 }
+                collection.check_damage()?;
                 Ok(if collection.is_incomplete() { Collected::Partly } else { Collected::All })
             }
         }

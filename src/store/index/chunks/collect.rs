@@ -44,6 +44,8 @@ pub struct Collection {
     phase: Phase,
     /// Work was left for lack of room.
     is_incomplete: bool,
+    /// A damaged chunk has kept its place.
+    damage: Option<IndexError>,
 }
 
 enum Phase {
@@ -76,6 +78,10 @@ impl Collection {
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
         self.is_incomplete
+    }
+
+    pub(crate) fn check_damage(&self) -> Result<(), IndexError> {
+        self.damage.clone().map_or(Ok(()), Err)
     }
 }
 
@@ -125,6 +131,7 @@ impl ChunkedIndex {
             cursor: Some(start_of(0, bucket)),
             phase: Phase::Measuring(usage),
             is_incomplete: false,
+            damage: None,
         }
     }
 
@@ -152,7 +159,7 @@ impl ChunkedIndex {
     }
 
     fn scan_page(&self, collection: &mut Collection, room: Room) -> Result<Vec<Move>, IndexError> {
-        let Collection { bucket, is_removed, cursor, phase, is_incomplete } = collection;
+        let Collection { bucket, is_removed, cursor, phase, is_incomplete, damage } = collection;
         let may_leave_tree = room.free > 2 * room.reserve + PAGE_BYTES
             && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES.max(self.tree.bytes() / 10);
         let mut found = Vec::new();
@@ -187,7 +194,22 @@ impl ChunkedIndex {
             })?;
         }
 
-        found.into_iter().map(|(key, stored)| self.read_for_move(key, stored)).collect()
+        let mut moves = Vec::new();
+        for (key, stored) in found {
+            let pointer = Pointer::decode(&key, &stored);
+            match self.read_for_move(key, stored) {
+                Ok(moved) => moves.push(moved),
+                // Its file stays, and the others are still freed.
+                Err(error @ IndexError::Corrupt { .. }) => {
+                    if let (Some(pointer), Phase::Emptying(chosen)) = (pointer, &mut *phase) {
+                        chosen.remove(&pointer.file);
+                    }
+                    *damage = Some(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(moves)
     }
 
     /// A read that fails once must not replace the only good copy.

@@ -165,3 +165,21 @@ fn a_flipped_bit_fails_the_check_and_a_rebuild_loses_only_that_chunk() {
     model.remove(&key(0));
     assert!(contents(&opened.index.freeze(Vec::new())) == model);
 }
+
+#[test]
+fn a_damaged_chunk_keeps_only_its_own_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (index, mut model) = filled(&dir);
+    collect(&index, ROOM);
+    index.writer.lock().appender.close(FileId { bucket: BUCKET, number: 1 });
+    (1..50).for_each(|number| put(&index, &mut model, number, 7));
+    (1..50).for_each(|number| remove(&index, &mut model, number));
+
+    let [damaged, garbage] = ["chunks/3-1", "chunks/3-2"].map(|name| dir.path().join(name));
+    let mut bytes = fs::read(&damaged).unwrap();
+    bytes[100] ^= 1;
+    fs::write(&damaged, bytes).unwrap();
+
+    assert!(garbage.exists() && collect(&index, ROOM).check_damage().is_err());
+    assert!(damaged.exists() && !garbage.exists());
+}
