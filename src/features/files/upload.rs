@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::{FileRef, Files, Retries, WRITES_AT_ONCE, is_unknown, may_pass, put};
 use ringfort_base::checksum::Running;
 use ringfort_base::{codec, rng, time};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::files::{
     CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, STALLED_MS, UploadId, Version, chunk_count,
 };
@@ -81,6 +82,10 @@ impl Files {
         }
         self.disk.check_space()?;
         let place = Some(self.permits.enter_upload(caller)?);
+
+        // Otherwise a site that uses no new feature would keep its chunks in the tree for ever.
+        Box::pin(self.control.try_level(caller, Level::THREE)).await;
+
         let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
         let extent = Extent { upload: id, chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)) };
         let begin = Edit::Begin(extent, options.precondition.clone());
