@@ -32,7 +32,7 @@ use crate::parameter::{self, Form, Parameter};
 use ringfort_http::outcomes::Remark;
 use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
 
-const ROW_BYTES_ABOUT: usize = 256;
+mod page;
 
 pub(crate) const ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
@@ -125,11 +125,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         detail: index.map(|name| format!("(index `{name}`)")).unwrap_or_default(),
     };
 
-    // A presized buffer takes the many short writes faster than that of `axum::Json`.
-    let mut json = Vec::with_capacity(found.rows.len() * ROW_BYTES_ABOUT);
-    let keys = found.rows.into_iter().map(|(listed, object)| row(listed, object.as_deref(), now_ms)).collect();
-    serde_json::to_writer(&mut json, &ListPage { keys, next, next_b64 })
-        .unwrap_or_else(|error| unreachable!("a page is JSON: {error}"));
+    let json = page::write(found.rows, (next, next_b64), now_ms);
     Ok((Extension(remark), [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], json))
 }
 

@@ -231,6 +231,10 @@ impl Source {
     ) -> Result<(), StoreError> {
         let Self { partition, ready, after, more } = self;
         *more = false;
+        if part.partitions.len() == 1 {
+            ready.reserve(chunk);
+        }
+
         let last = after.clone();
         let prefix = part.range.prefix.as_slice();
         let share = AHEAD_BYTES / (chunk * part.partitions.len()).max(1);

@@ -7,7 +7,7 @@ use crate::support::apps::{apply, ctx};
 use crate::support::backup::ask;
 use crate::support::cluster::{Cluster, kill};
 use crate::support::manual::shell;
-use crate::support::{Node, objects};
+use crate::support::{Node, call, objects};
 
 async fn import(client: &Client, bucket: &str, keys: impl Iterator<Item = String>) {
     let rows: String = keys.map(|key| format!("{{\"key\":\"{key}\",\"value\":{{\"n\":1,\"balance\":2}}}}\n")).collect();
@@ -128,4 +128,28 @@ async fn a_manifest_declares_it_and_an_app_lists_page_by_page() {
 
     let plan = apply(&owner, objects::pack(&vendor, "buckets.old.partition_by = 'prefix'")).await;
     assert!(plan["notes"].to_string().contains("bucket `old` exists"), "{plan}");
+}
+
+/// Rows of the type `application/json` have a writer of their own.
+#[tokio::test]
+async fn a_listed_reading_has_the_fields_of_any_other_row() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+    assert_eq!(ask(&owner, "PUT", "/v1/buckets/t", r#"{"partition_by":"prefix","ttl":"1d"}"#).await.status, 201);
+
+    let mut fields = Vec::new();
+    for content_type in ["application/json", "application/geo+json"] {
+        assert_eq!(
+            call(&owner, "PUT", "/v1/kv/t/a/%22%0A", &[("content-type", content_type)], "[1]").await.status,
+            200
+        );
+        let row = ask(&owner, "GET", "/v1/kv/t?values=true", "").await.json()["keys"][0].take();
+        assert_eq!(
+            json!([row["key"], row["size"], row["value"], row["content_type"]]),
+            json!(["a/\"\n", 3, [1], content_type])
+        );
+        fields.push(row.as_object().unwrap().keys().cloned().collect::<Vec<_>>());
+    }
+    assert_eq!(fields[0], fields[1]);
 }

@@ -1,0 +1,64 @@
+//! Writes the JSON of a [`super::ListPage`]. The common row, a text key with one JSON value, is written from the stored
+//! bytes, because a [`super::ListRow`] copies each of its fields first.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use ringfort_base::time;
+use ringfort_kv::list::Listed;
+use ringfort_proto::kv::embed;
+use ringfort_proto::kv::object::{Content, Object};
+
+const ROW_BYTES_ABOUT: usize = 256;
+
+pub(super) fn write(
+    rows: Vec<(Listed, Option<Arc<Object>>)>,
+    (next, next_b64): (Option<String>, Option<String>),
+    now_ms: u64,
+) -> Vec<u8> {
+    let mut json = Vec::with_capacity((rows.len() + 1) * ROW_BYTES_ABOUT);
+    json.extend_from_slice(br#"{"keys":["#);
+
+    for (listed, object) in rows {
+        if object.as_ref().and_then(|object| write_common_row(&mut json, &listed, object, now_ms)).is_none() {
+            append(&mut json, b"", &super::row(listed, object.as_deref(), now_ms));
+        }
+        json.push(b',');
+    }
+    json.pop_if(|last| *last == b',');
+
+    append(&mut json, br#"],"next":"#, &next);
+    if let Some(next_b64) = next_b64 {
+        append(&mut json, br#","next_b64":"#, &next_b64);
+    }
+    json.push(b'}');
+    json
+}
+
+/// Writes nothing and returns `None` for any other row.
+fn write_common_row(json: &mut Vec<u8>, listed: &Listed, object: &Object, now_ms: u64) -> Option<()> {
+    let [sibling] = object.siblings.as_slice() else { return None };
+    let Content::Value { content_type, body } = &sibling.content else { return None };
+    if content_type != "application/json" || sibling.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+        return None;
+    }
+    let key = std::str::from_utf8(&listed.key).ok()?;
+    let value = embed::Json::of(&body.0).portable()?;
+
+    append(json, br#"{"key":"#, &key);
+    append(json, br#","size":"#, &listed.size);
+    append(json, br#","at":"#, &time::rfc3339(listed.at_ms));
+    append(json, br#","etag":"#, &object.etag(now_ms));
+    if let Some(at_ms) = sibling.expires_ms {
+        append(json, br#","expires_in_ms":"#, &(at_ms - now_ms));
+    }
+    append(json, br#","value":"#, &value);
+    json.extend_from_slice(br#","content_type":"application/json"}"#);
+    Some(())
+}
+
+fn append<const N: usize>(json: &mut Vec<u8>, before: &[u8; N], value: &impl Serialize) {
+    json.extend_from_slice(before);
+    serde_json::to_writer(json, value).unwrap_or_else(|error| unreachable!("a row is JSON: {error}"));
+}
