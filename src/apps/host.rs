@@ -92,6 +92,7 @@ type Unreported = (Arc<Version>, Failure, Vec<Entry>);
 /// What outlasts a version.
 pub(crate) struct Shared {
     pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
+    pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
     /// `None` while a package is only tried.
     pub(crate) servers: Option<Arc<Servers>>,
@@ -139,11 +140,13 @@ impl From<NodeError> for CallError {
 impl Shared {
     fn new(
         time_ms: impl Fn() -> u64 + Send + Sync + 'static,
+        has_closed_buckets: impl Fn() -> bool + Send + Sync + 'static,
         servers: Option<Arc<Servers>>,
         failures: mpsc::Sender<Unreported>,
     ) -> Arc<Self> {
         Arc::new(Self {
             time_ms: Box::new(time_ms),
+            has_closed_buckets: Box::new(has_closed_buckets),
             servers,
             api: RwLock::default(),
             log: Log::default(),
@@ -185,11 +188,17 @@ impl Host {
     pub fn new(runtime: &Runtime, packages: Arc<PackageStore>, servers: Arc<Servers>) -> Self {
         let (failures, unreported) = mpsc::channel(REPORTS_MAX);
         let cluster = runtime.cluster.clone();
+        let control = runtime.control.clone();
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             packages,
-            shared: Shared::new(move || cluster.time_ms(), Some(servers), failures),
+            shared: Shared::new(
+                move || cluster.time_ms(),
+                move || control.state().has_closed_buckets(),
+                Some(servers),
+                failures,
+            ),
             objects: Records::default(),
             current: watch::Sender::default(),
             closing: runtime.closing.clone(),
@@ -439,7 +448,7 @@ pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
     if package.source.is_none() {
         return Ok(());
     }
-    let apart = Shared::new(time::wall_ms, None, mpsc::channel(1).0);
+    let apart = Shared::new(time::wall_ms, || false, None, mpsc::channel(1).0);
     let started = Process::start(&Version::new(Arc::clone(package), apart), Role::Handlers).await;
     started.map_err(|failure| does_not_load(&failure, package))?.drain().await;
     Ok(())

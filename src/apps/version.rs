@@ -323,7 +323,9 @@ impl Version {
                 "{export} could not reach its data or a server ({status}); see `ringfort app logs`"
             ));
         }
-        if call.work.role() == Role::Workers {
+        let awaits_restore =
+            matches!(outcome, Err(CallError::Store { status: 503 })) && (self.shared.has_closed_buckets)();
+        if call.work.role() == Role::Workers && !awaits_restore {
             let export = call.work.export();
             let before = record.failed_in_a_row.remove(export).map_or(0, |(count, _)| count);
             record.failed_in_a_row.extend(has_failed.then(|| (export.to_owned(), (before + 1, time::mono()))));

@@ -223,6 +223,12 @@ impl Objects {
             Ok(json) => self.change_of(call, &json, time),
             Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
             Err(CallError::Failed(why)) => Ok(Err(why)),
+            // As a failure in its row, the timer backs off. Otherwise it would stay due, and keep others from their turn.
+            Err(CallError::Store { status: 503 })
+                if *trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
+            {
+                Ok(Err("it could not reach its data during a restore".to_owned()))
+            }
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
             Err(CallError::Busy | CallError::Deferred | CallError::Refused(_)) => Err(busy()),

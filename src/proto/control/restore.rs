@@ -61,7 +61,7 @@ pub enum Obstacle {
     #[error("bucket `{0}` belongs to another unfinished restore; finish that one, or remove the bucket")]
     OtherRestore(String),
     #[error(
-        "the backup of {0} is partly restored and in service; finish with that file, or remove the closed buckets and \
+        "the backup of {0} is partly restored and in service; let it finish or repeat it with that file, or remove the closed buckets and \
          restore each with `--bucket`"
     )]
     OtherBackup(String),
@@ -148,6 +148,11 @@ impl State {
     #[must_use]
     pub fn unfinished_restore(&self, marker: &str) -> Option<Unfinished> {
         self.buckets.get(marker).map(|bucket| Unfinished::read(marker, bucket))
+    }
+
+    #[must_use]
+    pub fn has_closed_buckets(&self) -> bool {
+        self.unfinished_restores().any(|restore| !restore.closed.is_empty())
     }
 
     /// Whether the restore of a whole backup still keeps buckets closed.

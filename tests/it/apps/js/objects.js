@@ -40,6 +40,7 @@ export const Counter = {
   alarm: (me, on) => me.alarm("leak", on),
   arm: (me, ms) => (me.wakeAt = me.now + ms),
   async wake(me) {
+    if (me.id === "reader") await me.get("out", "a");
     if (await me.get("readings", "broken")) throw new Error(me.id);
     this.emit(me);
   },
