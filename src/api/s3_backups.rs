@@ -45,6 +45,8 @@ pub(crate) const ROUTES: Routes = Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct S3Backups {
     pub backups: Option<Vec<S3Backup>>,
+    /// Why uploads fail or are overdue, as this machine sees it.
+    pub failure: Option<String>,
 }
 
 /// The parameters of `POST /v1/restore`, and a key.
@@ -62,7 +64,7 @@ pub struct S3RestoreRequest {
 }
 
 async fn list(State(node): State<Node>) -> Result<Json<S3Backups>, Problem> {
-    Ok(Json(S3Backups { backups: node.s3_backups.list().await? }))
+    Ok(Json(S3Backups { backups: node.s3_backups.list().await?, failure: node.s3_backups.failure() }))
 }
 
 async fn restore(

@@ -96,17 +96,28 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source,
 
 pub async fn list(client: &Client, as_json: bool) -> Done {
     let Backups { machines, unanswered, .. } = client.get("/v1/backups").await?;
-    let s3 = client.get::<S3Backups>("/v1/s3-backups").await.map(|list| list.backups);
+    let s3 = client.get::<S3Backups>("/v1/s3-backups").await;
+    if let Ok(S3Backups { failure: Some(why), .. }) = &s3 {
+        output::note(format_args!("S3: {why}"));
+    }
+
+    let s3 = s3.map(|list| list.backups);
     if as_json {
         output::json(&serde_json::json!({ "machines": machines, "unanswered": unanswered, "s3": s3? }));
         return Ok(());
     }
 
-    let in_s3 = s3.iter().flatten().flatten().map(|it| ("S3", &it.at, it.bytes, &it.name));
+    let place = |is_own| if is_own { "S3" } else { "S3, other cluster" };
+    let in_s3 = s3.iter().flatten().flatten().map(|it| (place(it.of_this_cluster), &it.at, it.bytes, &it.name));
     let local = machines.iter().flat_map(|on| on.backups.iter().map(|it| (&*on.machine, &it.at, it.bytes, &it.name)));
-    print_fields(in_s3.chain(local).collect(), &["WHERE", "MADE", "SIZE", "NAME"], |(place, at, bytes, name)| {
-        (place, at, units::size(bytes), name)
-    });
+    let rows: Vec<_> = in_s3.chain(local).collect();
+    if !rows.is_empty() {
+        print_fields(rows, &["WHERE", "MADE", "SIZE", "NAME"], |(place, at, bytes, name)| {
+            (place, at, units::size(bytes), name)
+        });
+    } else if s3.is_ok() {
+        output::note("no backups were found; check `backup_dir`, or `backup_s3_url` and `backup_s3_folder`");
+    }
 
     for bucket in machines.iter().flat_map(|it| &it.without).collect::<std::collections::BTreeSet<_>>() {
         output::note(format_args!("automatic backups leave out the values of {bucket}"));
@@ -151,7 +162,13 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
     let (path, source) = if arguments.s3 { from_s3(arguments)? } else { from_file(arguments)? };
     let job = Some(arguments.called.as_ref().or(arguments.bucket.as_ref()).cloned().unwrap_or_default());
     let sending = Sending { path, source, what: "the backup", plain: false, rejected: None, job };
-    let report = transfer::send(client, sending).await?;
+    let report = transfer::send(client, sending).await.map_err(|mut failure| {
+        if failure.exit == Exit::Io {
+            failure.message += "; if `ringfort status` shows an unfinished restore, repeat this command";
+        }
+        failure
+    })?;
+
     if as_json {
         output::json(&report);
     }

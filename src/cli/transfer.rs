@@ -360,7 +360,10 @@ impl Progress {
             Some(len) => ProgressBar::new(len),
             None => ProgressBar::no_length(),
         };
-        let style = "{msg} [{wide_bar}] {bytes}/{total_bytes} {bytes_per_sec} {eta}";
+        let style = match len {
+            Some(_) => "{msg} [{wide_bar}] {bytes}/{total_bytes} {bytes_per_sec} {eta}",
+            None => "{msg}: {bytes} {bytes_per_sec}",
+        };
         if let Ok(style) = ProgressStyle::with_template(style) {
             bar.set_style(style);
         }
@@ -500,8 +503,12 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
         // `raw` escapes what a terminal would act on.
         if is_stdout { output::raw(bytes) } else { to.write_all(bytes) }
     };
+    let broken = |failure: Failure| Failure {
+        message: format!("{}; `ringfort status` or `ringfort logs` names the cause", failure.message),
+        ..failure
+    };
     let copy = async {
-        while let Some(piece) = answer.piece().await? {
+        while let Some(piece) = answer.piece().await.map_err(broken)? {
             let written = match &mut encoder {
                 Some(encoder) => encoder.write_all(&piece).and_then(|()| write(&std::mem::take(encoder.get_mut()))),
                 None => write(&piece),

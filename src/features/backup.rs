@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use ringfort_proto::control::{Command, Refused, State};
+use ringfort_proto::control::{Bucket, Command, Refused, State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -30,6 +30,7 @@ use crate::tasks::TaskService;
 use ringfort_base::{release, time};
 use ringfort_kv::Keys;
 use ringfort_kv::snapshot::Snapshot;
+use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::bucket::Kind;
@@ -74,7 +75,8 @@ pub struct NewBackup {
     pub pieces: Pieces,
     /// Set once a value is saved.
     has_values: Arc<OnceLock<()>>,
-    job: Arc<Job>,
+    /// Keeps the backup listed as running until it is stored.
+    _job: Arc<Job>,
     /// An estimate of the values before compression.
     raw_bytes: u64,
 }
@@ -181,8 +183,19 @@ impl Backups {
     pub fn left_out(&self) -> BTreeSet<String> {
         let state = self.control.state();
         let mut names = self.configuration.now().backup_without.clone();
-        names.retain(|name| state.level() >= Level::THREE && state.buckets.contains_key(name));
+
+        // Objects that began anew would number their puts anew, and overwrite what they had put before.
+        let is_optional = |bucket: &Bucket| {
+            !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || bucket.definition.kind != Kind::Strong
+        };
+        names.retain(|name| state.level() >= Level::THREE && state.buckets.get(name).is_some_and(is_optional));
         names
+    }
+
+    /// The size of an automatic backup before compression, as an estimate.
+    fn planned_bytes(&self) -> u64 {
+        let buckets = plan::buckets(&self.control.view(), &self.store, self.cluster.who.node, &self.left_out());
+        buckets.iter().map(|planned| planned.size.bytes).sum()
     }
 
     async fn make_without(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
@@ -243,7 +256,7 @@ impl Backups {
         let has_values = Arc::new(OnceLock::new());
         let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        let made = NewBackup { name, pieces, has_values: has_values.clone(), job: job.clone(), raw_bytes };
+        let made = NewBackup { name, pieces, has_values: has_values.clone(), _job: job.clone(), raw_bytes };
 
         let keys = self.keys.clone();
         let documents = Arc::clone(&self.documents);

@@ -40,7 +40,7 @@ pub enum NodeError {
     NoSuchQueue { name: String },
     #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
     Restoring { name: String },
-    #[error("the restore stopped ({}); run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
+    #[error("the restore stopped ({}); once that is fixed, run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
     RestoreStopped(Box<NodeError>),
     #[error("the deployment stopped halfway ({}); apply the same package again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
     DeploymentStopped(Box<NodeError>),

@@ -20,8 +20,9 @@ pub(crate) async fn showing<T>(client: &Client, job: Option<(String, Progress)>,
 
             // The transfer itself reports a node that fails.
             let Ok(Backups { machines, .. }) = client.get("/v1/backups").await else { continue };
-            let mut all = machines.into_iter().flat_map(|machine| machine.running);
-            let Some(running) = all.find(|it| it.name == name && it.percent.is_some()) else { continue };
+            let mut all = machines.into_iter().flat_map(|machine| machine.running).filter(|it| it.name == name);
+            // With two of one name, it is not known which is this command's.
+            let (Some(running), None) = (all.next().filter(|it| it.percent.is_some()), all.next()) else { continue };
 
             if let Some(new) = running.open.get(opened..).filter(|new| !new.is_empty()) {
                 progress.bar.suspend(|| output::note(format_args!("in service: {}", new.join(", "))));

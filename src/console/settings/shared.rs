@@ -157,8 +157,9 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
             S3_SECRET => "address",
             _ => "issuer",
         };
+        let secret = if key == S3_SECRET { "secret key" } else { "password" };
         let detail = format!(
-            "the stored password is for the old {old}; type the password for the new one, or remove it; nothing was changed"
+            "the stored {secret} is for the old {old}; type the {secret} for the new one, or remove it; nothing was changed"
         );
         return Err(Problem::unprocessable("password_needed", detail));
     }

@@ -176,6 +176,10 @@ impl Claim {
         let old = old.filter(|old| old.attempt == Some(self.attempt)).ok_or_else(superseded)?;
         let mut new = Unfinished { opened_from: Some(made.to_owned()), ..old.clone() };
         new.closed.retain(|name| !filled.contains_key(name));
+        // The other buckets were given up.
+        if new.closed.is_empty() {
+            return self.finish(filled).await;
+        }
 
         let what = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
         self.backups.control.order_in_words(&self.caller, what, new.replacing(&old, Level::THREE)).await.map(drop)

@@ -88,7 +88,7 @@ impl Job {
     }
 
     /// What an amount that has grown with the step so far will be at its end.
-    pub fn extrapolate(&self, so_far: u64) -> Option<u64> {
+    fn extrapolate(&self, so_far: u64) -> Option<u64> {
         let Position { done, total, .. } = *self.position.lock();
         let whole = (u128::from(so_far) * u128::from(total)).checked_div(done.into())?;
         whole.try_into().ok().filter(|_| done <= total)

@@ -2,6 +2,7 @@
 //! anything changes, and existing data is never replaced. Clients get 503 for each bucket until its values are back.
 
 mod contents;
+mod definitions;
 mod stages;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::backup::claim::Claim;
-use crate::backup::format::{Access, Line, Part};
+use crate::backup::format::Access;
 use crate::backup::progress::{Job, Step};
 use crate::backup::{Backups, refused};
 use crate::fleets::manage;
@@ -23,14 +24,9 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
 use ringfort_kv::row_write::ExistingRow;
-use ringfort_proto::app::AppCommand;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::control::members::Change;
-use ringfort_proto::control::{Bucket, Command, Refused, State, restore};
+use ringfort_proto::control::{Command, Refused, State, restore};
 use ringfort_proto::kv::key::check_bucket_name;
-use ringfort_proto::log::sink;
-use ringfort_proto::sources::definition::Document;
-use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
@@ -109,7 +105,8 @@ fn missing_secrets(settings: &BTreeMap<String, String>, state: &State) -> Option
         ("mail_user", "`mail_password`"),
         ("oidc_client", "`oidc_secret`"),
         ("backup_s3_access_key", "`backup_s3_secret`"),
-        ("may_call", "a `call_proxy` with a login, and the secrets of sinks and sources"),
+        (if settings.contains_key("may_call") { "may_call" } else { "backup_s3_url" }, "a `call_proxy` with a login"),
+        ("may_call", "and the secrets of sinks and sources"),
     ];
     let is_set = |secret: &str| state.sections.settings.contains_key(secret.trim_matches('`'));
     let likely: Vec<_> = signs
@@ -272,6 +269,11 @@ impl Restore {
                 self.backups.restore_access(&self.caller, &self.contents, &mut report).await?;
             }
             self.file = self.backups.restore_documents(&self.caller, self.file, &mut report).await?;
+        } else if self.claim.is_resumed && self.backups.control.state().sections.app.current().is_some() {
+            if self.options.hold_app {
+                self.backups.hold_app(&self.caller, &mut report).await?;
+            }
+            report.kept.push("the app".to_owned());
         }
         let targets = self.create_buckets().await?;
 
@@ -397,12 +399,14 @@ impl Restore {
         if options.bucket.is_none() {
             report.notes.extend(missing_secrets(&contents.access.settings, &self.backups.control.state()));
         }
-        if !contents.app.is_empty() && !options.without.is_empty() {
+        let lacks_values = !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
+        if !contents.app.is_empty() && lacks_values {
             report.notes.push(OLD_OBJECTS_WARNING.to_owned());
         }
 
         for Section { head, .. } in contents.wanted(options) {
             let name = head.name;
+            report.notes.extend(self.missing_sinks(&name));
             if head.left_out {
                 report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
             } else if !claim.includes(&name) {
@@ -423,171 +427,25 @@ impl Restore {
         }
     }
 
+    /// Only a whole restore brings a bucket's sinks back, and not for a bucket that was given up.
+    fn missing_sinks(&self, bucket: &String) -> Vec<String> {
+        let state = self.backups.control.state();
+        let saved = self.contents.access.sinks.iter().filter(|(_, sink)| sink.buckets.contains(bucket));
+        saved
+            .filter(|(name, _)| !state.sink(name).is_ok_and(|sink| sink.feeds.contains_key(bucket)))
+            .map(|(name, _)| {
+                format!(
+                    "bucket `{bucket}` no longer feeds sink `{name}`, and its undelivered changes were not restored; \
+                     add it to that sink if you still need it"
+                )
+            })
+            .collect()
+    }
+
     /// Like [`Restore::run`], without progress events.
     pub async fn finish(self) -> Result<RestoreReport, NodeError> {
         let (to, mut told) = mpsc::channel(1);
         let listen = async { while told.recv().await.is_some() {} };
         tokio::join!(self.run(to), listen).0
-    }
-}
-
-impl Backups {
-    async fn restore_app(
-        &self,
-        caller: &Caller,
-        app: SavedApp,
-        options: &RestoreOptions,
-        report: &mut RestoreReport,
-    ) -> Result<(), NodeError> {
-        if options.hold_app {
-            self.control.order(caller, Command::App(AppCommand::Hold(true))).await?;
-            report.notes.push("the app is held until you run `ringfort app start`".to_owned());
-        }
-        if !self.packages.restore(caller, app.package.into(), app.paused).await? {
-            report.kept.push("the app".to_owned());
-        } else if !app.outputs.is_empty() {
-            self.control.order(caller, Command::App(AppCommand::AddOutputs(app.outputs))).await?;
-        }
-
-        let note = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
-        report.notes.push(note.to_owned());
-        Ok(())
-    }
-
-    /// Reads the versions one by one, because all bodies together may be large.
-    async fn restore_documents(
-        self: &Arc<Self>,
-        caller: &Caller,
-        file: Upload,
-        report: &mut RestoreReport,
-    ) -> Result<Upload, NodeError> {
-        let backups = Arc::clone(self);
-        let caller = caller.clone();
-        let runtime = tokio::runtime::Handle::current();
-        let read = worker::block("restoring documents", move || {
-            let mut reader = file.read()?;
-            let mut kept = Vec::new();
-            let mut last_numbers = BTreeMap::new();
-            while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
-                if matches!(*part, Part::Bucket(_)) {
-                    break;
-                }
-                let Part::Version(saved) = *part else { continue };
-                let named = format!("document {}", saved.document);
-                let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
-                backups.control.recheck(&caller)?;
-                let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
-                if !kept.contains(&named) && !runtime.block_on(restore)? {
-                    kept.push(named);
-                }
-            }
-            drop(reader);
-            Ok((file, kept))
-        });
-        let (file, kept) = read.await?;
-        report.kept.extend(kept);
-        Ok(file)
-    }
-
-    /// A source comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
-    async fn restore_source(
-        &self,
-        caller: &Caller,
-        name: String,
-        saved: &Document,
-        report: &mut RestoreReport,
-    ) -> Result<(), NodeError> {
-        self.control.recheck(caller)?;
-        if self.control.state().tasks.all.contains_key(&name) {
-            report.kept.push(format!("source {name}"));
-            return Ok(());
-        }
-        report.note_removed(&format!("source {name}"), &saved.from);
-        report.notes.push(format!("source `{name}` is paused until you run `ringfort source resume {name}`"));
-        let definition = saved.parse()?;
-        let task = saved.task(&name)?;
-        let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
-        self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
-    }
-
-    /// A sink gets each of its buckets just before that one opens. Returns the new pairs of sink and bucket.
-    async fn restore_sinks(
-        &self,
-        caller: &Caller,
-        sinks: &BTreeMap<String, sink::Document>,
-        filled: &BTreeMap<String, Bucket>,
-        report: &mut RestoreReport,
-    ) -> Result<BTreeSet<(String, String)>, NodeError> {
-        let mut feeds = BTreeSet::new();
-        for (name, saved) in sinks {
-            let (buckets, others): (Vec<_>, Vec<_>) =
-                saved.buckets.iter().cloned().partition(|it| filled.contains_key(it));
-            if buckets.is_empty() {
-                continue;
-            }
-
-            self.control.recheck(caller)?;
-            let view = self.control.view();
-            match view.state.sink(name) {
-                Ok(sink) if saved.buckets.iter().any(|it| sink.feeds.contains_key(it)) => {
-                    self.sinks.attach(caller, name, &buckets).await?;
-                }
-                Ok(_) => {
-                    report.kept.push(format!("sink {name}"));
-                    continue;
-                }
-                Err(_) if others.iter().any(|it| view.named(it).is_ok()) => {
-                    report.notes.push(format!("sink `{name}` was removed during the restore, and stays removed"));
-                    continue;
-                }
-                Err(_) => {
-                    report.note_removed(&format!("sink {name}"), &saved.to);
-                    self.sinks
-                        .restore(caller, name.clone(), sink::Document { buckets: buckets.clone(), ..saved.clone() })
-                        .await?;
-                    report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`"));
-                }
-            }
-            feeds.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));
-        }
-        Ok(feeds)
-    }
-
-    /// Existing users and tokens are not overwritten, so that the operator keeps access.
-    async fn restore_access(
-        &self,
-        caller: &Caller,
-        Contents { access, fleets, .. }: &Contents,
-        report: &mut RestoreReport,
-    ) -> Result<(), NodeError> {
-        report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
-        let here = self.control.state();
-        for (name, user) in access.users.clone() {
-            self.control.recheck(caller)?;
-            match here.users.get(&name) {
-                // An earlier attempt restored it.
-                Some(known) if *known == user => report.users += 1,
-                Some(_) => report.kept.push(format!("user {name}")),
-                None => {
-                    self.control.order(caller, Command::PutUser { name, user }).await?;
-                    report.users += 1;
-                }
-            }
-        }
-        for token in access.tokens.iter().cloned() {
-            self.control.recheck(caller)?;
-            match here.tokens.values().find(|known| known.name == token.name) {
-                Some(known) if *known == token => report.tokens += 1,
-                Some(_) => report.kept.push(format!("token {}", token.name)),
-                None => {
-                    self.control.order(caller, Command::AddToken(token)).await?;
-                    report.tokens += 1;
-                }
-            }
-        }
-        if here.layout_commit != access.layout_commit {
-            self.control.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
-        }
-        Ok(())
     }
 }

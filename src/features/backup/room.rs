@@ -45,8 +45,11 @@ impl Room {
 }
 
 pub(super) fn lacking(needed: u64, available: u64) -> io::Error {
-    let needs =
-        if needed > available { format!("it needs about {}, and ", units::size(needed)) } else { String::new() };
+    let needs = if needed > available {
+        format!("it needs about {} or more, and ", units::size(needed))
+    } else {
+        String::new()
+    };
     let text = format!(
         "there is no room: {needs}the disk can spare {}; lower `backup_keep`, leave buckets out with `backup_without`, or \
          use another disk or S3",

@@ -288,8 +288,10 @@ impl S3Backups {
         }
 
         let object = client.list().await?.into_iter().find(|object| object.name == name);
-        let object =
-            object.ok_or_else(|| Reason::NotFound.because("S3 has no such backup; `ringfort backups` lists them"))?;
+        let object = object.ok_or_else(|| {
+            Reason::NotFound
+                .because("S3 has no such backup; give a name that `ringfort backups` lists, without the folder")
+        })?;
 
         let header = read_start(client, object.clone()).await?;
         let key = options.key.clone();
@@ -347,7 +349,7 @@ impl Subsystem for S3Backups {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let to_do = "Correct that; the cluster tries again by itself. `ringfort config test s3` checks every machine.";
+        let to_do = "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
         let finding =
             |why| Finding::new(Code::BackupFailed, me, format!("It could not upload a backup: {why}."), to_do);
         Vec::from_iter(self.failure().map(finding))

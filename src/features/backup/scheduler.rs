@@ -36,8 +36,9 @@ struct History {
     failures: u32,
     /// The expected size of a backup; `None` for that of the last file.
     expected_bytes: Option<u64>,
-    /// The data may shrink, so an estimate holds attempts off for one interval only.
+    /// An estimate holds attempts off for one interval, or until the data is a tenth smaller than `data_bytes`.
     expected_since: Instant,
+    data_bytes: u64,
 }
 
 fn is_of_the_disk(error: &NodeError) -> bool {
@@ -107,8 +108,12 @@ impl Backups {
 
             *self.failed.lock() = None;
             [&self.good_ms, &self.scheduled_ms].iter().for_each(|ms| ms.store(time::steady_ms().0, Ordering::Relaxed));
-            let mut history =
-                History { failures: 0, expected_bytes: has_other_buckets.then_some(0), expected_since: time::mono() };
+            let mut history = History {
+                failures: 0,
+                expected_bytes: has_other_buckets.then_some(0),
+                expected_since: time::mono(),
+                data_bytes: 0,
+            };
             loop {
                 if let Some(schedule) = &schedule {
                     self.take_turn(schedule, &mut history).await;
@@ -223,8 +228,11 @@ impl Backups {
         let mut file = worker::block(KEEPING, move || files::create(&part, is_inside).map_err(failed)).await?;
 
         let room = Room::new(&schedule.dir, &self.disk, &self.store);
-        let is_outdated = history.failures > 0 && history.expected_since.elapsed() >= schedule.every;
+        let data_bytes = self.planned_bytes();
+        let is_outdated = data_bytes < history.data_bytes / 10 * 9
+            || (history.failures > 0 && history.expected_since.elapsed() >= schedule.every);
         if history.failures == 0 || is_outdated {
+            history.data_bytes = data_bytes;
             history.expected_since = time::mono();
         }
         self.check_room(schedule, room.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
@@ -239,7 +247,8 @@ impl Backups {
                 move || if room.available()? < bytes { Ok(None) } else { file.write_all(&piece).map(|()| Some(file)) };
 
             let Some(longer) = worker::block(KEEPING, move || write().map_err(failed)).await? else {
-                let needed = made.job.extrapolate(written).unwrap_or(0).max(written + written / 10 + bytes);
+                // No extrapolation: buckets compress differently, and a high guess would hold off a backup that fits.
+                let needed = written + written / 10 + bytes;
                 history.expected_bytes = Some(needed);
                 return Err(failed(room::lacking(needed, written)));
             };

@@ -17,7 +17,7 @@ use ringfort_net::roots;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
-use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD};
+use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD, S3_URL};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
 
@@ -191,11 +191,15 @@ impl Configuration {
             let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
             !caller.may(Need::Owner) && secrets::revealed(&state.sections.settings, &change).is_some()
         };
+        // The restore may be reading from that storage, and an unset folder or region is part of its address.
+        let has_s3 = state.sections.settings.contains_key(S3_URL);
+
         for (key, value) in saved {
+            let is_fixed = has_s3 && key.starts_with("backup_s3_");
             match state.sections.settings.get(key) {
                 Some(here) if here.reveal() == value => {}
                 // An admin can write any file, so a backup must not be a way around the owner.
-                None if !reveals(key, value) && self.checked(caller, key, value).await.is_ok() => {
+                None if !is_fixed && !reveals(key, value) && self.checked(caller, key, value).await.is_ok() => {
                     values.push((key.as_str(), value.as_str()))
                 }
                 Some(_) | None => kept.push(format!("setting {key}")),

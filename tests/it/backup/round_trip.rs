@@ -175,6 +175,22 @@ async fn a_backup_of_format_one_is_restored_for_ever() {
     assert_eq!(ask(&owner, "GET", "/v1/kv/readings/plain", "").await.text(), "Grüße");
 }
 
+/// Format 4 with `partition_by` and `left_out`. The file is never regenerated.
+#[tokio::test]
+async fn a_backup_with_a_prefix_bucket_and_one_left_out_is_restored_for_ever() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+
+    let report = ask(&owner, "POST", "/v1/restore", include_bytes!("../../fixtures/backup-4-prefix.gz").to_vec()).await;
+    assert!(report.text().contains("no values of bucket `raw`"), "{report:?}");
+    assert_eq!(ask(&owner, "GET", "/v1/buckets/readings", "").await.json()["partition_by"], "prefix");
+    assert_eq!(
+        ask(&owner, "GET", "/v1/kv/readings?prefix=m1/&reverse=true", "").await.json()["keys"][0]["key"],
+        "m1/2"
+    );
+}
+
 /// Format 2 with a strong bucket, a register with a refused state, and a sink with an undelivered change. It is never made anew.
 #[tokio::test]
 async fn a_backup_with_a_register_and_a_sink_is_restored_for_ever() {

@@ -129,6 +129,7 @@ async fn a_refusal_names_its_cause_and_only_a_good_upload_prunes() {
         ),
         (json!({ "on": "list", "status": 403, "code": "AccessDenied", "skew_s": 3600 }), "behind that of S3"),
         (json!({ "on": "part", "status": 403, "code": "QuotaExceeded" }), "the bucket is full"),
+        (json!({ "on": "complete", "keep": 1 }), "S3 has kept 1 of"),
     ];
     for (mut fault, cause) in refusals {
         fault["times"] = 100.into();
@@ -146,7 +147,7 @@ async fn a_refusal_names_its_cause_and_only_a_good_upload_prunes() {
     mock.plant(json!([])).await;
     set(&owner, "backup_s3_access_key", "right").await;
     until_uploads(&owner, 1).await;
-    let kept = json!([old[1], mock.state().await["completed"][0], old[2]]);
+    let kept = json!([old[1], mock.state().await["completed"].as_array().unwrap().last(), old[2]]);
     until("the pruning", async || mock.state().await["objects"] == kept).await;
     until_alarm(&owner, "backup_failed", false).await;
 
@@ -185,4 +186,19 @@ async fn another_machine_replaces_a_killed_uploader_and_object_lock_is_no_failur
     }
     let state = mock.state().await;
     assert_eq!((state["completed"].as_array().unwrap().len(), &state["uploads"]), (1, &json!(0)), "{state}");
+}
+
+#[tokio::test]
+async fn a_restore_leaves_the_storage_of_the_new_cluster_as_it_is() {
+    let mock = Mock::start().await;
+    let (dir, old) = files::start().await;
+    set(&old.owner(), "backup_s3_folder", "north").await;
+    let file = ask(&old.owner(), "GET", "/v1/backup", "").await.body;
+
+    let new = Node::start(&dir.path().join("new")).await;
+    mock.configure(&new.owner()).await;
+    assert_eq!(
+        ask(&new.owner(), "POST", "/v1/restore", file).await.json()["kept"],
+        json!(["setting backup_s3_folder"])
+    );
 }

@@ -3,6 +3,7 @@
 use hyper::Method;
 use serde_json::json;
 
+use crate::support::apps::set;
 use crate::support::backup::{ask, values};
 use crate::support::objects::{self, run};
 use crate::support::timing::{poll_fast, until};
@@ -47,12 +48,17 @@ async fn objects_serve_while_a_history_is_closed_and_a_second_attempt_keeps_thei
     until("a look at the waiting puts", async || row().await["due"].as_u64() > due).await;
     assert_eq!((row().await["out"].as_array().unwrap().len(), row().await.get("failure")), (3, None));
 
+    run(&owner, "reader", "arm", 0).await;
+    objects::until(&owner, "/v1/kv/counters/reader", "during a restore", true).await;
+
     sinks::put(&owner, "meanwhile", json!(1)).await;
     sinks::until(&owner, "office", "the new change", |sink| sink["waiting"].as_u64() > Some(0)).await;
     assert_eq!(ask(&owner, "DELETE", "/v1/tasks/nightly", "").await.status, 204);
     assert!(ask(&owner, "POST", "/v1/restore", other_file).await.text().contains("partly restored"));
 
-    let report = ask(&owner, "POST", "/v1/restore", file).await.json();
+    let report = ask(&owner, "POST", "/v1/restore?hold_app=true", file.clone()).await.json();
+    assert_eq!(ask(&owner, "GET", "/app/", "").await.status, 503);
+    assert!(ask(&owner, "POST", "/v1/app/start", "").await.status < 300);
     assert_eq!((&report["buckets"], &report["stored"]), (&json!(["out"]), &json!(ROWS)), "{report}");
     assert_eq!(ask(&owner, "GET", "/v1/tasks/nightly", "").await.status, 404);
     assert_eq!(values(&owner, "orders").await.len(), 1);
@@ -61,4 +67,17 @@ async fn objects_serve_while_a_history_is_closed_and_a_second_attempt_keeps_thei
     for key in ["a/2", "a/3", "a/4"] {
         until("a waiting put", async || ask(&owner, "GET", &format!("/v1/kv/out/{key}"), "").await.status == 200).await;
     }
+
+    assert!(ask(&owner, "DELETE", "/v1/app", "").await.status < 300);
+    assert_eq!(ask(&owner, "DELETE", "/v1/buckets/orders", "").await.status, 204);
+    assert!(
+        ask(&owner, "POST", "/v1/restore?bucket=orders", file).await.text().contains("no longer feeds sink `office`")
+    );
+}
+
+#[tokio::test]
+async fn objects_are_never_left_out() {
+    let (_vendor, _node, owner) = objects::start("").await;
+    set(&owner, "backup_without", "counters,out").await;
+    assert_eq!(ask(&owner, "GET", "/v1/backups", "").await.json()["machines"][0]["without"], json!(["out"]));
 }

@@ -1,7 +1,7 @@
 """A bucket `b` of S3 in memory, with planted faults. It checks no signature; `tests/run --s3` uses a real server.
 
 Usage: s3_mock.py PORT
-  PUT /faults   a list of {"on": OPERATION, "times": N} with `status`, `code`, `region`, `skew_s`, or `cut`
+  PUT /faults   a list of {"on": OPERATION, "times": N} with `status`, `code`, `region`, `skew_s`, `keep` (bytes), or `cut`
   GET /state    the objects, the open uploads, the completed ones, and the faults that are left
 """
 import base64
@@ -107,7 +107,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if any(len(part) < PART_MIN for part in parts[:-1]):
             return self.refuse(400, "EntityTooSmall")
         del store.uploads[self.query["uploadId"]]
-        store.objects[self.key] = b"".join(parts)
+        store.objects[self.key] = b"".join(parts)[:self.fault.get("keep")]
         store.completed.append(self.key)
         self.respond(200, element("CompleteMultipartUploadResult", element("Key", self.key)))
 

@@ -124,7 +124,7 @@ impl Contents {
             let before = reader.mark();
             let number = before.lines + 1;
             let line = reader.next_line().map_err(|wrong| match number {
-                1 => refused(format!("this is no backup of ringfort ({wrong})")),
+                1 => refused(format!("this is no backup of ringfort ({wrong}); choose a backup file")),
                 _ => refused(wrong),
             })?;
 

@@ -196,10 +196,9 @@ impl Client {
             ..Request::new(Method::Post, Some(&upload.name), &query)
         };
         let doubt = match self.call(&request).await {
-            Ok((_, Some(Document::CompleteMultipartUploadResult {}))) => S3Error {
-                is_transient: true,
-                ..S3Error::permanent("S3 has accepted the upload, but does not list it with its size")
-            },
+            Ok((_, Some(Document::CompleteMultipartUploadResult {}))) => {
+                S3Error { is_transient: true, ..S3Error::permanent("S3 has accepted the upload, but does not list it") }
+            }
             Ok(_) => S3Error::unexpected(),
             // An earlier try may have succeeded.
             Err(error) if error.is_absent => error,
@@ -207,10 +206,19 @@ impl Client {
         };
 
         let mut retries = self.retries();
-        while !self.list().await?.iter().any(|object| object.name == upload.name && object.bytes == bytes) {
+        let listed_bytes = loop {
+            if let Some(object) = self.list().await?.into_iter().find(|object| object.name == upload.name) {
+                break object.bytes;
+            }
             retries.after(doubt.clone()).await?;
+        };
+        if listed_bytes == bytes {
+            return Ok(());
         }
-        Ok(())
+
+        // Or the next attempt would take it for this interval's backup.
+        let rest = if self.delete(&upload.name).await.is_ok() { "it was deleted" } else { "delete it" };
+        Err(S3Error::permanent(format!("S3 has kept {listed_bytes} of {bytes} bytes of {}; {rest}", upload.name)))
     }
 
     pub async fn abort(&self, upload: &Upload) -> Result<(), S3Error> {

@@ -184,7 +184,11 @@ impl S3Backups {
         }
 
         // An empty cluster may be waiting for a restore, so the newest file must remain the one to restore.
-        if self.backups.is_cluster_empty() && listed.iter().filter_map(|it| Name::parse(&it.name)).count() > own.len() {
+        // Its folder may still be the wrong one, so only documents are a reason to begin.
+        let has_others = listed.iter().filter_map(|it| Name::parse(&it.name)).count() > own.len();
+        if self.backups.is_cluster_empty()
+            && (has_others || self.backups.control.state().sections.documents.all.is_empty())
+        {
             self.status.lock().succeed();
             history.not_before = time::mono() + RETRY_AFTER;
             return Ok(());
