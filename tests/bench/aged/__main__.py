@@ -5,6 +5,11 @@
   quiet    two readings a second, with pauses, beside 1 GB of files
   resize   from three nodes to four and back, then `bucket rm`, under load
   rollback nodes switch between this binary and --old under writes, deletes and kills; kept trees must match scanned ones
+  history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
+  uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
+  move     the files of --old leave the tree, through 20 kills
+  restore  how soon an app's objects respond during the restore of its readings
+  s3       what `tests/run --s3` runs
 """
 
 import argparse
@@ -19,6 +24,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import large
+import seaweed
 from load import JOBS_RATE, RATE, Load, fill, put_reading, readings, run_job
 
 from cluster import Client, Cluster, Node, wait_for
@@ -68,6 +75,8 @@ def prepare(keys):
         shutil.rmtree(node.data / "index/db")
         caches = shutil.ignore_patterns("summaries", "due", "*.jnl")
         shutil.copytree(lone.nodes[0].data / "index/db", node.data / "index/db", ignore=caches)
+        if (chunks := lone.nodes[0].data / "index/chunks").exists():
+            shutil.copytree(chunks, node.data / "index/chunks")
     shutil.rmtree(lone.dir)
     os.sync()
 
@@ -256,6 +265,7 @@ def rollback():
 
 
 PARTS = {part.__name__: part for part in (steady, outage, quiet, resize, rollback)}
+PARTS |= {it.__name__: lambda it=it: it(options) for it in (large.history, large.uploads, large.move, large.restore, seaweed.s3)}
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("binary", type=lambda path: Path(path).resolve())
@@ -263,6 +273,8 @@ parser.add_argument("part", nargs="?", default="steady", choices=[*PARTS, "fill"
 parser.add_argument("--old", type=Path, help="the binary of release 0.4.0; it creates the clusters, so both can run on them")
 parser.add_argument("--keys", type=int, nargs="+", default=[3_000_000, 30_000_000])
 parser.add_argument("--resize-keys", type=int, default=10_000_000)
+parser.add_argument("--restore-keys", type=int, default=10_000_000)
+parser.add_argument("--nodes", type=int, default=3, help="of the cluster that restores")
 parser.add_argument("--files-mb", type=int, default=1000)
 parser.add_argument("--memory-mib", type=int, default=1024, help="the cap of each node, with its page cache")
 parser.add_argument("--warm-up", type=int, default=600, help="seconds")

@@ -86,7 +86,7 @@ class Node:
 
     def drop_page_cache(self):
         """Cached pages from an earlier start would not count towards the cap."""
-        for path in self.data.glob("index/**/tables/*"):
+        for path in [*self.data.glob("index/**/tables/*"), *self.data.glob("index/chunks/*")]:
             with open(path) as table:
                 os.posix_fadvise(table.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
