@@ -109,6 +109,7 @@ const PAGES: &[(&str, &str)] = &[
     ("settings", "/settings"),
     ("configuration", "/settings/configuration"),
     ("backups", "/settings/backups"),
+    ("backup-progress", "/settings/backups/progress"),
     ("fleets", "/fleets"),
     ("fleet", "/fleets/airports"),
     ("fleet-device", "/fleets/airports/device?id=EDDF"),
