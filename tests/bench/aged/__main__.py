@@ -153,8 +153,8 @@ def measure_steady(keys):
 
 def steady():
     small, *larger = map(measure_steady, options.keys)
-    for large in larger:
-        report("large / small", {name: large.get(name, 0) / value for name, value in small.items() if value})
+    for figures in larger:
+        report("large / small", {name: figures.get(name, 0) / value for name, value in small.items() if value})
 
 
 def outage():

@@ -63,8 +63,8 @@ class Storage:
         self.ports = {f"{it}.port{kind}": free_port() for it in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")}
         command = ["weed", "server", "-s3", f"-dir={directory}", f"-s3.config={directory}/s3.json", "-ip=127.0.0.1"]
         command += ["-ip.bind=127.0.0.1", "-s3.port.iceberg=0", "-volume.max=100", "-master.telemetry=false"]
-        log = cleanups.enter_context(open(directory / "log", "w"))
-        server = subprocess.Popen(command + [f"-{name}={port}" for name, port in self.ports.items()], stdout=log, stderr=log)
+        with open(directory / "log", "w") as log:
+            server = subprocess.Popen(command + [f"-{name}={port}" for name, port in self.ports.items()], stdout=log, stderr=log)
         cleanups.callback(lambda: (server.kill(), server.wait()))
 
         self.proxy = socketserver.ThreadingTCPServer(("127.0.0.1", 0), Proxy)
