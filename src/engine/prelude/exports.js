@@ -1,7 +1,6 @@
 // Checks the app's named exports against its manifest, and runs them.
 
 import { toJson, valueOfText } from "./context.js";
-import { native } from "./native.js";
 import { runMethod } from "./object.js";
 import { Response } from "./response.js";
 
