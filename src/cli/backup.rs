@@ -124,7 +124,7 @@ pub async fn list(client: &Client, as_json: bool) -> Done {
     }
     for on in &machines {
         on.failure.iter().for_each(|why| output::note(format_args!("{}: {why}", on.machine)));
-        on.running.iter().for_each(|job| output::note(format_args!("{} is {}", on.machine, job.in_words())));
+        on.running.iter().for_each(|job| output::note(format_args!("{} is {}", on.machine, job.summary())));
     }
     unanswered.iter().for_each(|it| output::note(format_args!("{}: {}", it.machine, it.why)));
     s3.map(drop)

@@ -28,7 +28,7 @@ pub(crate) async fn showing<T>(client: &Client, job: Option<(String, Progress)>,
                 progress.bar.suspend(|| output::note(format_args!("in service: {}", new.join(", "))));
                 opened = running.open.len();
             }
-            progress.show_text(running.in_words());
+            progress.show_text(running.summary());
         }
     };
 

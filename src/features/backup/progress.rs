@@ -39,7 +39,7 @@ pub struct Running {
 impl Running {
     /// Such as `restoring: 40 %, about 3 min left`.
     #[must_use]
-    pub fn in_words(&self) -> String {
+    pub fn summary(&self) -> String {
         let step = match self.step {
             Step::Saving => "backing up",
             Step::Receiving => "receiving the backup",

@@ -195,7 +195,7 @@ impl S3Backups {
             client.uploads().await.err().map(cannot("find abandoned uploads")),
         ];
         let limits: String = limits.into_iter().flatten().map(|limit| format!(". But {limit}")).collect();
-        Ok(format!("it can upload to S3; {}{limits}", self.backups.contents_in_words()))
+        Ok(format!("it can upload to S3; {}{limits}", self.backups.describe_contents()))
     }
 
     /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is dropped.

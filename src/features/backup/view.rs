@@ -93,11 +93,11 @@ impl Backups {
         if free_mib == 0 {
             return Err(super::room::lacking(0, 0).to_string());
         }
-        Ok(format!("it can write in {shown}, where {free_mib} MiB are free; {}", self.contents_in_words()))
+        Ok(format!("it can write in {shown}, where {free_mib} MiB are free; {}", self.describe_contents()))
     }
 
     /// For the result of a test.
-    pub(super) fn contents_in_words(&self) -> String {
+    pub(super) fn describe_contents(&self) -> String {
         let settings = self.configuration.now();
         let left_out = self.left_out();
         let not = if settings.backup_keys.is_empty() { "not " } else { "" };
