@@ -160,7 +160,7 @@ impl Mailer {
         let ledger = worker::block("looking for mail", move || Ok(Ledger::read(&directory))).await.unwrap_or_default();
         let mut written = Written {
             alarms: BTreeSet::new(),
-            digests: Digests::default(),
+            digests: Digests::load(&ledger),
             ledger,
             crashes_due: time::mono(),
             week: week_of(time::wall_ms()),
@@ -184,14 +184,6 @@ impl Mailer {
               () = tokio::time::sleep(TICK) => {}
             }
         }
-
-        // Waiting ids are only in memory. An empty ledger admits their digests to the queue on disk.
-        if let Some(options) = &self.configuration.now().mail
-            && let Err(error) =
-                written.digests.send(&self.outbox, options, &written.alarms, &mut Ledger::default()).await
-        {
-            tracing::warn!(%error, "an alarm of the app could not be mailed");
-        }
     }
 
     async fn write_digests(&self, options: &MailOptions, Written { alarms, digests, ledger, .. }: &mut Written) {
@@ -205,6 +197,7 @@ impl Mailer {
         if let Err(error) = digests.send(&self.outbox, options, alarms, ledger).await {
             tracing::warn!(%error, "an alarm of the app could not be mailed");
         }
+        digests.save(ledger);
         if *ledger != before {
             self.keep_ledger(ledger.clone()).await;
         }

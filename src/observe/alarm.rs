@@ -24,7 +24,7 @@ mod tests;
 /// Ends the cause of an alarm of which gossip has told only the code.
 pub const BY_GOSSIP: &str = ", as it says itself.";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum Subject {
     Cluster,
     Node(NodeId),

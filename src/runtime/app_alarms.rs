@@ -1,11 +1,13 @@
 //! Lets the mail of alarms read those of the app, which lies in a layer beside it.
 
 use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 
 use crate::error::NodeError;
 use ringfort_observe::alarm::Subject;
 
-#[derive(Debug, Clone)]
+/// Stored as JSON while a mail about it waits.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarm {
     pub name: String,
     /// `None` if the app has raised it for the whole cluster.

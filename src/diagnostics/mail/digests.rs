@@ -15,7 +15,6 @@ use ringfort_runtime::settings::mail::{MailOptions, one_line};
 /// With so many bytes of ids, the scan waits for the next digest.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
-#[derive(Default)]
 pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, Scan)>);
 
 /// Goes round the objects that have one alarm.
@@ -46,6 +45,16 @@ impl Scan {
 }
 
 impl Digests {
+    pub(super) fn load(ledger: &Ledger) -> Self {
+        let stored = ledger.unsent.iter().cloned();
+        Self(stored.map(|(alarm, unsent)| (alarm.subject, (alarm, Scan { unsent, ..Scan::default() }))).collect())
+    }
+
+    pub(super) fn save(&self, ledger: &mut Ledger) {
+        let waiting = self.0.values().filter(|(_, scan)| !scan.unsent.is_empty());
+        ledger.unsent = waiting.map(|(alarm, scan)| (alarm.clone(), scan.unsent.clone())).collect();
+    }
+
     /// Objects of the other alarms count as new from now on. Unsent ids stay.
     pub(super) fn forget_all_but(&mut self, raised: &[AppAlarm]) {
         self.0.retain(|subject, (_, scan)| {

@@ -10,6 +10,7 @@ use ringfort_base::limits::MAIL_KEPT;
 use ringfort_base::time;
 use ringfort_observe::crash::{CrashId, Short};
 use ringfort_proto::diagnostics::dates;
+use ringfort_runtime::app_alarms::AppAlarm;
 use ringfort_store::data_dir;
 
 /// More alarm mails per hour would tell the reader nothing new.
@@ -35,6 +36,8 @@ pub(super) struct Ledger {
     pub(super) reports: BTreeSet<CrashId>,
     /// For each alarm of the app, when its burst of digests is whole again.
     digests: BTreeMap<String, u64>,
+    /// The objects that wait for the next digest of each alarm. Their alarm may end before a restart finds them again.
+    pub(super) unsent: Vec<(AppAlarm, BTreeSet<String>)>,
 }
 
 impl Ledger {
