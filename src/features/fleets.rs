@@ -121,6 +121,11 @@ impl Fleets {
         Ok(Caller { from, ..checked.caller.clone() })
     }
 
+    /// The share of a device whose token was checked lately.
+    pub fn share_of(&self, bearer: &str) -> Option<Arc<Share>> {
+        Some(Arc::clone(&self.remembered(&checksum::sha256(&[bearer.as_bytes()]))?.share))
+    }
+
     fn remembered(&self, hash: &[u8; 32]) -> Option<Arc<Checked>> {
         self.checked.get()?.get(hash)
     }

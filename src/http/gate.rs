@@ -29,6 +29,7 @@ use ringfort_node::Node;
 use ringfort_observe::alarm::judge::TokenRefusal;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::admission::share::{Part, Pool};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
 use ringfort_runtime::telemetry::Operation;
@@ -197,6 +198,11 @@ fn is_too_fast(problem: &Problem) -> bool {
     problem.status == StatusCode::TOO_MANY_REQUESTS
 }
 
+/// Counts a request among the waits of its device. Returns `None` if the device has too many.
+fn begin_wait(node: &Node, request: &Request) -> Option<Part> {
+    node.fleets.share_of(&peer::token(request.headers())?)?.take(Pool::Waits, 1).ok()
+}
+
 /// Checks the caller's rights. Probes need no slot, so that a busy node does not look dead.
 async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut Duration) -> Result<Entrance, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
@@ -212,9 +218,11 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
             caller => break caller?,
         };
 
+        let is_range = route.method == "GET" && request.headers().contains_key(header::RANGE);
+        let wait = if is_range { begin_wait(node, request) } else { None };
         Box::pin(tokio::time::sleep(TOO_FAST_PAUSE)).await;
         *waited += TOO_FAST_PAUSE;
-        if *waited >= RANGE_WAIT_MAX || route.method != "GET" || !request.headers().contains_key(header::RANGE) {
+        if *waited >= RANGE_WAIT_MAX || wait.is_none() {
             return Err(problem);
         }
     };

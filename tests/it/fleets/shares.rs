@@ -39,6 +39,22 @@ async fn one_device_gets_only_its_share_of_the_watches_with_any_of_its_tokens() 
 }
 
 #[tokio::test]
+async fn ranges_that_wait_for_the_rate_count_as_waits_of_their_device() {
+    let dir = tempfile::tempdir().unwrap();
+    let factory = factory();
+    let node = Node::start(&dir.path().join("data")).await;
+    let mut fleet = definition(&factory);
+    fleet["rate"] = 1.into();
+    set_up(&node, fleet).await;
+
+    let greedy = device(&node, &factory, "m1").await;
+    let ranges = (0..100).map(|_| call(&greedy, "GET", "/v1/kv/config/m1/k", &[("range", "bytes=0-1")], ""));
+    let mut responses: futures_util::stream::FuturesUnordered<_> = ranges.collect();
+    while responses.next().await.unwrap().status != 429 {}
+    assert!(metric(&node.owner(), "ringfort_share_refusals_total").await > 0);
+}
+
+#[tokio::test]
 async fn a_device_writes_no_more_than_its_volume() {
     let dir = tempfile::tempdir().unwrap();
     let factory = factory();
