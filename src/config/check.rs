@@ -247,7 +247,7 @@ pub(super) fn check_cluster_names(value: &str) -> Result<(), String> {
     let is_unusable = |name: &&str| match name.parse::<IpAddr>() {
         Ok(address) => address.is_unspecified(),
         Err(_) => {
-            name.contains("..")
+            name.split('.').any(|label| !(1..=63).contains(&label.len()))
                 || name.rsplit('.').next().is_some_and(|last| last.bytes().all(|it| it.is_ascii_digit()))
         }
     };
@@ -275,4 +275,17 @@ pub(super) fn check_number_or_empty(value: &str) -> Result<(), String> {
 
 pub(super) fn check_size(value: &str) -> Result<(), String> {
     ringfort_base::size::parse(value).map(|_| ())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_cluster_names;
+
+    #[test]
+    fn a_cluster_name_must_fit_into_a_certificate() {
+        assert_eq!(check_cluster_names("data.site.example, 10.0.0.5, fd00::5"), Ok(()));
+        for name in ["10.0.0.256", "0.0.0.0", "a..example", "a.example.", &"a".repeat(64)] {
+            assert!(check_cluster_names(name).is_err(), "{name}");
+        }
+    }
 }
