@@ -226,6 +226,14 @@ async fn the_ways_of_other_providers_work(house: &House, provider: &mut Provider
     configure(&["set", "oidc_audiences", "4711"]);
     assert_eq!(provider.sign_on(browser, url, &odd).await.unwrap(), "odd@site.example");
 
+    // Only the user info says that this address is unverified.
+    configure(&["set", "oidc_claim", "email"]);
+    let unverified = json!({ "userinfoOnly": true, "person": { "sub": "new", "email_verified": false },
+        "token": { "preferred_username": "new", "email": "helpdesk" } });
+    let refusal = provider.sign_on(browser, url, &unverified).await.unwrap_err();
+    assert!(refusal.contains("verified"), "{refusal}");
+    configure(&["unset", "oidc_claim"]);
+
     configure(&["set", "oidc_request_scopes", "openid allatclaims"]);
     let behind_proxy = [("x-forwarded-proto", "https")];
     let anybody = crate::support::client(url, None);

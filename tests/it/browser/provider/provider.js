@@ -41,7 +41,7 @@ function makeProvider() {
     clients: [{ client_id: "ringfort", client_secret: secret, redirect_uris: callbacks }],
     jwks: { keys: [key.export({ format: "jwk" })] },
     cookies: { keys: [randomUUID()] },
-    claims: { profile: ["preferred_username"], groups: ["groups"] },
+    claims: { profile: ["preferred_username", "email_verified"], groups: ["groups"] },
     conformIdTokenClaims: false,
     pkce: { required: () => true },
     ttl: { AccessToken: 600, Grant: 600, IdToken: 600, Interaction: 600, Session: 600 },
