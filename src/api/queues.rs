@@ -240,6 +240,11 @@ async fn put(
         tries: query.number("tries")?,
         backoff: duration("backoff")?,
         since: None,
+        device: caller
+            .share
+            .as_ref()
+            .filter(|share| share.is_of_device())
+            .and_then(|share| node.queues.device_tag(share.number().get())),
     };
     check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;
     let content_type = kv::content_type(&parts.headers)?;

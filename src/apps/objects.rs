@@ -24,7 +24,7 @@ use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PackageId;
-use ringfort_proto::app::call::{ObjectAnswer, ObjectCall, ObjectError};
+use ringfort_proto::app::call::{Called, ObjectAnswer, ObjectCall, ObjectError};
 use ringfort_proto::app::row::Row;
 use ringfort_proto::app::turn::{Refusal, Trigger};
 use ringfort_proto::kv::bucket::Kind;
@@ -126,8 +126,24 @@ impl Objects {
         class: String,
         id: String,
         trigger: Trigger,
-        mut job: Option<RunningJob>,
     ) -> Result<String, NodeError> {
+        let called = self.execute(caller, class, id, trigger, None).await?;
+        if let Some(share) = &caller.share
+            && called.put_bytes > 0
+        {
+            share.overdraw_volume(called.put_bytes);
+        }
+        Ok(called.result)
+    }
+
+    async fn execute(
+        self: &Arc<Self>,
+        caller: &Caller,
+        class: String,
+        id: String,
+        trigger: Trigger,
+        mut job: Option<RunningJob>,
+    ) -> Result<Called, NodeError> {
         if self.host.is_held() {
             return Err(unavailable("the app is held until an admin runs `ringfort app start`").into());
         }
@@ -157,12 +173,7 @@ impl Objects {
         {
             answer = self.run_here(key, call, Some(job)).await;
         }
-        let called = answer?;
-
-        if let Some(share) = caller.share.as_ref().filter(|_| called.put_bytes > 0) {
-            let _the_next_call_is_refused = share.use_volume(called.put_bytes);
-        }
-        Ok(called.result)
+        Ok(answer?)
     }
 
     /// Like [`Self::call`], for a job of the app.
@@ -178,7 +189,12 @@ impl Objects {
             Trigger::Call { method, once: Some(once), .. } => Some([&class, &id, method, once].map(String::clone)),
             Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => None,
         };
-        run.call(once, Box::pin(self.call(caller, class, id, trigger, Some(run.job.clone())))).await
+        let call = async {
+            let called = self.execute(caller, class, id, trigger, Some(run.job.clone())).await?;
+            run.count_written(called.put_bytes);
+            Ok(called.result)
+        };
+        run.call(once, Box::pin(call)).await
     }
 
     async fn locate_for(&self, caller: &Caller, class: &str, id: &str) -> Result<Located, NodeError> {

@@ -29,6 +29,7 @@ use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::Switch;
 use ringfort_proto::app::tally::Tally;
+use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::worker;
 
@@ -276,6 +277,9 @@ impl Version {
         let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
         request.extensions_mut().insert(Nested(Caller { share, ..self.caller.clone() }));
         if let Some(attempt) = work.attempt() {
+            if method != "GET" {
+                attempt.run.count_written((WRITE_WEIGHT + path.len() + request.body().len()) as u64);
+            }
             request.extensions_mut().insert(Arc::clone(&attempt.run));
         }
         api(request)

@@ -180,6 +180,9 @@ impl Workers {
             () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => Err(Unfinished::Interrupted("the machine stopped")),
         };
 
+        if let Some(device) = job.device {
+            self.queues.charge_run(&queue, &run, device);
+        }
         if outcome.is_err()
             && self.control.state().level() >= Level::THREE
             && let Some(progress) = run.unsaved_progress()

@@ -27,6 +27,7 @@ use ringfort_kv::Keys;
 use ringfort_observe::outcomes::OK;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -40,6 +41,7 @@ use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Report, Step};
 use ringfort_proto::queue::{ERROR_BYTES_MAX, NO_GROUP};
+use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
@@ -64,6 +66,7 @@ pub struct Queues {
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     clock: Arc<WallClock>,
+    permits: Arc<Permits>,
     stopping: Stopping,
     keys: Keys,
     watches: Arc<Watches>,
@@ -137,6 +140,7 @@ impl Queues {
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             clock: runtime.clock.clone(),
+            permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
             due: DueRows::new(runtime, keys.clone(), |_, value| Row::decode(value).is_some()),
             keys,
@@ -198,7 +202,7 @@ impl Queues {
             reply @ (Reply::Put(_)
             | Reply::Duplicate(_)
             | Reply::Taken(_)
-            | Reply::Resumed(..)
+            | Reply::TakenWith { .. }
             | Reply::Noted
             | Reply::Ordered { .. }
             | Reply::Nothing) => Ok(reply),
@@ -239,6 +243,11 @@ impl Queues {
         Ok(excess(self.keys.strong().read(&key).await?.as_ref()))
     }
 
+    /// The value of [`JobOptions::device`] for the device with this number. It is `None` below format level 3.
+    pub fn device_tag(&self, number: u64) -> Option<Tag> {
+        (self.control.state().level() >= Level::THREE).then_some(Tag(number))
+    }
+
     /// `once` is an idempotency key together with its sender.
     pub async fn put(
         &self,
@@ -263,9 +272,10 @@ impl Queues {
             Some(group) => group.clone(),
             None => format!("{NO_GROUP}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
         };
-        let reply = match by {
-            Some(run) => Box::pin(self.put_within(run, &queue, &key, job)).await?,
-            None => self.step(&queue.key(&key)?, Step::Put(job)).await?,
+        let reply = match (by, options.device) {
+            (Some(run), _) => Box::pin(self.put_within(run, &queue, &key, job)).await?,
+            (None, Some(device)) => self.step(&queue.key(&key)?, Step::PutByDevice(job, device)).await?,
+            (None, None) => self.step(&queue.key(&key)?, Step::Put(job)).await?,
         };
 
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
@@ -366,6 +376,12 @@ impl Queues {
         let answer = match request {
             QueueRequest::Offer { now_ms, limit } => self.offer(&queue, now_ms, limit).await.map(QueueResponse::Offer),
             QueueRequest::Wait { now_ms } => self.wait_for_offer(&queue, now_ms).await.map(|()| QueueResponse::Waited),
+            QueueRequest::Charge { device, bytes } => {
+                if let Some(share) = self.permits.shares.of_active_device(device.0) {
+                    share.overdraw_volume(bytes);
+                }
+                Ok(QueueResponse::Charged)
+            }
             QueueRequest::Count { partitions, is_wanted_now } => {
                 // A longer scan goes on and serves the next request. Without an answer this node would look silent.
                 let budget = OPERATION_BUDGET * 4 / 5;

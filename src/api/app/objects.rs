@@ -139,7 +139,7 @@ async fn run(
     let response = Box::pin(async move {
         let result = match job {
             Some(run) => Box::pin(node.objects.call_within(&run, &caller, class, id, trigger)).await,
-            None => node.objects.call(&caller, class, id, trigger, None).await,
+            None => node.objects.call(&caller, class, id, trigger).await,
         };
         result
             .map_err(Problem::from)

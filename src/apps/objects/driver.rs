@@ -27,11 +27,10 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Condition, Update, apply};
 use ringfort_proto::kv::strong::operation::etag;
 use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
+use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
-/// What a put counts for a device's volume beside its key and value.
-const PUT_WEIGHT: usize = 256;
 /// The request of a call has paid for about this much of its row.
 const LOGGED_FREE_BYTES: usize = 512;
 /// With the sixteen results that a row remembers, this fits into a value. The prelude has lower limits.
@@ -66,12 +65,17 @@ fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
     Ok((content_type.to_owned(), body))
 }
 
+fn weigh_put(put: &Put) -> usize {
+    WRITE_WEIGHT + put.key.len() + put.text().len()
+}
+
 /// Names each job, so that a repeated delivery puts it once. A job that no queue would take must fail before the commit.
-fn prepare_jobs(mut change: Change, call: &ObjectCall, now_ms: u64) -> Result<Change, String> {
+fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_ms: u64) -> Result<Change, String> {
     for Put { key, value, job, .. } in &mut change.out {
         let Some(options) = job else { continue };
         let (content_type, body) = content_of(value)?;
         options.since = Some(now_ms);
+        options.device = device;
         options.job(content_type, &body).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
         *key = format!("{:032x}", rng::u128().map_err(cause_of)?);
     }
@@ -143,7 +147,8 @@ impl Objects {
                         (Ok(change), Trigger::Call { .. } | Trigger::Wake, Some(_)) => {
                             self.weigh_puts(&change.out).await
                         }
-                        _ => 0,
+                        (Ok(change), ..) => change.out.iter().map(weigh_put).sum::<usize>() as u64,
+                        (Err(_), ..) => 0,
                     };
                     turn.ran(outcome, now_ms())
                 }
@@ -196,7 +201,7 @@ impl Objects {
     async fn weigh_puts(&self, puts: &[Put]) -> u64 {
         let mut bytes = 0;
         for put in puts {
-            bytes += PUT_WEIGHT + put.key.len() + put.text().len();
+            bytes += weigh_put(put);
             if let Some(group) = put.group() {
                 // The job can wait in the row for a queue that is unavailable, so that must not fail the call.
                 bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group)).await.unwrap_or(0);
@@ -285,7 +290,12 @@ impl Objects {
         let change = serde_json::from_slice(json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
         let change = change
             .ok_or_else(|| format!("{}.{} left a change that cannot be stored", call.class, call.trigger.method()));
-        let mut change = match change.and_then(|change| prepare_jobs(change, call, time.latest_ms())) {
+        // The sender of a timer is the object itself.
+        let device = match call.trigger {
+            Trigger::Call { .. } | Trigger::Wake => call.sender.and_then(|number| self.job_queues.device_tag(number)),
+            Trigger::Timer => None,
+        };
+        let mut change = match change.and_then(|change| prepare_jobs(change, call, device, time.latest_ms())) {
             Ok(change) => change,
             Err(error) => return Ok(Err(error)),
         };

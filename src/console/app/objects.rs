@@ -75,7 +75,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 pub async fn call(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, CALL_BYTES_MAX).await?;
     let [class, id] = ["class", "id"].map(|name| form.text(name).to_owned());
-    let called = async { node.objects.call(&visit.caller, class, id, trigger_of(&form)?, None).await }.await;
+    let called = async { node.objects.call(&visit.caller, class, id, trigger_of(&form)?).await }.await;
     render(&node, &visit, form, called.map(Some)).await
 }
 

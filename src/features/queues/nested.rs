@@ -1,7 +1,8 @@
 //! Requests from within a running job. A full group must neither wait for itself, nor make that job repeat its puts for ever.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,20 +11,26 @@ use tokio::sync::Semaphore;
 
 use super::orders::row_of;
 use super::{Queue, Queues, unreadable};
+use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::{checksum, time};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::NO_GROUP;
 use ringfort_proto::queue::id::{RunningJob, Tag};
 use ringfort_proto::queue::progress::Progress;
+use ringfort_proto::queue::request::QueueRequest;
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Reserve, Step};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
+use ringfort_runtime::worker;
 
 /// How long a put waits after the reserve is used up.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 const CALLS_AT_ONCE: usize = 32;
+/// A run may write this much without a charge to its device, so that ordinary jobs cost no extra messages.
+const UNCHARGED_BYTES: u64 = 2048;
 
 /// One run of a job of the app.
 pub struct JobRun {
@@ -36,6 +43,7 @@ pub struct JobRun {
     saved: Progress,
     progress: Mutex<Progress>,
     has_cancelled: AtomicBool,
+    written_bytes: AtomicU64,
 }
 
 impl JobRun {
@@ -48,12 +56,17 @@ impl JobRun {
             progress: Mutex::new(saved.clone()),
             saved,
             has_cancelled: false.into(),
+            written_bytes: 0.into(),
         }
     }
 
     /// `None` if this run has added nothing.
     pub fn unsaved_progress(&self) -> Option<Progress> {
         Some(self.progress.lock().clone()).filter(|progress| *progress != self.saved)
+    }
+
+    pub fn count_written(&self, bytes: u64) {
+        self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// A cancel frees a `once` key, so later puts of this run must reach their group.
@@ -86,6 +99,22 @@ fn hash_of(request: &impl Serialize) -> Tag {
 }
 
 impl Queues {
+    /// Counts the writes of a finished run against the volume of the job's device, at each node that the device uses.
+    /// Only the device's later requests are refused: a refused job would hold up the other devices of its group.
+    pub fn charge_run(self: &Arc<Self>, queue: &Queue, run: &JobRun, device: Tag) {
+        let bytes = run.written_bytes.load(Ordering::Relaxed).saturating_sub(UNCHARGED_BYTES);
+        if bytes == 0 {
+            return;
+        }
+
+        let queues = Arc::clone(self);
+        let queue = queue.id;
+        worker::spawn_for_request("charging a job", async move {
+            let send = |node| queues.ask(node, queue, QueueRequest::Charge { device, bytes }, ANSWER_BUDGET);
+            join_all(queues.cluster.serving().into_iter().map(send)).await;
+        });
+    }
+
     /// Whether a put may be waiting for this job to end. For a worker outside the app, that is assumed of any group.
     pub async fn may_hold_up_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self.group_of(job).await?.map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))

@@ -246,9 +246,9 @@ impl Queues {
         let mut jobs = Vec::new();
         let mut failure = None;
         for (key, reply) in keys.iter().zip(replies) {
-            let (taken, progress) = match reply {
-                Ok(Reply::Taken(taken)) => (taken, Progress::default()),
-                Ok(Reply::Resumed(taken, progress)) => (taken, progress),
+            let (taken, progress, device) = match reply {
+                Ok(Reply::Taken(taken)) => (taken, Progress::default(), None),
+                Ok(Reply::TakenWith { taken, progress, device }) => (taken, progress, device),
                 other => {
                     failure = failure.or(other.err());
                     continue;
@@ -265,6 +265,7 @@ impl Queues {
                     receipt: Some(receipt.to_string()),
                     start_within_ms,
                     progress,
+                    device,
                     ..JobView::of_taken(&receipt.id, taken)
                 });
             }

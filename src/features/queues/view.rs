@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use ringfort_base::{codec, schema, time};
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::coding;
-use ringfort_proto::queue::id::JobId;
+use ringfort_proto::queue::id::{JobId, Tag};
 use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::request::Counts;
 use ringfort_proto::queue::row::{Body, Cause, Job, Span, State};
@@ -71,6 +71,8 @@ pub struct JobView {
     /// Only for the app's own workers.
     #[serde(skip)]
     pub progress: Progress,
+    #[serde(skip)]
+    pub device: Option<Tag>,
 }
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]

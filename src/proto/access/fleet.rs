@@ -287,6 +287,13 @@ impl Volume {
         Ok(())
     }
 
+    /// Counts bytes that are written already. The debt is limited, so that it locks the device out for an hour at most.
+    pub fn overdraw(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
+        let _only_drains = self.admit(0, bytes_per_hour, now_ms);
+        let level_max = self.level.max(2 * u128::from(bytes_per_hour) * HOUR_MS);
+        self.level = level_max.min(self.level + u128::from(bytes) * HOUR_MS);
+    }
+
     /// Whether so many bytes would be admitted piece by piece, or else the seconds until they are.
     pub fn check_fits(mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         let _only_drains = self.admit(0, bytes_per_hour, now_ms);

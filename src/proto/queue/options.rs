@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::id::Tag;
 use super::row::Body;
 use super::step::NewJob;
 use super::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX, NO_GROUP};
@@ -22,6 +23,9 @@ pub struct JobOptions {
     pub backoff: Option<u64>,
     /// When an object enqueued it. `delay` and `ttl` count from then, however late the job reaches its queue.
     pub since: Option<u64>,
+    /// See [`super::row::Job::device`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device: Option<Tag>,
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

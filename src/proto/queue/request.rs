@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::id::Tag;
 use super::row::{Row, State};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
@@ -22,6 +23,11 @@ pub enum QueueRequest {
         partitions: Partitions,
         is_wanted_now: bool,
     },
+    /// Counts what a job has written against the volume of its device. Needs format level 3.
+    Charge {
+        device: Tag,
+        bytes: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +37,7 @@ pub enum QueueResponse {
     Offer(Offer),
     Waited,
     Counted(Counts),
+    Charged,
 }
 
 /// Keys of rows that are ready in one node's copy.

@@ -72,6 +72,9 @@ pub struct Job {
     pub death: Option<Death>,
     #[serde(default, skip_serializing_if = "Progress::is_empty")]
     pub progress: Progress,
+    /// The device whose request has put it, and that pays for what it writes. Needs format level 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device: Option<Tag>,
     #[serde(rename = "type", default, skip_serializing_if = "String::is_empty")]
     pub content_type: String,
     pub body: Body,

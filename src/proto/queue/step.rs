@@ -62,6 +62,8 @@ pub enum Step {
     Evict(Vec<Tag>),
     /// Retries a dead job from the archive, given as JSON.
     Revive(String),
+    /// A put that a request of this device has caused.
+    PutByDevice(NewJob, Tag),
 }
 
 /// How far a put may exceed the limit of its group.
@@ -152,14 +154,18 @@ pub enum Reply {
     /// The name belongs to a job with another body.
     NameReused,
     Unreadable,
-    /// Like [`Self::Taken`], for a job with saved progress.
-    Resumed(Taken, Progress),
+    /// Like [`Self::Taken`], for a job with saved progress or with a device.
+    TakenWith {
+        taken: Taken,
+        progress: Progress,
+        device: Option<Tag>,
+    },
 }
 
 impl Step {
     #[must_use]
     pub fn new_job(&self) -> Option<&NewJob> {
-        if let Self::Put(new) | Self::PutByJob(new, ..) = self { Some(new) } else { None }
+        if let Self::Put(new) | Self::PutByJob(new, ..) | Self::PutByDevice(new, _) = self { Some(new) } else { None }
     }
 }
 
@@ -168,7 +174,7 @@ impl Reply {
     pub fn is_a_change(&self) -> bool {
         matches!(
             self,
-            Self::Put(_) | Self::Taken(_) | Self::Resumed(..) | Self::Noted | Self::Ordered { jobs: 1.., .. }
+            Self::Put(_) | Self::Taken(_) | Self::TakenWith { .. } | Self::Noted | Self::Ordered { jobs: 1.., .. }
         )
     }
 }
@@ -185,8 +191,9 @@ impl Row {
     /// Takes a step at the row's time, after [`Self::advance`]. `tag` names the job or the take that it makes.
     pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
         let reply = match step {
-            Step::Put(new) => self.put(new, tag, None, Reserve::None),
-            Step::PutByJob(new, by, reserve) => self.put(new, tag, Some(*by), *reserve),
+            Step::Put(new) => self.put(new, tag, None, Reserve::None, None),
+            Step::PutByDevice(new, device) => self.put(new, tag, None, Reserve::None, Some(*device)),
+            Step::PutByJob(new, by, reserve) => self.put(new, tag, Some(*by), *reserve, None),
             Step::Take { lease_ms } => self.take(*lease_ms, tag, 1),
             Step::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
             Step::Evict(copied) => {
@@ -248,7 +255,7 @@ impl Row {
         self.jobs.iter().chain(&self.dead).map(|job| job.place.saturating_add(1)).max().unwrap_or(0)
     }
 
-    fn put(&mut self, new: &NewJob, id: Tag, by: Option<Tag>, reserve: Reserve) -> Reply {
+    fn put(&mut self, new: &NewJob, id: Tag, by: Option<Tag>, reserve: Reserve, device: Option<Tag>) -> Reply {
         let once = new.name.map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
         let other_dead = self.dead.iter().filter(|job| Some(job.id) != by);
         if let Some(known) = self.jobs.iter().chain(other_dead).find(|job| once.is_some() && job.once == once) {
@@ -272,6 +279,7 @@ impl Row {
             error: None,
             death: None,
             progress: Progress::default(),
+            device,
             content_type: new.content_type.clone(),
             body: new.body.clone(),
         };
@@ -308,7 +316,11 @@ impl Row {
             content_type: job.content_type.clone(),
             body: job.body.clone(),
         };
-        if job.progress.is_empty() { Reply::Taken(taken) } else { Reply::Resumed(taken, job.progress.clone()) }
+        if job.progress.is_empty() && job.device.is_none() {
+            Reply::Taken(taken)
+        } else {
+            Reply::TakenWith { taken, progress: job.progress.clone(), device: job.device }
+        }
     }
 
     /// A receipt outlives its lease until the next take, because late work is still work.

@@ -23,7 +23,7 @@ use ringfort_proto::access::fleet::{Pace, Volume};
 
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
-const WRITE_WEIGHT: usize = 256;
+pub const WRITE_WEIGHT: usize = 256;
 /// How many heavy writers are remembered. Their shares outlive idle periods, or a pause would reset their volume.
 const WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used this fraction of its volume.
@@ -194,6 +194,12 @@ impl Shares {
         share
     }
 
+    /// Finds a device by its [`Share::number`]. Returns `None` if it has not used this node lately.
+    #[must_use]
+    pub fn of_active_device(&self, number: u64) -> Option<Arc<Share>> {
+        self.table.by_owner.lock().get(&Owner::Device(number.checked_sub(1)?))?.upgrade()
+    }
+
     pub fn gauge(&self) -> Gauge {
         Gauge {
             name: "ringfort_share_refusals_total",
@@ -359,15 +365,36 @@ impl Share {
             return Ok(());
         }
         let admitted = rates.volume.admit(bytes, per_hour, time::steady_ms().0);
-        let has_written_much = rates.volume.bytes() >= per_hour / WRITER_FROM_ONE_IN;
         drop(rates);
-        if has_written_much && let Some(writers) = self.writers.upgrade() {
+
+        self.remember_if_heavy_writer();
+        admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))
+    }
+
+    /// Counts bytes that are written already, even beyond the volume. Later writes are refused until they are paid for.
+    pub fn overdraw_volume(self: &Arc<Self>, bytes: u64) {
+        let mut rates = self.rates.lock();
+        let per_hour = rates.bytes_per_hour;
+        if per_hour == 0 {
+            return;
+        }
+        rates.volume.overdraw(bytes, per_hour, time::steady_ms().0);
+        drop(rates);
+
+        self.remember_if_heavy_writer();
+    }
+
+    fn remember_if_heavy_writer(self: &Arc<Self>) {
+        let rates = self.rates.lock();
+        let is_heavy = rates.volume.bytes() >= rates.bytes_per_hour / WRITER_FROM_ONE_IN;
+        drop(rates);
+
+        if is_heavy && let Some(writers) = self.writers.upgrade() {
             let writers = writers.get_or_init(|| Cache::new(WRITERS_MAX));
             if writers.get(&self.owner).is_none() {
                 writers.insert(self.owner, Arc::clone(self));
             }
         }
-        admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))
     }
 
     fn refuse_volume(&self, per_hour: u64, wait_s: u64) -> NodeError {
@@ -447,6 +474,20 @@ mod tests {
         }
         assert_eq!(shares.gauge().value, 2);
         assert!(shares.table.by_owner.lock().is_empty());
+    }
+
+    #[test]
+    fn writes_beyond_the_volume_lock_a_device_out_for_up_to_an_hour() {
+        let shares = Shares::new(1000, 800);
+        let share = shares.of(Owner::device("meters", "a"));
+        share.admit_request(100, 4 * MIB as u64).unwrap();
+
+        let minutes = [5, 1, 100].map(|mib| {
+            shares.of_active_device(share.number().get()).unwrap().overdraw_volume(mib * MIB as u64);
+            let Err(super::NodeError::VolumeUsedUp { wait_s, .. }) = share.check_volume() else { panic!("admitted") };
+            (wait_s + 30) / 60
+        });
+        assert_eq!(minutes, [15, 30, 60]);
     }
 
     #[test]

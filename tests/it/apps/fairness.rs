@@ -62,6 +62,7 @@ export const Meter = {
   report(me) { me.state = { note: "x".repeat(60_000), count: (me.state.count ?? 0) + 1 }; },
   order(me) { me.enqueue("commands", 1, { group: "large" }); },
   fail(me) { me.alarm("leak", true); },
+  repair(me) { me.alarm("leak", false); },
 };
 export default { async fetch(request, ctx) {
   const what = await request.text();
@@ -103,6 +104,38 @@ async fn rewritten_rows_count_for_the_volume_and_are_closed_to_device_tokens() {
     }
     let batch = json!({ "ops": [{ "op": "delete", "bucket": "meters", "key": "report" }] }).to_string();
     assert!(call(&shared, "POST", "/v1/batch", &[], batch).await.text().contains("holds the app's objects"));
+}
+
+#[tokio::test]
+async fn the_writes_of_a_job_count_for_its_device_and_the_job_still_runs() {
+    let code = r#"export const Meter = {
+        fill(me) { me.state = { note: "x".repeat(60_000), at: me.now }; },
+        order(me) { me.enqueue("work", me.id); },
+      };
+      export async function work(job, ctx) {
+        for (let n = 0; n < 40; n++) {
+          await (job.value === "direct" ? ctx.call("Meter", "large", "fill") : ctx.put("readings", "k", "x".repeat(60_000)));
+        }
+        await ctx.put("readings", job.value, "done");
+      }
+      export default { async fetch(request, ctx) {
+        const what = await request.text();
+        if (what === "direct") await ctx.enqueue("work", what);
+        else if (what === "indirect") await ctx.call("Meter", what, "order");
+        else await ctx.put("readings", "small", "");
+        return new Response();
+      } };"#;
+    let (vendor, node, owner) = start_app(&format!("{}\nqueues.work.to = 'app:work'", setup()), code).await;
+    let url = node.url().await;
+
+    for what in ["direct", "indirect"] {
+        let device = vendor.device(&url, what);
+        assert_eq!(call(&device, "POST", "/app/", &[], what).await.status, 200);
+        until("the job", async || call(&owner, "GET", &format!("/v1/kv/readings/{what}"), &[], "").await.status == 200)
+            .await;
+        until("the charge", async || call(&device, "POST", "/app/", &[], "").await.status == 429).await;
+    }
+    assert_eq!(call(&vendor.device(&url, "other"), "POST", "/app/", &[], "").await.status, 200);
 }
 
 #[tokio::test]
@@ -162,4 +195,39 @@ async fn each_faulty_object_brings_a_mail_and_only_its_recipients_get_the_id() {
     set(&node.owner(), "mail_alarms", "laek=plumber@site.example").await;
     let tested = call(&node.owner(), "POST", "/v1/settings/mail/test", &[], "").await;
     assert!(tested.text().contains("`laek`, which is no alarm"), "{tested:?}");
+}
+
+#[tokio::test]
+async fn an_id_that_waits_for_its_digest_survives_a_crash() {
+    let site = Site::start(&["relay", "tls", "10000000"]).await;
+    let start = async || {
+        site.mailing_node("smtps", "admin@site.example", &[("RINGFORT_MAIL_ALARMS", "*=desk@site.example")]).await
+    };
+    let mut node = start().await;
+    let vendor = Vendor::new();
+    vendor.be_trusted_by(&node.owner()).await;
+    vendor.write("app.js", WRITING);
+    apply(&node.owner(), vendor.pack_setup("1", &setup())).await;
+    let path = node.data.join("bundles/mail/ledger.json");
+    let ledger = || std::fs::read_to_string(&path).unwrap_or_default();
+    let postpone_digests = |until_ms: u64| {
+        let mut stored: serde_json::Value = ledger().parse().unwrap();
+        stored["digests"].as_object_mut().unwrap().values_mut().for_each(|time| *time = until_ms.into());
+        std::fs::write(&path, stored.to_string()).unwrap();
+    };
+
+    shell(&node, "ringfort app call Meter cellar-1 fail", 0);
+    until("the first digest", async || ledger().contains("app ")).await;
+    shell(&node, "ringfort app call Meter cellar-2 fail", 0);
+    node.kill();
+    postpone_digests(ringfort::base::time::wall_ms() + 29 * 60_000);
+
+    node = start().await;
+    until("the stored id", async || ledger().contains("cellar-2")).await;
+    shell(&node, "ringfort app call Meter cellar-2 repair", 0);
+    node.kill();
+    postpone_digests(0);
+
+    let _node = start().await;
+    until("the mail", async || site.mails("").iter().any(|mail| mail.to_string().contains("cellar-2"))).await;
 }

@@ -230,7 +230,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
 
     let mut row = Row::decode(stored.as_bytes()).unwrap();
     assert_eq!(at(&mut row, YEAR, &Step::Order(Order::Retry, Which::All)), Reply::Ordered { jobs: 1, left: 0 });
-    assert!(matches!(at(&mut row, YEAR, &TAKE), Reply::Resumed(_, saved) if saved == progress));
+    assert!(matches!(at(&mut row, YEAR, &TAKE), Reply::TakenWith { progress: saved, .. } if saved == progress));
 }
 
 #[test]
@@ -244,4 +244,15 @@ fn a_group_goes_behind_the_others_after_each_job() {
 
     assert_eq!(row.ready, Some(60));
     assert!(matches!(at(&mut row, 60, &TAKE), Reply::Taken(_)));
+}
+
+#[test]
+fn a_job_keeps_its_device_in_the_stored_row() {
+    let mut row = Row::default();
+    at(&mut row, 1, &Step::PutByDevice(job(b""), Tag(0xab)));
+    let stored = String::from_utf8(row.encode().unwrap()).unwrap();
+    assert!(stored.contains(r#""device":"00000000000000ab""#), "{stored}");
+
+    let reply = at(&mut Row::decode(stored.as_bytes()).unwrap(), 2, &Step::Lease { lease_ms: 1000 });
+    assert!(matches!(reply, Reply::TakenWith { device: Some(Tag(0xab)), .. }), "{reply:?}");
 }
