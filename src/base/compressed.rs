@@ -48,6 +48,27 @@ pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     without_layers(reader, None)
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum GunzipError {
+    #[error("it unpacks to more than the limit")]
+    TooLarge,
+    #[error(transparent)]
+    Damaged(#[from] io::Error),
+}
+
+/// Removes one layer of gzip in memory.
+pub fn gunzip(packed: &[u8], bytes_max: usize) -> Result<Vec<u8>, GunzipError> {
+    let plain = gunzip_prefix(packed, bytes_max.saturating_add(1))?;
+    if plain.len() > bytes_max { Err(GunzipError::TooLarge) } else { Ok(plain) }
+}
+
+/// Like [`gunzip`], but cuts longer content off.
+pub fn gunzip_prefix(packed: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut plain = Vec::new();
+    MultiGzDecoder::new(packed).take(bytes_max as u64).read_to_end(&mut plain)?;
+    Ok(plain)
+}
+
 /// How many bytes an imported file may unpack to.
 #[derive(Debug, Clone, Copy)]
 pub struct ImportLimit(u64);

@@ -455,11 +455,7 @@ impl PanicRecord {
 /// Truncates to at most `max` bytes, at a character boundary.
 #[must_use]
 pub fn cut(mut text: String, max: usize) -> String {
-    let mut end = max.min(text.len());
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
+    text.truncate(text.floor_char_boundary(max));
     text
 }
 

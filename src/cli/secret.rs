@@ -34,7 +34,7 @@ pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
 /// PowerShell and Excel write UTF-16 with a byte order mark.
 pub(crate) fn text_of(bytes: &[u8]) -> Option<String> {
     let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else { return String::from_utf8(bytes.to_vec()).ok() };
-    String::from_utf16(&wide.as_chunks().0.iter().map(|pair| u16::from_le_bytes(*pair)).collect::<Vec<_>>()).ok()
+    encoding_rs::UTF_16LE.decode_without_bom_handling_and_without_replacement(wide).map(String::from)
 }
 
 /// A whole file of at most `max` bytes. It may be a pipe, as of `<(…)` in a shell: it is the caller's own choice.

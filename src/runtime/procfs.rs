@@ -4,9 +4,11 @@ use std::fs;
 use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
 
+use procfs::process::{LimitValue, Process, Status, Task};
+use procfs::{Current, Meminfo};
 use rustix::fs::OFlags;
 
-use ringfort_base::cgroup::{Group, number, read};
+use ringfort_base::cgroup::{Group, read};
 use ringfort_base::limits::CRASH_ROWS;
 use ringfort_observe::crash::Memory;
 
@@ -16,13 +18,13 @@ const KERNEL_RECORDS_MAX: usize = 100_000;
 /// The id of the machine's current boot. Empty if the kernel does not provide it.
 #[must_use]
 pub fn boot() -> String {
-    read("/proc/sys/kernel/random/boot_id").trim().to_owned()
+    procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
 /// The number of OOM kills since the machine booted, if the kernel provides it.
 #[must_use]
 pub fn oom_kills() -> Option<u64> {
-    number(&read("/proc/vmstat"), "oom_kill")
+    procfs::vmstat().ok()?.remove("oom_kill")?.try_into().ok()
 }
 
 /// Whether [`oom_kills`] is known, and still what it was `before`.
@@ -33,25 +35,30 @@ pub fn no_oom_kill_since(before: Option<u64>) -> bool {
 
 #[must_use]
 pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
-    let status = read(format!("/proc/{pid}/status"));
-    let bytes = |text: &str, name: &str| number(text, name).map(|kib| kib.saturating_mul(1024));
+    let status = process(pid).and_then(|it| it.status().ok());
     Memory {
-        resident: bytes(&status, "VmRSS"),
-        peak: bytes(&status, "VmHWM"),
+        resident: in_bytes(status.as_ref(), |it| it.vmrss),
+        peak: in_bytes(status.as_ref(), |it| it.vmhwm),
         limit: group.and_then(Group::limit),
-        machine_free: bytes(&read("/proc/meminfo"), "MemAvailable"),
+        machine_free: Meminfo::current().ok().and_then(|it| it.mem_available),
     }
 }
 
 /// A process's address space limit in bytes. `None` if there is none.
 #[must_use]
 pub fn address_limit(pid: u32) -> Option<u64> {
-    soft_limit(&read(format!("/proc/{pid}/limits")), "Max address space")
+    match process(pid)?.limits().ok()?.max_address_space.soft_limit {
+        LimitValue::Value(bytes) => Some(bytes),
+        LimitValue::Unlimited => None,
+    }
 }
 
-/// The soft limit with this name in a `limits` table. `None` if there is none.
-fn soft_limit(limits: &str, name: &str) -> Option<u64> {
-    limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+fn process(pid: u32) -> Option<Process> {
+    Process::new(pid.try_into().ok()?).ok()
+}
+
+fn in_bytes(status: Option<&Status>, kib: fn(&Status) -> Option<u64>) -> Option<u64> {
+    Some(kib(status?)?.saturating_mul(1024))
 }
 
 /// The paging activity of this process.
@@ -65,10 +72,9 @@ pub struct Paging {
 
 #[must_use]
 pub fn paging() -> Option<Paging> {
-    let stat = read("/proc/self/stat");
-    // Field 12 of the line. The first field after the name is field 3.
-    let faults = stat.rsplit_once(')')?.1.split_whitespace().nth(9)?.parse().ok()?;
-    let swapped = number(&read("/proc/self/status"), "VmSwap").unwrap_or(0).saturating_mul(1024);
+    let process = Process::myself().ok()?;
+    let faults = process.stat().ok()?.majflt;
+    let swapped = in_bytes(process.status().ok().as_ref(), |it| it.vmswap).unwrap_or(0);
     Some(Paging { faults, swapped })
 }
 
@@ -80,18 +86,18 @@ pub fn open_files(pid: u32) -> Option<u64> {
 /// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not tell.
 #[must_use]
 pub fn prometheus(started_s: u64) -> String {
-    let status = read("/proc/self/status");
-    let bytes = |name| number(&status, name).map(|kib| kib.saturating_mul(1024));
+    let status = Process::myself().and_then(|it| it.status()).ok();
     // Since Linux 6.2 the size is the count, which saves listing a million sockets.
     let counted = fs::metadata("/proc/self/fd").ok().map(|it| it.len()).filter(|count| *count > 0);
     let gauges = [
-        ("resident_memory_bytes", "Resident memory.", bytes("VmRSS")),
-        ("virtual_memory_bytes", "Virtual memory.", bytes("VmSize")),
-        ("threads", "Threads of the operating system.", number(&status, "Threads")),
+        ("resident_memory_bytes", "Resident memory.", in_bytes(status.as_ref(), |it| it.vmrss)),
+        ("virtual_memory_bytes", "Virtual memory.", in_bytes(status.as_ref(), |it| it.vmsize)),
+        ("threads", "Threads of the operating system.", status.as_ref().map(|it| it.threads)),
         ("open_fds", "Open file descriptors.", counted.or_else(|| open_files(std::process::id()))),
         ("max_fds", "The limit of file descriptors.", Some(ringfort_base::open_files::limit() as u64)),
         ("start_time_seconds", "The start, in seconds since 1970.", Some(started_s)),
     ];
+
     let metric = |name: &str, help: &str, kind: &str, value: String| {
         format!("# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}\n")
     };
@@ -105,35 +111,23 @@ pub fn prometheus(started_s: u64) -> String {
 /// Whether a process is stopped (SIGSTOP, or by a debugger).
 #[must_use]
 pub fn is_stopped(pid: u32) -> bool {
-    let stat = read(format!("/proc/{pid}/stat"));
-    // The name in parentheses may itself contain spaces and parentheses.
-    let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.trim_start().chars().next());
+    let state = process(pid).and_then(|it| it.stat().ok()).map(|stat| stat.state);
     matches!(state, Some('T' | 't'))
 }
 
 /// The threads of a process: name, state, and what each waits for in the kernel.
 #[must_use]
 pub fn threads(pid: u32) -> Vec<String> {
-    let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
-    let mut threads: Vec<String> = tasks
-        .flatten()
-        .take(CRASH_ROWS)
-        .map(|task| {
-            let path = task.path();
-            let status = read(path.join("status"));
-            let word = |name: &str| {
-                let line = status.lines().find_map(|line| line.strip_prefix(name));
-                line.map(|line| line.trim_start_matches([':', '\t', ' ']).to_owned()).unwrap_or_default()
-            };
-            let waits = read(path.join("wchan"));
-            let waits = if waits.trim().is_empty() || waits.trim() == "0" {
-                String::new()
-            } else {
-                format!(", in {}", waits.trim())
-            };
-            format!("{} {}: {}{waits}", task.file_name().to_string_lossy(), word("Name"), word("State"))
+    let Some(tasks) = process(pid).and_then(|it| it.tasks().ok()) else { return Vec::new() };
+    let describe = |task: Task| {
+        let Status { name, state, .. } = task.status().ok()?;
+        Some(match read(format!("/proc/{pid}/task/{}/wchan", task.tid)).trim() {
+            "" | "0" => format!("{} {name}: {state}", task.tid),
+            function => format!("{} {name}: {state}, in {function}", task.tid),
         })
-        .collect();
+    };
+
+    let mut threads: Vec<String> = tasks.flatten().take(CRASH_ROWS).filter_map(describe).collect();
     threads.sort_unstable();
     threads
 }
@@ -167,17 +161,12 @@ pub fn kernel_on_memory(pid: u32) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{is_stopped, memory, open_files, soft_limit, threads};
+    use super::{is_stopped, memory, open_files, threads};
 
     #[test]
-    fn a_limit_of_a_process_is_read_from_its_table() {
-        let table = "Limit                     Soft Limit           Hard Limit           Units     \n\
-                     Max data size             unlimited            unlimited            bytes     \n\
-                     Max address space         734003200            unlimited            bytes     \n";
-        assert_eq!(
-            ["Max address space", "Max data size", "Max"].map(|name| soft_limit(table, name)),
-            [Some(734_003_200), None, None]
-        );
+    fn the_address_limit_is_the_soft_limit_of_the_process() {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::As);
+        assert_eq!(super::address_limit(std::process::id()), limit.current);
     }
 
     #[test]

@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
@@ -57,7 +60,7 @@ impl Plan {
     /// The beginning of a schedule.
     #[must_use]
     pub fn new(shape: Shape) -> Self {
-        Self { shape, random: Random(shape.seed), last: Duration::ZERO, turns: 0 }
+        Self { shape, random: Random(SplitMix64::seed_from_u64(shape.seed)), last: Duration::ZERO, turns: 0 }
     }
 
     /// The next request; `now` matters in a closed loop only. `None` where the schedule has ended.
@@ -70,12 +73,12 @@ impl Plan {
         if self.shape.is_in_turn {
             let device = Some(self.turns).filter(|device| *device < self.shape.devices)?;
             self.turns += 1;
-            return Some(Arrival { due, operation: Operation::Write, device, draw: self.random.draw() });
+            return Some(Arrival { due, operation: Operation::Write, device, draw: self.random.0.next_u64() });
         }
         let operation =
             if self.random.below(100) < u64::from(self.shape.mix) { Operation::Read } else { Operation::Write };
         let device = self.random.below(self.shape.devices);
-        Some(Arrival { due, operation, device, draw: self.random.draw() })
+        Some(Arrival { due, operation, device, draw: self.random.0.next_u64() })
     }
 
     /// How many further requests fall due before `end`; the schedule ends with this.
@@ -100,27 +103,19 @@ impl Plan {
     }
 }
 
-/// `SplitMix64` (Steele 2014): enough for a schedule, and one word of state.
 #[derive(Debug)]
-struct Random(u64);
+struct Random(SplitMix64);
 
 impl Random {
-    fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
     /// A number below `bound`, evenly (Lemire 2019, without the last correction: 2⁻²⁴ at a trillion).
     fn below(&mut self, bound: u64) -> u64 {
-        let wide = u128::from(self.draw()) * u128::from(bound);
+        let wide = u128::from(self.0.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).unwrap_or(0)
     }
 
     /// A number above 0, up to 1.
     fn fraction(&mut self) -> f64 {
-        ((self.draw() >> 11) + 1) as f64 / (1_u64 << 53) as f64
+        ((self.0.next_u64() >> 11) + 1) as f64 / (1_u64 << 53) as f64
     }
 }
 

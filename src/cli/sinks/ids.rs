@@ -6,6 +6,7 @@ use std::path::Path;
 
 use crate::output::Failure;
 use crate::secret;
+use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError};
 use ringfort_base::exit::Exit;
 use ringfort_proto::log::entry;
 
@@ -23,12 +24,13 @@ impl IdFile {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();
         let mut bytes = secret::read_whole(path, FILE_BYTES_MAX)?;
-        if bytes.starts_with(&[0x1f, 0x8b]) {
-            let packed = std::mem::take(&mut bytes);
-            let mut unpacked = flate2::read::MultiGzDecoder::new(packed.as_slice()).take(FILE_BYTES_MAX as u64 + 1);
-            if unpacked.read_to_end(&mut bytes).map_err(|error| Failure::io(&name, &error))? > FILE_BYTES_MAX {
-                return Err(Failure::new(Exit::BadData, format!("{name} has more than 1 GiB; nothing was sent")));
-            }
+        if bytes.starts_with(GZIP_MAGIC) {
+            bytes = compressed::gunzip(&bytes, FILE_BYTES_MAX).map_err(|error| match error {
+                GunzipError::TooLarge => {
+                    Failure::new(Exit::BadData, format!("{name} has more than 1 GiB; nothing was sent"))
+                }
+                GunzipError::Damaged(error) => Failure::io(&name, &error),
+            })?;
         }
         Ok(Self { name, text: decode(bytes) })
     }
@@ -60,15 +62,15 @@ fn is_id(line: &str) -> bool {
 }
 
 fn decode(bytes: Vec<u8>) -> String {
-    let unit: fn([u8; 2]) -> u16 = match bytes.as_slice() {
-        [0xff, 0xfe, ..] | [_, 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
+    let encoding = match bytes.as_slice() {
+        [0xff, 0xfe, ..] | [_, 0, ..] => encoding_rs::UTF_16LE,
+        [0xfe, 0xff, ..] => encoding_rs::UTF_16BE,
         _ => {
             return String::from_utf8(bytes)
                 .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
         }
     };
-    String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    encoding.decode_without_bom_handling(&bytes).0.into_owned()
 }
 
 #[cfg(test)]

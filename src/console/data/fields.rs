@@ -21,7 +21,7 @@ pub struct Field {
     pub is_text: bool,
 }
 
-/// Members in their order, as they were written.
+/// Members in their order, as they were written. A map type would hide repeated names, which a form must not merge.
 pub(super) struct Members(pub Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for Members {

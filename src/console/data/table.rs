@@ -5,12 +5,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use flate2::read::GzDecoder;
-
 use crate::data;
 use crate::data::fields::Members;
 use crate::data::find::Column;
 use crate::data::keys::bytes_in_html;
+use ringfort_base::compressed;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_kv::list::Listed;
 use ringfort_kv::requests::{ReadOptions, Value};
@@ -26,7 +25,7 @@ const DEPTH_MAX: usize = 3;
 const INNER_FIELDS_MAX: usize = 12;
 /// These bound the work for one value.
 const FIELDS_MAX: usize = 4 * COLUMNS_MAX;
-const UNPACKED_BYTES_MAX: u64 = 64 * 1024;
+const UNPACKED_BYTES_MAX: usize = 64 * 1024;
 const NAME_BYTES_MAX: usize = 256;
 /// Of a field or its name. A value without fields gets twice as many.
 const LETTERS_MAX: usize = 40;
@@ -138,11 +137,11 @@ impl Entry {
     }
 
     fn add_body(&mut self, coding: &str, body: &[u8]) {
-        let mut unpacked = Vec::new();
-        let is_unpacked = coding.eq_ignore_ascii_case("gzip")
-            && GzDecoder::new(body).take(UNPACKED_BYTES_MAX).read_to_end(&mut unpacked).is_ok();
-        let remark = match std::str::from_utf8(if is_unpacked { &unpacked } else { body }) {
-            _ if !coding.is_empty() && !is_unpacked => "compressed",
+        let is_gzip = coding.eq_ignore_ascii_case("gzip");
+        let unpacked = if is_gzip { compressed::gunzip_prefix(body, UNPACKED_BYTES_MAX).ok() } else { None };
+
+        let remark = match std::str::from_utf8(unpacked.as_deref().unwrap_or(body)) {
+            _ if !coding.is_empty() && unpacked.is_none() => "compressed",
             Ok("") => "empty",
             Ok(text) if !text.contains('\0') => return self.add(Vec::new(), text.trim_start_matches('\u{feff}')),
             Ok(_) | Err(_) => "binary",

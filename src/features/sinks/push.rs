@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flate2::read::MultiGzDecoder;
 use futures_util::future::Either;
 use hyper::{Method, header};
 use ring::hmac;
@@ -20,6 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::view::Refusal;
 use super::{SinkService, event, feeds_of, verdict};
 use crate::app_jobs::{Job, JobError};
+use ringfort_base::compressed;
 use ringfort_base::release;
 use ringfort_base::{checksum, codec, time};
 use ringfort_net::call::{self, Endpoint};
@@ -122,11 +122,11 @@ impl Reply {
 
 fn refused_of(response: &Response, body: &[u8], batch: &[Event]) -> Result<BTreeMap<EntryId, String>, &'static str> {
     let is_coded = response.head.headers.get(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
-    let mut plain = Vec::new();
+
     // Some servers compress although the request asks them not to.
     let body = if is_coded && !body.is_empty() {
-        let read = MultiGzDecoder::new(body).take(ANSWER_BYTES_MAX as u64 + 1).read_to_end(&mut plain);
-        read.map(|_| plain.as_slice()).map_err(|_no_gzip| "its Content-Encoding cannot be read")?
+        &compressed::gunzip_prefix(body, ANSWER_BYTES_MAX + 1)
+            .map_err(|_no_gzip| "its Content-Encoding cannot be read")?
     } else {
         body
     };

@@ -16,8 +16,10 @@ use std::time::Duration;
 use foca::{
     Config, Foca, Member, NoCustomBroadcast, Notification, PeriodicParams, PostcardCodec, Runtime, State, Timer,
 };
+use rand_core::SeedableRng;
+use rand_xoshiro::SplitMix64;
 
-use crate::cluster::member::clock::{SeededRng, Timers};
+use crate::cluster::member::clock::{Timers, jitter};
 use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
 use crate::cluster::member::view::{Link, PeerState, PeerStatuses, Status};
@@ -113,14 +115,14 @@ impl Runtime<Id> for Out {
     }
 }
 
-type Swim = Foca<Id, PostcardCodec, SeededRng, NoCustomBroadcast>;
+type Swim = Foca<Id, PostcardCodec, SplitMix64, NoCustomBroadcast>;
 
 pub struct Membership {
     setup: Setup,
     swim: Swim,
     out: Out,
     timers: Timers,
-    chance: SeededRng,
+    rng: SplitMix64,
     peers: BTreeMap<NodeId, Peer>,
     record: Record,
     effects: VecDeque<Effect>,
@@ -144,10 +146,10 @@ impl Membership {
         let id = Id { node, start, bump: 0 };
         Self {
             setup,
-            swim: Foca::new(id, config(0), SeededRng(seed), PostcardCodec),
+            swim: Foca::new(id, config(0), SplitMix64::seed_from_u64(seed), PostcardCodec),
             out: Out::default(),
             timers: Timers::default(),
-            chance: SeededRng(!seed),
+            rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
             record: Record { start, seq: 1, goodbye: None, news: News::default() },
             effects: VecDeque::new(),
@@ -167,7 +169,7 @@ impl Membership {
         }
         let wait_ms = millis(KNOCK_FIRST);
         // The first announcement comes soon, with jitter.
-        let knock_ms = now_ms.saturating_add(self.chance.jitter(wait_ms / 2));
+        let knock_ms = now_ms.saturating_add(jitter(&mut self.rng, wait_ms / 2));
         let seen = PeerState::unheard(now_ms);
         self.peers.insert(node, Peer { record: None, heard_ms: None, link: Link::Unknown, knock_ms, wait_ms, seen });
         self.look(now_ms);
@@ -378,7 +380,7 @@ impl Membership {
         let mut doors = Vec::new();
         for (node, peer) in &mut self.peers {
             if !peer.seen.is_active() && peer.knock_ms <= now_ms {
-                peer.knock_ms = now_ms.saturating_add(self.chance.jitter(peer.wait_ms).max(1));
+                peer.knock_ms = now_ms.saturating_add(jitter(&mut self.rng, peer.wait_ms).max(1));
                 peer.wait_ms = (peer.wait_ms * 2).min(millis(KNOCK_LONGEST));
                 doors.push(*node);
             }
@@ -466,7 +468,7 @@ impl Membership {
             peer.seen = PeerStatuses { heard, record, link: peer.link, now_ms }.after(&peer.seen);
             if was_active && !peer.seen.is_active() {
                 peer.wait_ms = millis(KNOCK_FIRST);
-                peer.knock_ms = now_ms.saturating_add(self.chance.jitter(peer.wait_ms));
+                peer.knock_ms = now_ms.saturating_add(jitter(&mut self.rng, peer.wait_ms));
             }
         }
     }

@@ -1,10 +1,9 @@
-//! Provides the timers and the seeded random numbers of the failure detector.
+//! Provides the timers and the jitter of the failure detector.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use foca::Timer;
-use rand_core::TryRng;
+use rand_core::Rng;
 
 use crate::cluster::member::identity::Id;
 
@@ -48,40 +47,7 @@ impl Timers {
     }
 }
 
-/// SplitMix64 (Steele 2014). It only orders probes and adds jitter, so it need not be secure.
-pub(super) struct SeededRng(pub(super) u64);
-
-impl SeededRng {
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A random value between `ms / 2` and `ms`.
-    pub(super) fn jitter(&mut self, ms: u64) -> u64 {
-        ms / 2 + self.next() % (ms / 2 + 1)
-    }
-}
-
-impl TryRng for SeededRng {
-    type Error = Infallible;
-
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        let [a, b, c, d, ..] = self.next().to_le_bytes();
-        Ok(u32::from_le_bytes([a, b, c, d]))
-    }
-
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.next())
-    }
-
-    fn try_fill_bytes(&mut self, dst: &mut [u8]) -> Result<(), Infallible> {
-        for chunk in dst.chunks_mut(8) {
-            chunk.copy_from_slice(self.next().to_le_bytes().get(..chunk.len()).unwrap_or_default());
-        }
-        Ok(())
-    }
+/// A random value between `ms / 2` and `ms`.
+pub(super) fn jitter(rng: &mut impl Rng, ms: u64) -> u64 {
+    ms / 2 + rng.next_u64() % (ms / 2 + 1)
 }

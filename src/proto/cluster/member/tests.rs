@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::member::clock::SeededRng;
+use rand_core::{Rng, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
 use crate::cluster::member::message::{
     Digests, DiskNews, Goodbye, HandoffNews, Ignored, MEMBER_MESSAGE_BYTES_MAX, News, Serving,
 };
@@ -22,7 +24,7 @@ struct Node {
 struct World {
     now: u64,
     sent: u64,
-    chance: SeededRng,
+    rng: SplitMix64,
     nodes: BTreeMap<NodeId, Node>,
     wire: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
     loss_percent: u64,
@@ -46,13 +48,13 @@ impl World {
         let nodes = BTreeMap::new();
         let wire = BTreeMap::new();
         let cut = BTreeSet::new();
-        let chance = SeededRng(seed);
-        Self { now: 1000, sent: 0, chance, nodes, wire, loss_percent: 0, cut, changes: Vec::new() }
+        let rng = SplitMix64::seed_from_u64(seed);
+        Self { now: 1000, sent: 0, rng, nodes, wire, loss_percent: 0, cut, changes: Vec::new() }
     }
 
     fn start(&mut self, id: NodeId) {
         let everyone: Vec<NodeId> = self.nodes.keys().copied().collect();
-        let seed = self.chance.next();
+        let seed = self.rng.next_u64();
         let now = self.now;
         let node = self.nodes.get_mut(&id).unwrap();
         node.starts += 1;
@@ -78,8 +80,8 @@ impl World {
         }
         for (to, bytes) in effects {
             assert!(bytes.len() <= MEMBER_MESSAGE_BYTES_MAX);
-            let delay = 1 + self.chance.next() % 20;
-            let lost = self.chance.next() % 100 < self.loss_percent;
+            let delay = 1 + self.rng.next_u64() % 20;
+            let lost = self.rng.next_u64() % 100 < self.loss_percent;
             if !lost && !self.cut.contains(&(id, to)) {
                 self.sent += 1;
                 self.wire.insert((now + delay, self.sent), (id, to, bytes));
@@ -177,9 +179,9 @@ fn kills(nodes: u64, kills: u64, loss_percent: u64) -> Vec<u64> {
     world.until(20_000, World::all_up);
     let mut took = Vec::new();
     for _ in 0..kills {
-        let pause = world.chance.next() % 1500;
+        let pause = world.rng.next_u64() % 1500;
         world.run(pause);
-        let victim = world.chance.next() % nodes + 1;
+        let victim = world.rng.next_u64() % nodes + 1;
         world.nodes.get_mut(&NodeId(victim)).unwrap().member = None;
         world.changes.clear();
         let killed = world.now;
@@ -224,7 +226,7 @@ fn who_was_not_run_accuses_nobody() {
     for seed in 0..40 {
         let mut world = World::new(5, seed);
         world.until(20_000, World::all_up);
-        let pause = 600 + world.chance.next() % 12_000;
+        let pause = 600 + world.rng.next_u64() % 12_000;
         world.nodes.get_mut(&NodeId(2)).unwrap().paused = Some(Vec::new());
         world.run(pause);
         world.changes.clear();
@@ -297,7 +299,7 @@ fn a_short_pause_is_slow_and_not_dead() {
     world.until(20_000, World::all_up);
     for _ in 0..50 {
         world.nodes.get_mut(&NodeId(3)).unwrap().paused = Some(Vec::new());
-        let pause = 200 + world.chance.next() % 2500;
+        let pause = 200 + world.rng.next_u64() % 2500;
         world.run(pause);
         world.thaw(NodeId(3));
         world.run(6000);
@@ -429,7 +431,7 @@ fn nobody_stays_suspected_for_ever_who_is_heard() {
         let others = [NodeId(2), NodeId(3)];
         world.cut = others.iter().flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))]).collect();
         // Up to a moment after the first of them is called dead: the protocol forgets the time of the other.
-        let cut_ms = 1_000 + world.chance.next() % 9_000;
+        let cut_ms = 1_000 + world.rng.next_u64() % 9_000;
         world.run(cut_ms);
         world.cut.clear();
         world.until(20_000, World::all_up);
@@ -481,9 +483,9 @@ fn a_message_is_checked_before_anything_is_handled() {
     // Any bytes behind a good head do no more harm than none.
     for _ in 0..20_000 {
         let mut bad = bytes.clone();
-        for _ in 0..=world.chance.next() % 4 {
-            let at = 17 + usize::try_from(world.chance.next()).unwrap() % (bad.len() - 17);
-            bad[at] = world.chance.next().to_le_bytes()[0];
+        for _ in 0..=world.rng.next_u64() % 4 {
+            let at = 17 + usize::try_from(world.rng.next_u64()).unwrap() % (bad.len() - 17);
+            bad[at] = world.rng.next_u64().to_le_bytes()[0];
         }
         let member = world.nodes.get_mut(&to).unwrap().member.as_mut().unwrap();
         let _ignored: Result<(), Ignored> = member.handle_message(from, &bad, now);
