@@ -1,6 +1,6 @@
 //! Sends a node's HTTP requests to other servers. A user who defines one must not reach what only this machine can
-//! reach, so a request goes only to loopback or to a host that the configuration names. Only a source follows
-//! redirects.
+//! reach, so a request goes only to loopback or to a host that the configuration names. Only sources and
+//! downloads of releases follow redirects.
 
 mod pinned;
 pub mod proxy_error;
@@ -17,6 +17,7 @@ use hyper::{HeaderMap, Method, Request, StatusCode, Uri, header};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
+use url::Url;
 
 use crate::client::{Connection, Response, Stream};
 use crate::{client, resolve};
@@ -41,6 +42,20 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     Some(wait.min(RETRY_AFTER_MAX))
 }
 
+#[must_use]
+pub fn is_redirect(response: &Response) -> bool {
+    matches!(response.head.status.as_u16(), 301..=303 | 307 | 308)
+}
+
+/// Resolves the `Location` of a response to a request for `from`.
+#[must_use]
+pub fn location(from: &str, response: &Response) -> Option<String> {
+    let location = std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
+    let mut url = Url::parse(from).ok()?.join(location).ok()?;
+    url.set_fragment(None);
+    Some(url.into())
+}
+
 /// A URL that this node may call.
 #[derive(Debug)]
 pub struct Endpoint {
@@ -57,6 +72,24 @@ pub struct RequestError {
     pub text: String,
     /// False if a proxy has refused to pass it on.
     pub may_have_arrived: bool,
+}
+
+/// Why no connection was made. The server has received no request.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error("{address}: no answer")]
+    Timeout { address: String },
+    /// No trusted authority has signed the server's certificate.
+    #[error("{address}: {source}")]
+    UnknownIssuer { address: String, source: io::Error },
+    #[error("{address}: {source}")]
+    Io { address: String, source: io::Error },
+    #[error(transparent)]
+    Resolve(#[from] resolve::ResolveError),
+    #[error("{address}: the name leads to a link-local address")]
+    LinkLocal { address: String },
+    #[error("{address}: {reason}")]
+    Proxy { address: String, reason: String },
 }
 
 /// Clouds serve a machine's credentials at such an address.
@@ -147,14 +180,36 @@ impl Endpoint {
     }
 
     /// Connects, and verifies HTTPS against `authorities`. After an error the server has received no request.
-    pub async fn connect(&self, authorities: Arc<RootCertStore>) -> Result<Box<dyn Stream>, String> {
+    pub async fn connect(&self, authorities: Arc<RootCertStore>) -> Result<Box<dyn Stream>, ConnectError> {
         self.connect_to(&self.host, authorities).await
     }
 
     /// Like [`Self::connect`], but the server's certificate must have `name`.
-    pub async fn connect_to(&self, name: &str, authorities: Arc<RootCertStore>) -> Result<Box<dyn Stream>, String> {
-        let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", self.host, self.port);
-        let stream = self.reach().await?;
+    pub async fn connect_to(
+        &self,
+        name: &str,
+        authorities: Arc<RootCertStore>,
+    ) -> Result<Box<dyn Stream>, ConnectError> {
+        self.secure(self.reach().await?, name, authorities).await
+    }
+
+    /// Like [`Self::connect`], through a tunnel on `stream`, which leads to `proxy`. It tunnels plain HTTP too.
+    pub async fn connect_through(
+        &self,
+        mut stream: Box<dyn Stream>,
+        proxy: &Proxy,
+        authorities: Arc<RootCertStore>,
+    ) -> Result<Box<dyn Stream>, ConnectError> {
+        tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|reason| self.proxy_error(reason))?;
+        self.secure(stream, &self.host, authorities).await
+    }
+
+    async fn secure(
+        &self,
+        stream: impl Stream + 'static,
+        name: &str,
+        authorities: Arc<RootCertStore>,
+    ) -> Result<Box<dyn Stream>, ConnectError> {
         if !self.is_tls {
             return Ok(Box::new(stream));
         }
@@ -163,31 +218,47 @@ impl Endpoint {
         let verifier =
             Arc::new(pinned::Verifier { authorities, algorithms: provider.signature_verification_algorithms });
         let config = ClientConfig::builder_with_provider(Arc::new(provider));
-        let config = config.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
+        let config =
+            config.with_safe_default_protocol_versions().map_err(|error| self.io_error(io::Error::other(error)))?;
         let config = Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
-        let name = ServerName::try_from(name.to_owned()).map_err(|error| failed(&error))?;
-        client::secure(stream, config, name).await.map_err(|error| failed(&in_words(&error)))
+        let name = ServerName::try_from(name.to_owned()).map_err(|error| self.io_error(io::Error::other(error)))?;
+        client::secure(stream, config, name).await.map_err(|error| self.io_error(error))
     }
 
     /// A connection to the server, or to the proxy that will pass plain requests on.
-    pub async fn reach(&self) -> Result<TcpStream, String> {
-        let failed = |why: &str| format!("{}:{}: {why}", self.host, self.port);
+    pub async fn reach(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
-            let unreached = |why: String| failed(&format!("the proxy {proxy} is not reached: {why}"));
+            let unreached = |why: String| self.proxy_error(format!("the proxy {proxy} is not reached: {why}"));
             let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
             let addresses = addresses.map_err(|error| unreached(error.to_string()))?;
             let mut stream = client::connect(&addresses).await.map_err(|error| unreached(in_words(&error)))?;
             if self.is_tls {
-                tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|why| failed(&why))?;
+                tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|reason| self.proxy_error(reason))?;
             }
             return Ok(stream);
         }
-        let mut addresses = resolve::resolve(&self.host, self.port).await.map_err(|error| error.to_string())?;
+
+        let mut addresses = resolve::resolve(&self.host, self.port).await?;
         addresses.retain(|address| self.may_lead_to(address));
         if addresses.is_empty() {
-            return Err(failed("the name leads to a link-local address"));
+            return Err(ConnectError::LinkLocal { address: self.address() });
         }
-        client::connect(&addresses).await.map_err(|error| failed(&in_words(&error)))
+        client::connect(&addresses).await.map_err(|error| self.io_error(error))
+    }
+
+    fn proxy_error(&self, reason: String) -> ConnectError {
+        ConnectError::Proxy { address: self.address(), reason }
+    }
+
+    fn io_error(&self, source: io::Error) -> ConnectError {
+        let address = self.address();
+        match source.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
+                ConnectError::UnknownIssuer { address, source }
+            }
+            _ if source.kind() == io::ErrorKind::TimedOut => ConnectError::Timeout { address },
+            _ => ConnectError::Io { address, source },
+        }
     }
 
     /// Sends one request and returns when the response's headers arrive, with no time limit. After an error the server

@@ -51,7 +51,7 @@ pub async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 pub async fn secure(
-    stream: TcpStream,
+    stream: impl Stream + 'static,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> io::Result<Box<dyn Stream>> {

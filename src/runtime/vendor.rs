@@ -3,32 +3,32 @@
 //! if they are set. A downloaded release is verified like any other file.
 
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use http::Method;
 use self_update::Release;
 use self_update::backends::manifest::parse_manifest;
 use tokio::runtime::Handle;
-use ureq::config::Config;
-use ureq::http::Uri;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
-use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
-use ureq::{Agent, Error, Proxy, ResponseExt};
+use tokio::time::timeout;
 
 use crate::program::TARGET;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
+use ringfort_base::proxy::{self, Proxy};
+use ringfort_base::{codec, compressed, time};
 use ringfort_base::{redact, release};
-use ringfort_net::{call, resolve, roots};
+use ringfort_net::call::{self, Endpoint};
+use ringfort_net::client::{Response, Stream};
+use ringfort_net::roots;
 
-/// For a whole download over a slow line.
-const PATIENCE: Duration = Duration::from_secs(3600);
-const CONNECT_PATIENCE: Duration = Duration::from_secs(20);
-/// The timeout for a response's head. A server that is silent for this long will not answer.
-const RESPONSE_PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for a whole transfer over a slow line.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The timeout for a response's head, in addition to the time that the upload may take.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
+const REDIRECTS_MAX: usize = 10;
 /// Thousands of releases fit.
-const LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const LIST_BYTES_MAX: usize = 4 << 20;
 
 /// Which releases of the vendor's list count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl Vendor {
 
     /// Tests the connection by reading the list. Blocks.
     pub fn try_list(&self) -> Result<String, String> {
-        let releases = self.agent().and_then(|agent| self.releases(&agent)).map_err(|why| self.explained(&why))?;
+        let releases = self.releases().map_err(|why| self.explained(&why))?;
         let newest = releases.iter().map(Release::version).max_by(|one, other| release::compare(one, other));
         Ok(newest.map_or_else(
             || "the vendor's list has no release".to_owned(),
@@ -79,27 +79,31 @@ impl Vendor {
     /// Tests the connection without an upload, because a signed address may take only one file. Any response counts as
     /// success. Blocks.
     pub fn try_upload(&self) -> Result<String, String> {
-        let answer = self.agent()?.head(&self.url).config().max_redirects(0).build().call();
         let url = redact::addresses(&self.url);
-        answer
+        self.request(Method::HEAD, &self.url, Bytes::new())
             .map(|_| format!("it reaches {url}; nothing was uploaded"))
             .map_err(|error| self.explained(&format!("{url}: {error}")))
     }
 
-    fn releases(&self, agent: &Agent) -> Result<Vec<Release>, String> {
-        let mut response = get(agent, &self.url)?;
+    fn releases(&self) -> Result<Vec<Release>, String> {
+        let mut list = Vec::new();
+        let found_at = self.get(&self.url, LIST_BYTES_MAX as u64, &mut list)?;
+        // Object stores send a compressed file as it is, whatever the request accepts.
+        if list.starts_with(compressed::GZIP_MAGIC) {
+            list = compressed::gunzip(&list, LIST_BYTES_MAX)
+                .map_err(|error| format!("its list cannot be unpacked: {error}"))?;
+        }
+        let list = String::from_utf8_lossy(&list);
+
         // File names are relative to the list's URL after redirects. The query is cut off because it may contain
         // slashes.
-        let found_at = response.get_uri().to_string();
-        let list = response.body_mut().with_config().limit(LIST_BYTES_MAX).read_to_string().map_err(words)?;
         let releases = parse_manifest(&list, found_at.split('?').next().unwrap_or_default());
         // The parser's message quotes the answer, and an admin can name any server of the site.
         releases.map_err(|_quotes| format!("its answer of {} bytes is no list of releases", list.len()))
     }
 
     fn download(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
-        let agent = self.agent()?;
-        let releases = self.releases(&agent)?;
+        let releases = self.releases()?;
         let counts = |name: &str| {
             release::is_newer(name, than) && (channel == Channel::PreReleases || !release::is_pre_release(name))
         };
@@ -107,82 +111,119 @@ impl Vendor {
         let Some(newest) = releases.max_by(|one, other| release::compare(one.version(), other.version())) else {
             return Ok(None);
         };
+
         let asset = newest.assets().iter().find(|asset| asset.name().contains(TARGET));
         let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", newest.version()))?;
-        let mut response = get(&agent, asset.download_url())?;
-        io::copy(&mut response.body_mut().with_config().limit(RELEASE_FILE_BYTES_MAX).reader(), to).map_err(words)?;
+        self.get(asset.download_url(), RELEASE_FILE_BYTES_MAX, to)?;
         Ok(Some(newest.version().to_owned()))
     }
 
     /// Uploads a file to a signed address exactly as given, or else as `name` below the address. Blocks.
     pub fn send(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
         // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
-        let (place, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
-        let is_exact = !query.is_empty() && !place.ends_with('/');
-        let target = if is_exact { self.url.clone() } else { format!("{}/{name}{query}", place.trim_end_matches('/')) };
+        let (path, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
+        let is_exact = !query.is_empty() && !path.ends_with('/');
+        let target = if is_exact { self.url.clone() } else { format!("{}/{name}{query}", path.trim_end_matches('/')) };
         let url = redact::addresses(&target);
-        let agent = self.agent().map_err(|error| format!("{url}: {error}; nothing was sent"))?;
+
         // No redirects: the file must not go to another host.
-        // Azure refuses a PUT without the header, and other servers ignore it.
-        let request = agent.put(&target).header("x-ms-blob-type", "BlockBlob").config().max_redirects(0).build();
-        let answer = request.send(bytes).map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?;
-        let status = answer.status();
+        let response = self.request(Method::PUT, &target, Bytes::copy_from_slice(bytes));
+        let status = response.map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?.head.status;
         if status.is_success() { Ok(()) } else { Err(format!("{url} answers {status}: it was not taken")) }
     }
 
-    fn agent(&self) -> Result<Agent, String> {
-        let roots = match roots::load(self.authorities.as_deref()) {
-            Ok(roots) => roots,
-            // Plain HTTP needs them only after a redirect.
-            Err(_missing) if self.url.starts_with("http://") => Vec::new(),
-            Err(error) => return Err(format!("{error}; name a file of them in `update_ca`")),
-        };
-        let roots = roots.iter().map(|root| Certificate::from_der(root).to_owned());
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .root_certs(RootCerts::Specific(Arc::new(roots.collect())));
-        let proxy = self.proxy.as_deref().map(Proxy::new).transpose().map_err(|error| format!("the proxy: {error}"))?;
-        let config = Agent::config_builder()
-            .tls_config(tls.build())
-            .proxy(proxy)
-            .timeout_global(Some(PATIENCE))
-            .timeout_connect(Some(CONNECT_PATIENCE))
-            .timeout_recv_response(Some(RESPONSE_PATIENCE))
-            .http_status_as_error(false)
-            .build();
-        Ok(Agent::with_parts(config, DefaultConnector::default(), Names(Handle::current())))
+    /// Follows redirects, writes the body to `to`, and returns the last URL.
+    fn get(&self, url: &str, bytes_max: u64, to: &mut dyn io::Write) -> Result<String, String> {
+        let mut url = url.to_owned();
+        for _ in 0..=REDIRECTS_MAX {
+            let response = self.request(Method::GET, &url, Bytes::new())?;
+            if response.head.status.is_success() {
+                return copy_body(response, bytes_max, to).map(|()| url);
+            }
+
+            match call::location(&url, &response) {
+                Some(next) if call::is_redirect(&response) => url = next,
+                _ => return Err(format!("{url} answers {}", response.head.status)),
+            }
+        }
+        Err(format!("the server redirects more than {REDIRECTS_MAX} times"))
+    }
+
+    /// Blocks until the head of the response has arrived.
+    fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, String> {
+        let (endpoint, login) = split_login(url)?;
+        let mut headers = Vec::from_iter(login.map(|login| ("authorization", login)));
+        if method == Method::PUT {
+            // Azure refuses a PUT without this header, and other servers ignore it.
+            headers.push(("x-ms-blob-type", "BlockBlob".to_owned()));
+        }
+
+        let stream = self.connect(&endpoint)?;
+        let upload_time = Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN).min(TRANSFER_TIMEOUT);
+        block_on(RESPONSE_TIMEOUT + upload_time, endpoint.request(stream, method, &headers, body))
+    }
+
+    fn connect(&self, endpoint: &Endpoint) -> Result<Box<dyn Stream>, String> {
+        let via = self.proxy.as_deref().map(split_login).transpose().map_err(|error| format!("the proxy: {error}"))?;
+        let mut authorities = Vec::new();
+        if endpoint.is_tls || via.as_ref().is_some_and(|(via, _)| via.is_tls) {
+            authorities = roots::load(self.authorities.as_deref())
+                .map_err(|error| format!("{error}; name a file of them in `update_ca`"))?;
+        }
+        let authorities = roots::store(authorities);
+
+        let Some((via, login)) = via else { return block_on(RESPONSE_TIMEOUT, endpoint.connect(authorities)) };
+        let address = via.address();
+        let (host, port) = proxy::host_and_port(&address).ok_or("the proxy has no valid address")?;
+        let proxy = Proxy { host: host.to_owned(), port, authorization: login.map(redact::Redacted::new) };
+        let stream = block_on(RESPONSE_TIMEOUT, via.connect(authorities.clone()))
+            .map_err(|error| format!("the proxy {error}"))?;
+        block_on(RESPONSE_TIMEOUT, endpoint.connect_through(stream, &proxy, authorities))
     }
 }
 
-fn get(agent: &Agent, url: &str) -> Result<ureq::http::Response<ureq::Body>, String> {
-    let response = agent.get(url).call().map_err(words)?;
-    let status = response.status();
-    if status.is_success() { Ok(response) } else { Err(format!("{url} answers {status}")) }
+/// Splits a URL into its endpoint and the Basic credentials of its `USER:PASSWORD`, which are sent as written.
+fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let (login, host) = authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
+
+    let basic = login.map(|login| {
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        format!("Basic {}", codec::base64(format!("{user}:{password}").as_bytes()))
+    });
+    Ok((Endpoint::of_admin(&format!("{scheme}://{host}{path}"))?, basic))
 }
 
-fn words(error: impl ToString) -> String {
-    error.to_string()
-}
-
-/// Resolves host names without libc.
-#[derive(Debug)]
-struct Names(Handle);
-
-impl Resolver for Names {
-    fn resolve(&self, uri: &Uri, _config: &Config, _left: NextTimeout) -> Result<ResolvedSocketAddrs, Error> {
-        let host = uri.host().ok_or(Error::HostNotFound)?;
-        let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 });
-        let found = self.0.block_on(resolve::resolve(host, port));
-        let found: Vec<SocketAddr> = found.map_err(|error| Error::Io(std::io::Error::other(error)))?;
-        // This check also covers redirects.
-        if found.iter().any(call::is_link_local) {
-            return Err(Error::Io(io::Error::other(format!(
-                "{host} has a link-local address, which Ringfort does not call"
-            ))));
+fn copy_body(mut response: Response, bytes_max: u64, to: &mut dyn io::Write) -> Result<(), String> {
+    let began = time::mono();
+    let mut bytes = 0;
+    while let Some(chunk) = block_on(TRANSFER_TIMEOUT.saturating_sub(began.elapsed()), response.piece())? {
+        bytes += chunk.len() as u64;
+        if bytes > bytes_max {
+            return Err(format!("the response is larger than {} MiB", bytes_max >> 20));
         }
-        let mut addresses = self.empty();
-        // The list has room for sixteen.
-        found.into_iter().take(16).for_each(|address| addresses.push(address));
-        Ok(addresses)
+        to.write_all(&chunk).map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
+fn block_on<T>(limit: Duration, future: impl Future<Output = Result<T, impl ToString>>) -> Result<T, String> {
+    let result = Handle::current().block_on(async { timeout(limit, Box::pin(future)).await });
+    result.map_err(|_elapsed| "the request timed out")?.map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_login_in_a_url_becomes_basic_credentials() {
+        for (url, address, login) in [
+            ("https://a:b@vendor.example/list?c@d", "vendor.example:443", Some("Basic YTpi")),
+            ("http://a@[fd00::1]:3128", "[fd00::1]:3128", Some("Basic YTo=")),
+            ("http://proxy.example/a@b", "proxy.example:80", None),
+        ] {
+            let (endpoint, basic) = super::split_login(url).unwrap();
+            assert_eq!((endpoint.address().as_str(), basic.as_deref()), (address, login));
+        }
     }
 }

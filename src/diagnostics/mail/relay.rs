@@ -223,9 +223,11 @@ impl Way<'_> {
     }
 }
 
-/// lettre reports a failed handshake as a network error that contains rustls's message.
+/// lettre reports a failed handshake as a network error that wraps the error of rustls.
 fn is_of_certificate(error: &Error) -> bool {
-    error.to_string().contains("certificate")
+    let mut causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    let tls = causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref());
+    matches!(tls, Some(rustls::Error::InvalidCertificate(_)))
 }
 
 fn refused(error: &Error) -> Failure {

@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use ringfort_base::time;
+use ringfort_net::call::ConnectError;
 use ringfort_net::call::Endpoint;
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
@@ -154,7 +155,7 @@ async fn connect(SyslogServer { url, authorities, .. }: &SyslogServer) -> Result
     let (scheme, address) = url.split_once("://").unwrap_or_default();
     let endpoint = Endpoint::new(&format!("https://{address}"), &[address.to_owned()])?;
     if scheme == "tcp" {
-        return Ok(Box::new(endpoint.reach().await?));
+        return Ok(Box::new(endpoint.reach().await.map_err(|error| error.to_string())?));
     }
     let given = authorities.clone();
     let loaded =
@@ -162,12 +163,16 @@ async fn connect(SyslogServer { url, authorities, .. }: &SyslogServer) -> Result
     endpoint.connect(loaded.await.map_err(|error| error.to_string())??).await.map_err(advised)
 }
 
-fn advised(why: String) -> String {
-    if why.contains("UnknownIssuer") {
-        return why + "; give its authority in `syslog_ca`";
+fn advised(error: ConnectError) -> String {
+    match error {
+        ConnectError::UnknownIssuer { .. } => format!("{error}; give its authority in `syslog_ca`"),
+        // A port without TLS takes the handshake for a message, and stays silent.
+        ConnectError::Timeout { .. } => format!("{error}; if the server runs, check tls:// or tcp://, and the port"),
+        ConnectError::Io { .. }
+        | ConnectError::Resolve(_)
+        | ConnectError::LinkLocal { .. }
+        | ConnectError::Proxy { .. } => error.to_string(),
     }
-    // A port without TLS takes the handshake for a message, and stays silent.
-    if why.ends_with("no answer") { why + "; if the server runs, check tls:// or tcp://, and the port" } else { why }
 }
 
 #[cfg(test)]

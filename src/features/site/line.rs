@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::{SiteService, failed};
 use ringfort_base::id::ClusterId;
+use ringfort_net::call::ConnectError;
 use ringfort_net::call::Endpoint;
 use ringfort_net::call::session::{Answer, Session};
 use ringfort_net::client::Stream;
@@ -188,7 +189,7 @@ pub async fn connect(calls: &Calls, dial: &Dial, endpoint: &mut Endpoint) -> Res
     let only = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
     Box::pin(endpoint.connect_to(OWN_NAME, only)).await.map_err(|why| {
         let advice = "a proxy must not inspect this connection; if that site has replaced its authority, link again";
-        if why.contains("UnknownIssuer") { format!("{why}; {advice}") } else { why }
+        if matches!(why, ConnectError::UnknownIssuer { .. }) { format!("{why}; {advice}") } else { why.to_string() }
     })
 }
 

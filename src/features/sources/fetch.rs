@@ -11,7 +11,6 @@ use hyper::{Method, StatusCode, header};
 use rustix::fs::OFlags;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use url::Url;
 
 use crate::import::text::Encoding;
 use crate::sources::run::Failure;
@@ -126,26 +125,19 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
     for _ in 0..=REDIRECTS_MAX {
         let response = get(settings, &mut endpoint, etag, secret).await?;
-        if !matches!(response.head.status.as_u16(), 301..=303 | 307 | 308) {
+        if !call::is_redirect(&response) {
             return Ok(response);
         }
         // The message quotes only the host of `Location`, because its path or query may be a secret.
         let refused = |why: &str| {
             Failure::new(Trouble::Denied, format!("the server answers {}, but {why}", response.head.status))
         };
-        url = location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
+        url = call::location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
         let next = endpoint.redirected(&url, &settings.may_call).map_err(|why| refused(&why))?;
         secret = secret.filter(|_| next.has_origin_of(&endpoint));
         endpoint = next;
     }
     Err(Failure::new(Trouble::Denied, format!("the server redirects more than {REDIRECTS_MAX} times")))
-}
-
-fn location(from: &str, response: &Response) -> Option<String> {
-    let location = std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
-    let mut url = Url::parse(from).ok()?.join(location).ok()?;
-    url.set_fragment(None);
-    Some(url.into())
 }
 
 #[must_use]

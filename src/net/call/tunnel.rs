@@ -3,26 +3,26 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::client::Stream;
 use ringfort_base::proxy::Proxy;
 
 /// The proxy resolves the name and connects within this time.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 pub(super) fn wants_login(proxy: &Proxy) -> String {
     format!(
-        "the proxy {proxy} answers 407; check the login in `call_proxy`, and that the proxy offers Basic authentication"
+        "the proxy {proxy} answers 407; check the login in `call_proxy` or `update_proxy`, and that the proxy offers Basic authentication"
     )
 }
 
 /// `stream` leads to the proxy, and afterwards to `to`.
-pub(super) async fn open(stream: &mut TcpStream, proxy: &Proxy, to: &str) -> Result<(), String> {
+pub(super) async fn open(stream: &mut impl Stream, proxy: &Proxy, to: &str) -> Result<(), String> {
     let login = proxy.authorization.as_ref().map(|it| format!("Proxy-Authorization: {}\r\n", it.reveal()));
     let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());
-    let status = timeout(PATIENCE, exchange(stream, &request)).await.unwrap_or(Err("does not answer"));
+    let status = timeout(TIMEOUT, exchange(stream, &request)).await.unwrap_or(Err("does not answer"));
     match status.map_err(|why| format!("the proxy {proxy} {why}"))? {
         200..=299 => Ok(()),
         407 => Err(wants_login(proxy)),
@@ -32,7 +32,7 @@ pub(super) async fn open(stream: &mut TcpStream, proxy: &Proxy, to: &str) -> Res
 }
 
 /// A TLS server waits for its client, so nothing follows the head.
-async fn exchange(stream: &mut TcpStream, request: &str) -> Result<u16, &'static str> {
+async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, &'static str> {
     const CLOSED: &str = "closed the connection";
     stream.write_all(request.as_bytes()).await.map_err(|_broken| CLOSED)?;
     let mut head = Vec::with_capacity(1024);

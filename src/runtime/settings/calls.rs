@@ -11,6 +11,7 @@ use crate::worker;
 use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::time;
 use ringfort_config::Config;
+use ringfort_net::call::ConnectError;
 use ringfort_net::call::Endpoint;
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
@@ -46,11 +47,11 @@ impl Calls {
     pub async fn connect(&self, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
         self.route(endpoint);
         if !endpoint.is_tls {
-            return Ok(Box::new(Box::pin(endpoint.reach()).await?));
+            return Ok(Box::new(Box::pin(endpoint.reach()).await.map_err(|error| error.to_string())?));
         }
         Box::pin(endpoint.connect(self.authorities().await?)).await.map_err(|why| {
-            if !why.contains("UnknownIssuer") {
-                return why;
+            if !matches!(why, ConnectError::UnknownIssuer { .. }) {
+                return why.to_string();
             }
             // The owner may add the authority to the system's now.
             *self.loaded.lock() = None;
