@@ -12,24 +12,24 @@ use std::io::{self, Cursor, Read};
 
 use bytes::Bytes;
 use flate2::Compression;
-use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
+use zipsign_api::SigningKey;
 use zipsign_api::sign::copy_and_sign_tar;
-use zipsign_api::verify::verify_tar;
-use zipsign_api::{SigningKey, VerifyingKey};
 
 use crate::manifest::{self, Manifest};
 use crate::source::Source;
 use ringfort_base::checksum;
+use ringfort_base::compressed::GunzipError;
 use ringfort_base::compressed::{self, GZIP_MAGIC, LAYERS_MAX};
 use ringfort_proto::app::{Deployed, PACKAGE_BYTES_MAX, PackageId};
+use ringfort_runtime::signature::{self, Signature};
 
 pub const CODE: &str = ringfort_engine::wire::MODULE;
 pub const SOURCE_MAP: &str = "app.js.map";
-const UNPACKED_BYTES_MAX: u64 = 32 << 20;
+const UNPACKED_BYTES_MAX: usize = 32 << 20;
 /// Signed with the content, so that no other file of the vendor passes for an app.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
-const IS_NONE: &str = "this file is no package of `ringfort app pack`";
+const NOT_A_PACKAGE: &str = "this file is no package of `ringfort app pack`";
 pub const TOO_LARGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
 
 /// The files of a package, by their paths in it.
@@ -84,8 +84,8 @@ impl Package {
     pub fn open(bytes: Bytes, trust: &Trust) -> Result<Self, String> {
         let (bytes, archive) = gunzip(bytes)?;
         let is_signed = check_signature(&bytes, trust)?;
-        let mut files = entries_of(&archive).map_err(|_no_tar| IS_NONE)?;
-        let manifest = Manifest::parse(&files.remove(manifest::FILE).ok_or(IS_NONE)?)?;
+        let mut files = entries_of(&archive).map_err(|_no_tar| NOT_A_PACKAGE)?;
+        let manifest = Manifest::parse(&files.remove(manifest::FILE).ok_or(NOT_A_PACKAGE)?)?;
         if let Some((file, path)) = manifest.files().find(|(file, _)| !files.contains_key(&path_of(file))) {
             return Err(manifest.wrong(&path, format!("the package lacks {file}")));
         }
@@ -123,37 +123,36 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
             .to_owned());
     }
     if !bytes.starts_with(GZIP_MAGIC) {
-        return Err(
-            compressed::advice(&bytes).map_or_else(|| IS_NONE.to_owned(), |advice| format!("{IS_NONE}: {advice}"))
-        );
+        return Err(compressed::advice(&bytes)
+            .map_or_else(|| NOT_A_PACKAGE.to_owned(), |advice| format!("{NOT_A_PACKAGE}: {advice}")));
     }
     for _ in 0..LAYERS_MAX {
-        let mut content = Vec::new();
-        let read = MultiGzDecoder::new(&*bytes).take(UNPACKED_BYTES_MAX).read_to_end(&mut content);
-        if bytes.len() > PACKAGE_BYTES_MAX || content.len() as u64 == UNPACKED_BYTES_MAX {
+        if bytes.len() > PACKAGE_BYTES_MAX {
             return Err(TOO_LARGE.to_owned());
         }
-        read.map_err(|_damaged| "this package is damaged or incomplete; download or copy it again")?;
+        let content = compressed::gunzip(&bytes, UNPACKED_BYTES_MAX).map_err(|error| match error {
+            GunzipError::TooLarge => TOO_LARGE,
+            GunzipError::Damaged(_) => "this package is damaged or incomplete; download or copy it again",
+        })?;
         if !content.starts_with(GZIP_MAGIC) {
             return Ok((bytes, content));
         }
         bytes = content.into();
     }
-    Err(IS_NONE.to_owned())
+    Err(NOT_A_PACKAGE.to_owned())
 }
 
 /// Returns whether a trusted key has signed it.
 fn check_signature(bytes: &[u8], trust: &Trust) -> Result<bool, String> {
-    let keys: Vec<_> = trust.keys.iter().filter_map(|key| VerifyingKey::from_bytes(key).ok()).collect();
-    let why = match verify_tar(&mut Cursor::new(bytes), &keys, Some(SIGNATURE_CONTEXT)) {
-        Ok(_) => return Ok(true),
-        Err(_) if trust.allows_unsigned => return Ok(false),
-        // The library's error has no public variants.
-        Err(error) if error.to_string().contains("no matching key") => {
+    let signature = signature::verify(Cursor::new(bytes), &trust.keys, SIGNATURE_CONTEXT);
+    let why = match signature.map_err(|error| error.to_string())? {
+        Signature::Trusted => return Ok(true),
+        Signature::Untrusted | Signature::Missing if trust.allows_unsigned => return Ok(false),
+        Signature::Untrusted => {
             "the package was altered, or signed with a key that this machine does not trust; its owner adds the vendor's key \
              with `ringfort config add update_keys FILE`"
         }
-        Err(_) => {
+        Signature::Missing => {
             "the package is not signed, or was packed again; it needs `app pack --key`, or the setting `app_unsigned`"
         }
     };

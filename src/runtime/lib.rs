@@ -33,6 +33,7 @@ pub mod outcomes;
 pub mod procfs;
 pub mod program;
 pub mod settings;
+pub mod signature;
 pub mod stopping;
 pub mod subsystem;
 pub mod telemetry;

@@ -9,18 +9,19 @@ use std::path::Path;
 use std::{fs, io};
 
 use flate2::read::{GzDecoder, MultiGzDecoder};
-use self_update::{Extract, VerifyingKey, verify_signature};
+use self_update::{Extract, VerifyingKey};
 
 use ringfort_base::compressed::{GZIP_MAGIC, LAYERS_MAX};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{compressed, release};
 use ringfort_runtime::program::TARGET;
+use ringfort_runtime::signature::{self, Signature};
 
 /// The size of the name field, which begins a tar header.
 const NAME_BYTES: usize = 100;
 /// About ten times the size of the program.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
-const IS_NONE: &str = "this file is no release of Ringfort";
+const NOT_A_RELEASE: &str = "this file is no release of Ringfort";
 
 /// Removes gzip layers that were added in transit. The innermost layer stays, because it carries the signature. Returns
 /// only disk errors; [`unpack`] reports a bad file.
@@ -43,19 +44,16 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
 /// release.
 pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
     if keys.is_empty() {
-        // Without a key the library would verify nothing.
         return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
     }
     let name = name_in(upload)?;
     let release = release_of(&name)?;
     let failed = |error: io::Error| format!("the release could not be unpacked: {error}");
-    let path = directory.join(format!("{name}.tar.gz"));
+    let file_name = format!("{name}.tar.gz");
+    let path = directory.join(&file_name);
     fs::rename(upload, &path).map_err(failed)?;
-    verify_signature(&path, keys).map_err(|error| {
-        let is_signed = error.to_string().contains("no matching key");
-        let why = if is_signed { "its signature is of no key that this machine trusts" } else { "it is not signed, or it was unpacked and packed again, which removes the signature; use the vendor's own file" };
-        format!("release {release} is not taken: {why}")
-    })?;
+    check_signature(&path, &file_name, keys).map_err(|why| format!("release {release} is not taken: {why}"))?;
+
     let extracted = Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
     extracted.map_err(|error| format!("the release could not be unpacked: {error}"))?;
     let program = directory.join("ringfort");
@@ -66,6 +64,17 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
         File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;
     }
     Ok(release)
+}
+
+fn check_signature(path: &Path, file_name: &str, keys: &[VerifyingKey]) -> Result<(), String> {
+    match File::open(path).and_then(|file| signature::verify(file, keys, file_name.as_bytes())) {
+        Ok(Signature::Trusted) => Ok(()),
+        Ok(Signature::Untrusted) => Err("its signature is of no key that this machine trusts".to_owned()),
+        Ok(Signature::Missing) => Err("it is not signed, or it was unpacked and packed again, which removes the \
+            signature; use the vendor's own file"
+            .to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// The name of the directory of the archive's first entry. Reads the whole archive to check that it is intact.
@@ -79,7 +88,8 @@ fn name_in(path: &Path) -> Result<String, String> {
              link as\", or with another browser"
                 .to_owned()
         } else {
-            compressed::advice(&head).map_or_else(|| IS_NONE.to_owned(), |advice| format!("{IS_NONE}: {advice}"))
+            compressed::advice(&head)
+                .map_or_else(|| NOT_A_RELEASE.to_owned(), |advice| format!("{NOT_A_RELEASE}: {advice}"))
         });
     }
     file.rewind().map_err(unreadable)?;
@@ -95,7 +105,7 @@ fn name_in(path: &Path) -> Result<String, String> {
     let name = head.split(|byte| *byte == 0).next().unwrap_or_default();
     let name = std::str::from_utf8(name).ok().and_then(|name| name.split('/').next()).unwrap_or_default();
     let is_ours = name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_ours && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(IS_NONE.to_owned()) }
+    if is_ours && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(NOT_A_RELEASE.to_owned()) }
 }
 
 fn release_of(name: &str) -> Result<String, String> {
@@ -103,7 +113,7 @@ fn release_of(name: &str) -> Result<String, String> {
     let Some(release) = rest.strip_suffix(TARGET).and_then(|rest| rest.strip_suffix('-')) else {
         return Err(format!("{name} is for another kind of machine; here the name ends in {TARGET}"));
     };
-    if release::is_one(release) { Ok(release.to_owned()) } else { Err(IS_NONE.to_owned()) }
+    if release::is_one(release) { Ok(release.to_owned()) } else { Err(NOT_A_RELEASE.to_owned()) }
 }
 
 #[cfg(test)]

@@ -1,0 +1,28 @@
+//! Verifies the zipsign signature of a release or of an app's package.
+
+use std::error::Error as _;
+use std::io::{self, Read, Seek};
+
+use zipsign_api::VerifyingKey;
+use zipsign_api::verify::verify_tar;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Signature {
+    Trusted,
+    /// The archive was altered, or signed with another key.
+    Untrusted,
+    Missing,
+}
+
+/// `context` is a text that the signature covers in addition to the archive.
+pub fn verify(mut archive: impl Read + Seek, keys: &[[u8; 32]], context: &[u8]) -> io::Result<Signature> {
+    let keys: Vec<_> = keys.iter().filter_map(|key| VerifyingKey::from_bytes(key).ok()).collect();
+    let Err(error) = verify_tar(&mut archive, &keys, Some(context)) else { return Ok(Signature::Trusted) };
+
+    // The library hides its variants. Only the one for a signature that matches no key has no source.
+    match error.source() {
+        None => Ok(Signature::Untrusted),
+        Some(source) if source.is::<io::Error>() => Err(io::Error::other(error)),
+        Some(_) => Ok(Signature::Missing),
+    }
+}
