@@ -69,7 +69,7 @@ pub fn main() -> u8 {
     };
     match run(&arguments) {
         Ok(code) => code,
-        Err(Failure { exit, message }) => {
+        Err(Failure { exit, message, .. }) => {
             if !message.is_empty() {
                 output::error(message);
             }
@@ -118,7 +118,7 @@ fn run_node(place: &RunArguments) -> Result<u8, Failure> {
 /// Prints why the start is refused before it reports that to other nodes, because somebody may be waiting at the
 /// terminal.
 fn refuse(place: &RunArguments, failure: Failure) -> Failure {
-    let Failure { exit, message } = failure;
+    let Failure { exit, message, .. } = failure;
     output::error(&message);
     if let Ok(runtime) = runtime::Builder::new_current_thread().enable_io().enable_time().build() {
         runtime.block_on(refused_start::tell(&place.data_despite(), exit, &message));

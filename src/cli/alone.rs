@@ -187,12 +187,15 @@ impl TaskClient<'_> {
         self.life.patience_ms / 5
     }
 
-    /// Prints a message unless it is the last one again.
     fn say(&mut self, message: &str) {
-        let lasting = message.split(", request ").next().unwrap_or(message);
-        if self.last_message != lasting {
+        self.say_once(message, message);
+    }
+
+    /// Prints a message unless the last one had the same `identity`.
+    fn say_once(&mut self, identity: &str, message: &str) {
+        if self.last_message != identity {
             output::note(format_args!("ringfort alone {}: {message}", self.name));
-            lasting.clone_into(&mut self.last_message);
+            identity.clone_into(&mut self.last_message);
         }
     }
 
@@ -232,8 +235,8 @@ impl TaskClient<'_> {
                 Ok(Some(turn)) => self.report(turn, Outcome::Failed, "not started: its turn reached it too late").await,
                 Ok(None) => self.say("waiting: the command runs elsewhere, or the task is paused"),
                 // A task that was removed a moment ago is made again by the next request.
-                Err(failure) if is_temporary(&failure) || failure.message.contains("(no_such_task,") => {
-                    self.say(&format!("waiting: {}", failure.message));
+                Err(failure) if is_temporary(&failure) || failure.has_code("no_such_task") => {
+                    self.say_once(failure.identity(), &format!("waiting: {}", failure.message));
                 }
                 Err(failure) => return Err(failure),
             }
@@ -252,7 +255,7 @@ impl TaskClient<'_> {
                     sleep(every).await;
                 }
                 Err(failure) if is_temporary(&failure) => sleep(TASK_POLL).await,
-                Err(failure) => return self.say(&failure.message),
+                Err(failure) => return self.say_once(failure.identity(), &failure.message),
             }
         }
     }

@@ -319,7 +319,9 @@ fn refusal(status: StatusCode, body: &[u8]) -> Failure {
         400..=499 => Exit::BadData,
         _ => Exit::Internal,
     };
-    let message = match serde_json::from_slice::<ProblemDocument>(body) {
+
+    let problem = serde_json::from_slice::<ProblemDocument>(body);
+    let message = match &problem {
         Ok(it) if it.request_id.is_empty() => format!("{} ({})", it.detail, it.code),
         Ok(it) => format!("{} ({}, request {})", it.detail, it.code, it.request_id),
         Err(_of_a_proxy) if status == 413 => {
@@ -327,5 +329,5 @@ fn refusal(status: StatusCode, body: &[u8]) -> Failure {
         }
         Err(_of_a_proxy) => format!("the node answered {status}"),
     };
-    Failure::new(exit, message)
+    Failure { exit, message, code: problem.ok().map(|it| it.code) }
 }

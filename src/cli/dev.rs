@@ -127,7 +127,7 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     // Before anything of another dev's is touched.
     let _lock = data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
     let before = put_aside(dir).map_err(failed)?;
-    let nothing = |Failure { exit, message }| Failure::new(exit, format!("{message}; nothing was started"));
+    let nothing = |Failure { exit, message, .. }| Failure::new(exit, format!("{message}; nothing was started"));
     let files = arguments.import.iter().map(open_import).collect::<Result<_, _>>().map_err(nothing)?;
     has_old_ports(&nodes).and_then(|()| has_ports(&nodes)).map_err(nothing)?;
     arguments.app.as_deref().map_or(Ok(()), app::check_directory).map_err(nothing)?;
@@ -315,7 +315,7 @@ async fn prepare(
     };
     for (import, file) in arguments.import.iter().zip(files) {
         let report = transfer::upload(&local, &ImportArguments { plain: verbose, ..import.clone() }, file).await;
-        let named = |Failure { exit, message }| Failure::new(exit, format!("{}: {message}", import.file.display()));
+        let named = |Failure { exit, message, .. }| Failure::new(exit, format!("{}: {message}", import.file.display()));
         let said = text::imported(import, &read(&report.map_err(named)?)?);
         output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);
     }

@@ -15,12 +15,25 @@ pub struct Failure {
     pub exit: Exit,
     /// What happened, whether anything changed, what to do. Empty where all is said already.
     pub message: String,
+    /// The code of the problem document, if a node has refused a request.
+    pub code: Option<String>,
 }
 
 impl Failure {
     /// A failure.
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit, message: message.into() }
+        Self { exit, message: message.into(), code: None }
+    }
+
+    #[must_use]
+    pub fn has_code(&self, code: &str) -> bool {
+        self.code.as_deref() == Some(code)
+    }
+
+    /// Equal for repeats of one failure, although each message has a new request id.
+    #[must_use]
+    pub fn identity(&self) -> &str {
+        self.code.as_deref().unwrap_or(&self.message)
     }
 
     /// Reading or writing `what` failed.

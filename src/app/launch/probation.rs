@@ -6,9 +6,11 @@ use std::time::Duration;
 use hyper::Method;
 use serde_json::Value;
 
+use ringfort_base::exit::Exit;
 use ringfort_base::limits::PROBATION;
 use ringfort_base::time;
 use ringfort_cli::client::{Client, escape};
+use ringfort_cli::output::Failure;
 use ringfort_runtime::procfs;
 use ringfort_store::slots::Trial;
 
@@ -92,10 +94,16 @@ async fn look(client: &Client, worker: u32, trial: &Trial, before: (u64, u64)) -
 }
 
 async fn ask(client: &Client, path: &str) -> Result<String, String> {
+    get(client, path).await.map_err(|failure| failure.message)
+}
+
+async fn get(client: &Client, path: &str) -> Result<String, Failure> {
     let asking = async { client.send(Method::GET, path, &[], ringfort_net::client::full("")).await?.bytes().await };
     let answer = tokio::time::timeout(ANSWER_PATIENCE, asking).await;
-    let answer = answer.map_err(|_late| format!("no answer within {} s", ANSWER_PATIENCE.as_secs()))?;
-    answer.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).map_err(|failure| failure.message)
+    let answer = answer.map_err(|_late| {
+        Failure::new(Exit::Unavailable, format!("no answer within {} s", ANSWER_PATIENCE.as_secs()))
+    })?;
+    answer.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 async fn document(client: &Client, path: &str) -> Result<Value, String> {
@@ -105,8 +113,8 @@ async fn document(client: &Client, path: &str) -> Result<Value, String> {
 
 /// A node that an operator has drained counts as ready.
 async fn is_ready(client: &Client) -> Result<(), String> {
-    match ask(client, "/readyz").await {
-        Err(reason) if !reason.contains("(draining,") => Err(reason),
+    match get(client, "/readyz").await {
+        Err(failure) if !failure.has_code("draining") => Err(failure.message),
         Ok(_) | Err(_) => Ok(()),
     }
 }

@@ -167,7 +167,7 @@ pub(super) async fn started(node: &mut DevNode) -> Done {
     let local = node.local();
     let pid = node.pid();
     let trouble = tokio::select! {
-        ready = wait_until_ready(&local, pid) => ready.err().map(|Failure { exit, message }| {
+        ready = wait_until_ready(&local, pid) => ready.err().map(|Failure { exit, message, .. }| {
             let waited = || format!("is not ready after {} s: {message}", READY_TIMEOUT.as_secs());
             (exit, if exit == Exit::Denied { message.clone() } else { waited() })
         }),

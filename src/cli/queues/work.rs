@@ -119,7 +119,7 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
             ended if options.until_empty && (ended.is_ok() || failures > 5) => return ended.map(drop),
             Ok(None) => {}
             Err(failure) if is_temporary(&failure) => {
-                worker.say(&format!("waiting: {}", failure.message));
+                worker.say_once(failure.identity(), &format!("waiting: {}", failure.message));
                 sleep(4 * PAUSE).await;
             }
             Err(failure) => return Err(failure),
@@ -183,10 +183,13 @@ async fn finish(child: &mut Child, input: Vec<u8>, end: &mut Vec<u8>) -> Result<
 }
 
 impl Worker<'_> {
-    /// Prints a message unless it is the last one again.
     fn say(&self, message: &str) {
-        let lasting = message.split(", request ").next().unwrap_or(message);
-        if self.last_message.replace(lasting.to_owned()) != lasting {
+        self.say_once(message, message);
+    }
+
+    /// Prints a message unless the last one had the same `identity`.
+    fn say_once(&self, identity: &str, message: &str) {
+        if self.last_message.replace(identity.to_owned()) != identity {
             output::note(format_args!("ringfort queue work: {message}"));
         }
     }
