@@ -117,7 +117,7 @@ pub fn control_command(bytes: &[u8]) {
     for one in pieces(bytes) {
         let Ok(command) = Command::from_bytes(one) else { continue };
         assert_eq!(Command::from_bytes(&command.to_bytes()), Ok(command.clone()));
-        assert!(!command.in_words().is_empty() || matches!(command, Command::Ordered { .. }));
+        assert!(!command.in_words().is_empty() || matches!(command, Command::Ordered { .. } | Command::Audited { .. }));
         let before = state.clone();
         match state.apply(command) {
             Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => assert!(state == before),

@@ -15,6 +15,7 @@ use crate::update::view::UpdateView;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{release, time};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::update::preview::Preview;
 use ringfort_proto::control::update::{Progress, ReleaseFile, UpdateCommand};
@@ -149,7 +150,7 @@ impl Updates {
             }
             // In release 0.2.0 only `rollback` cancels.
             (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
-                control.order_in_words(caller, preview.cancelled_in_words(), Command::Note).await?;
+                control.note(caller, preview.record(AuditAction::CancelRelease), preview.cancelled_in_words()).await?;
                 return Ok(self.view());
             }
             (Order::Cancel, None) => return Err(NodeError::Control(Refused::Update("no release waits".to_owned()))),
@@ -215,7 +216,7 @@ impl Updates {
             .map_err(NodeError::Control)?
             .is_some()
         {
-            control.order_in_words(caller, preview.in_words(), Command::Note).await?;
+            control.note(caller, preview.record(AuditAction::CheckRelease), preview.in_words()).await?;
         }
         Ok(self.view())
     }

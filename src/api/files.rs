@@ -27,6 +27,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::files::{KEY_BYTES_MAX, Precondition, Version};
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
@@ -119,7 +120,12 @@ impl FileView {
 
 async fn bucket_of(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> {
     node.files.bucket(name).await.map_err(|error| {
-        let detail = error.to_string().replace(&format!("create {name}`"), &format!("create {name} --kind file`"));
+        if !matches!(error, NodeError::NoSuchBucket { .. }) {
+            return Problem::from(error);
+        }
+        // The usual advice would create a bucket of the wrong kind.
+        let advice = format!("make it with `ringfort bucket create {name} --kind file`");
+        let detail = format!("there is no bucket `{name}`; nothing was changed; {advice}");
         Problem { detail, ..Problem::from(error) }
     })
 }
@@ -243,16 +249,16 @@ async fn upload(
         }
     };
     let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(write_problem)?;
-    note_if_by_operator(&node, &caller, "uploads a file", &parts.uri).await;
+    note_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
     Ok(([(header::ETAG, version.etag())], Json(FileView::of(&file, version))).into_response())
 }
 
 /// Firmware is changed by hand, and belongs in the timeline. The files of programs and devices are too many for that.
-async fn note_if_by_operator(node: &Node, caller: &Caller, does: &str, uri: &Uri) {
+async fn note_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::bucket_and_id(uri.path())
     {
-        node.control.note_by_hand(caller, does, &bucket, &key).await;
+        node.control.note_by_hand(caller, change, &bucket, &key).await;
     }
 }
 
@@ -264,7 +270,7 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     parameter::parse(&uri, &[])?;
     node.files.delete(&file_of(&node, &uri).await?, precondition(&headers)?).await.map_err(write_problem)?;
-    note_if_by_operator(&node, &caller, "deletes a file", &uri).await;
+    note_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -9,6 +9,7 @@ use http::Response;
 use serde::Deserialize;
 
 use crate::servers::{FROM_SERVER, ServerFailure};
+use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
 /// A response after which a failure says nothing about the app's version.
@@ -52,7 +53,7 @@ impl Obstacle {
             return None;
         }
 
-        let detail = problem.map(|problem| crate::cause_of(problem.detail));
+        let detail = problem.map(|problem| without_outcome(problem.detail));
         Some(Self::Refusal { status, detail: detail.unwrap_or_else(|_no_problem| response.status().to_string()) })
     }
 }

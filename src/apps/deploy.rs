@@ -15,8 +15,9 @@ use crate::manifest::{Manifest, ObjectClass};
 use crate::package::{Package, Trust};
 use crate::setup::{self, Setup, Step};
 use crate::status::AppStatus;
-use crate::{cause_of, unsuitable};
+use crate::unsuitable;
 use ringfort_base::codec;
+use ringfort_base::message::without_outcome;
 use ringfort_features::backup::app::AppPackages;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
@@ -231,7 +232,10 @@ impl Deployments {
             notes.push("an app needs format level 2, from which the cluster cannot go back to release 0.3".to_owned());
         }
         notes.extend(
-            previous.as_ref().err().map(|error| format!("the version in force is not compared: {}", cause_of(error))),
+            previous
+                .as_ref()
+                .err()
+                .map(|error| format!("the version in force is not compared: {}", without_outcome(error))),
         );
         notes.extend(
             (!package.is_signed).then(|| "no trusted key has signed this package; `app_unsigned` allows it".to_owned()),

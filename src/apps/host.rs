@@ -17,13 +17,14 @@ use tokio::time::timeout;
 use crate::call::{Call, Outcome, QUEUE_TIME, Role, Work};
 use crate::failure::{Failure, PublicFailure};
 use crate::log::{Entry, Log};
+use crate::messages;
 use crate::objects::records::Records;
 use crate::package::Package;
 use crate::process::Process;
 use crate::servers::Servers;
 use crate::store::PackageStore;
 use crate::version::{QUEUE_CALLS_MAX, Queues, REPORTS_MAX, Tallies, Version};
-use crate::{cause_of, messages};
+use ringfort_base::message::without_outcome;
 use ringfort_base::{tick, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_engine::wire::CALL_TIME;
@@ -326,7 +327,7 @@ impl Host {
     /// Otherwise a site that has dropped the app's key would learn of it at its next restart.
     async fn check_trust(&self) {
         let Some(package) = self.package() else { return };
-        let refusal = self.packages.open(package.bytes.clone()).await.err().map(cause_of);
+        let refusal = self.packages.open(package.bytes.clone()).await.err().map(without_outcome);
         // Workers take each notice for a new version.
         self.current.send_if_modified(|current| std::mem::replace(&mut current.refusal, refusal) != current.refusal);
     }
@@ -356,7 +357,8 @@ impl Host {
     }
 
     async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<Queues>), String> {
-        let version = Version::new(self.packages.open_stored(id).await.map_err(cause_of)?, Arc::clone(&self.shared));
+        let version =
+            Version::new(self.packages.open_stored(id).await.map_err(without_outcome)?, Arc::clone(&self.shared));
         let calls = version.start().await.map_err(|failure| does_not_load(&failure, &version.package))?;
         Ok((version, Arc::new(calls)))
     }

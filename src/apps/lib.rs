@@ -29,11 +29,6 @@ fn unsuitable(why: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{why}; nothing was changed"))
 }
 
-/// An error as part of a longer message, which says for itself what was changed.
-fn cause_of(error: impl std::fmt::Display) -> String {
-    error.to_string().replace("; nothing was changed", "")
-}
-
 /// For the fuzzers: reads a text as the stack, the message and the headers that an app's code can send.
 pub fn read_text_of_engine(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));

@@ -10,6 +10,8 @@ use serde_json::Value;
 use serde_path_to_error::Segment;
 use toml_edit::{Document, Item};
 
+use ringfort_base::message;
+use ringfort_base::message::without_outcome;
 use ringfort_base::size;
 use ringfort_features::fleets::manage;
 use ringfort_features::import::text::Text;
@@ -151,8 +153,7 @@ pub(crate) struct Server {
 pub fn text_of(name: &str, bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
     let read = Text::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
-    let cause = |error: std::io::Error| error.to_string().split("; ").next().unwrap_or_default().to_owned();
-    read.map_err(|error| format!("{name}: {}; save it as UTF-8 text", cause(error)))?;
+    read.map_err(|error| format!("{name}: {}; save it as UTF-8 text", message::cause(error)))?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
@@ -371,7 +372,7 @@ impl Manifest {
 
 /// The API's errors begin with their field, which then gives the line.
 fn locate(text: &str, path: &[&str], why: impl Display) -> String {
-    let why = crate::cause_of(why);
+    let why = without_outcome(why);
     let document = Document::parse(text).ok();
     let mut item = document.as_ref().map(Document::as_item);
     let mut offset = 0;

@@ -11,10 +11,10 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::call::QUEUE_TIME;
-use crate::cause_of;
 use crate::host::{CallError, Current, Host};
 use crate::package::Package;
 use ringfort_base::id::NodeId;
+use ringfort_base::message::without_outcome;
 use ringfort_base::{pulse, time};
 use ringfort_engine::wire::{CALL_TIME, cut};
 use ringfort_features::due::DueRows;
@@ -91,7 +91,7 @@ struct Located {
 }
 
 fn unavailable(error: impl std::fmt::Display) -> ObjectError {
-    ObjectError::Unavailable(cause_of(error))
+    ObjectError::Unavailable(without_outcome(error))
 }
 
 fn busy() -> ObjectError {

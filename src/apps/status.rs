@@ -8,11 +8,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::cause_of;
 use crate::host::{Current, Host};
 use crate::log::{Cursor, LogView};
 use crate::package::Package;
 use crate::setup::Setup;
+use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, schema, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::app::tally::Tally;
@@ -265,8 +265,9 @@ impl Host {
             }
             AppQuestion::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
             AppQuestion::Stage(id) => {
-                let staged =
-                    async { crate::host::try_loading(&self.packages.open_stored(id).await.map_err(cause_of)?).await };
+                let staged = async {
+                    crate::host::try_loading(&self.packages.open_stored(id).await.map_err(without_outcome)?).await
+                };
                 answer(&staged.await.map_err(|why| format!("on {}: {why}", who.name)))
             }
         }

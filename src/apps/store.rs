@@ -11,7 +11,8 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use crate::package::{Package, Trust};
-use crate::{cause_of, unsuitable};
+use crate::unsuitable;
+use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, time};
 use ringfort_features::backup::app::AppPackages;
 use ringfort_features::files::{FileBucket, FileRef, Files, UploadOptions};
@@ -178,7 +179,7 @@ impl AppPackages for PackageStore {
         let refused = |why| {
             unsuitable(format!("the app in this backup is refused: {why}; or restore all else with `--without-app`"))
         };
-        Box::pin(async move { self.open(package).await.map(drop).map_err(cause_of).map_err(refused) })
+        Box::pin(async move { self.open(package).await.map(drop).map_err(without_outcome).map_err(refused) })
     }
 
     fn restore<'a>(

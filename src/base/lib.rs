@@ -16,6 +16,7 @@ pub mod id;
 pub mod limits;
 pub mod listen;
 pub mod memory;
+pub mod message;
 pub mod module_name;
 pub mod open_files;
 pub mod program;

@@ -23,6 +23,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPORT_AGAIN;
 use ringfort_base::{rng, time};
 use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::cluster::durability::{
     ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
@@ -509,7 +510,8 @@ impl Checker {
         let name = self.durability.cluster.who.name.clone();
         let by = By { name, via: Via::Local, from: None, at_ms: time::wall_ms() };
         let what = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
-        let entry = Command::Ordered { by, what, command: Box::new(Command::NoteAccess) };
+        let entry =
+            Command::NoteAccess.audited(by, what, AuditAction::Recover.into(), self.durability.control.state().level());
         self.durability.control.group.propose(entry).await?;
         Ok(())
     }

@@ -8,6 +8,7 @@ use ringfort_base::{schema, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::audit::record::{AuditAction, AuditRecord};
 use ringfort_proto::access::maker;
 use ringfort_proto::access::maker::Maker;
 use ringfort_proto::control::members::{Change, Invite};
@@ -70,16 +71,23 @@ impl<'g> Invites<'g> {
                 "node {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` takes it out"
             )));
         }
-        self.order(caller, format!("removes invite {id}"), Change::RemoveInvite { id }).await?;
+        self.order(
+            caller,
+            AuditAction::Remove.into(),
+            format!("removes invite {id}"),
+            Command::Cluster(Change::RemoveInvite { id }),
+        )
+        .await?;
         Ok(())
     }
 
     /// Stores a new invite and returns its number.
     pub async fn add(&self, caller: &Caller, invite: Invite) -> Result<u64, NodeError> {
-        let what = caller.as_maker(&self.group.state())?.audit_text(&invite);
+        let record = caller.as_maker(&self.group.state())?.audit_record(&invite);
         self.remove_revoked(caller).await;
         let Invite { hash, made_ms, expires_ms, replaces, .. } = invite;
-        let applied = self.order(caller, what, Change::Invite { hash, made_ms, expires_ms, replaces }).await?;
+        let command = Command::Cluster(Change::Invite { hash, made_ms, expires_ms, replaces });
+        let applied = self.order(caller, record, command.in_words(), command).await?;
         if let Applied::InviteAdded(id) = applied { Ok(id) } else { Err(NodeError::Unknown) }
     }
 
@@ -102,7 +110,10 @@ impl<'g> Invites<'g> {
                 continue;
             }
             let what = format!("removes invite {id}, whose maker has lost access");
-            match self.order(caller, what, Change::RemoveInvite { id }).await {
+            match self
+                .order(caller, AuditAction::Remove.into(), what, Command::Cluster(Change::RemoveInvite { id }))
+                .await
+            {
                 Ok(_) | Err(NodeError::NotFound { .. } | NodeError::Control(_)) => {}
                 Err(error) => {
                     tracing::warn!(%error, "a revoked invite could not be removed");
@@ -112,8 +123,13 @@ impl<'g> Invites<'g> {
         }
     }
 
-    async fn order(&self, caller: &Caller, what: String, change: Change) -> Result<Applied, NodeError> {
-        let command = Box::new(Command::Cluster(change));
-        Ok(self.group.propose(Command::Ordered { by: caller.by(), what, command }).await?)
+    async fn order(
+        &self,
+        caller: &Caller,
+        record: AuditRecord,
+        what: String,
+        command: Command,
+    ) -> Result<Applied, NodeError> {
+        Ok(self.group.propose(command.audited(caller.by(), what, record, self.group.state().level())).await?)
     }
 }

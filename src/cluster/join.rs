@@ -378,7 +378,9 @@ impl Joins {
             By { name: "an invite".to_owned(), via: Via::Anonymous, from: Some(from.ip()), at_ms: time::wall_ms() };
         let command = Command::Cluster(Change::Admit(Box::new(admission)));
         let what = command.in_words();
-        Ok(self.control.group.propose(Command::Ordered { by, what, command: Box::new(command) }).await?)
+        let state = self.control.state();
+        let record = command.record(&state);
+        Ok(self.control.group.propose(command.audited(by, what, record, state.level())).await?)
     }
 }
 

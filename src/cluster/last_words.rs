@@ -14,6 +14,7 @@ use ringfort_base::{sort, time};
 use ringfort_observe::crash;
 use ringfort_observe::crash::Report;
 use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
+use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_proto::message::Notice;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
@@ -94,16 +95,19 @@ impl Ends {
 
     /// Records a crash report, and returns a phrase to follow the node's name. If the report only guesses the cause and
     /// the node sent last words, returns those. `None` if an earlier report covered this exit.
-    pub fn note_end(&self, report: &Report) -> Option<String> {
+    pub fn note_end(&self, report: &Report) -> Option<(String, CrashCause)> {
+        let cause = report.short().cause();
         let Report { node, at_ms, rescue, .. } = *report;
         match self.end_known(report) {
             Some(End { reported_ms: Some(_), .. }) => None,
-            Some(end) => Some(end.text),
+            // Its supervisor has announced the crash, but could not store a report.
+            Some(end) if cause == CrashCause::Unrecorded => Some((end.text, CrashCause::Disk)),
+            Some(end) => Some((end.text, cause)),
             None => {
                 let text = format!("failed: {}", report.reason);
                 let end = End { text: text.clone(), rescue, reported_ms: Some(at_ms), ..End::default() };
                 self.note(node, 0, end);
-                Some(text)
+                Some((text, cause))
             }
         }
     }

@@ -9,8 +9,9 @@ use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::control::State;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::message::Request;
 use ringfort_runtime::Runtime;
@@ -27,7 +28,6 @@ pub const APART: Duration = Duration::from_secs(5);
 /// The machine reads its configuration first.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
 const SHARE_WITHIN: Duration = Duration::from_secs(1);
-const ASKS: &str = "asks node ";
 
 pub struct Restarts {
     control: Arc<Control>,
@@ -59,7 +59,7 @@ impl Restarts {
         let missing = || NodeError::NotFound { what: "node", name: node.to_string() };
         let name = &state.member(node).ok_or_else(missing)?.name;
         self.check(&state, node, name)?;
-        self.take_turn(caller, &format!("{node} ({name}) to restart")).await?;
+        self.take_turn(caller, node, format!("asks node {node} ({name}) to restart")).await?;
 
         let done = if node == self.cluster.who.node {
             self.here().await
@@ -70,15 +70,15 @@ impl Restarts {
     }
 
     /// Records the restart in the audit log, unless another machine is restarting.
-    async fn take_turn(&self, caller: &Caller, order: &str) -> Result<(), NodeError> {
-        let what = format!("{ASKS}{order}");
-        check_turn(&self.control.state(), &what, u64::MAX)?;
-        self.control.order_in_words(caller, what.clone(), Command::Note).await?;
+    async fn take_turn(&self, caller: &Caller, node: NodeId, what: String) -> Result<(), NodeError> {
+        let record = AuditAction::RestartNode.on_node(node);
+        check_turn(&self.control.state(), node, u64::MAX)?;
+        self.control.note(caller, record.clone(), what).await?;
 
         // The audit has one order on all machines. Of two restarts that were asked for at once, the later one gives way.
         let state = self.control.state();
-        let own = state.audit.entries().rev().find(|entry| entry.what == what).map_or(u64::MAX, |entry| entry.seq);
-        check_turn(&state, &what, own)
+        let own = state.audit.entries().rev().find(|entry| entry.record == record).map_or(u64::MAX, |entry| entry.seq);
+        check_turn(&state, node, own)
     }
 
     /// Restarts this machine by its own decision, after the caller has made the checks. `prepare` runs when nothing else can
@@ -90,7 +90,8 @@ impl Restarts {
     ) -> Result<(), NodeError> {
         let who = &self.cluster.who;
         let caller = Caller { name: who.name.as_str().into(), ..Caller::local() };
-        self.take_turn(&caller, &format!("{} ({}) to restart and {purpose}", who.node, who.name)).await?;
+        self.take_turn(&caller, who.node, format!("asks node {} ({}) to restart and {purpose}", who.node, who.name))
+            .await?;
 
         prepare.await?;
         self.switch.send_replace(true);
@@ -164,9 +165,9 @@ impl Restarts {
 }
 
 /// Refuses if another machine was asked to restart a moment before the entry `before`.
-fn check_turn(state: &State, what: &str, before: u64) -> Result<(), NodeError> {
+fn check_turn(state: &State, node: NodeId, before: u64) -> Result<(), NodeError> {
     let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before);
-    let last = entries.find(|entry| entry.what.starts_with(ASKS) && entry.what != what);
+    let last = entries.find(|entry| entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node));
     match last.filter(|entry| time::wall_ms().abs_diff(entry.by.at_ms) < time::millis(APART)) {
         Some(_) => Err(refused("another machine is restarting; try again when it is back")),
         None => Ok(()),

@@ -85,7 +85,7 @@ fn views(parts: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
 
 /// The cause and what to do, for a reader without a shell.
 fn in_words(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
-    let remedy = Code::named(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.cause));
+    let remedy = Code::named(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.facts()));
     // The advice of an app's own alarm is its vendor's.
     let to_do = remedy
         .as_ref()

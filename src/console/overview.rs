@@ -173,10 +173,7 @@ async fn view(node: &Node, range: Range) -> View {
     }
     let alarms = alarms::of(&alarms, &names);
     let changes = node.trends.headlines().await;
-    let mut verdict = verdict(node, &alarms);
-    if !changes.is_empty() {
-        verdict.sentence = verdict.sentence.replace("All is well", "No alarm is raised");
-    }
+    let verdict = verdict(node, &alarms, &changes);
     let slots = Slots::of(&activity, range, time::wall_ms());
     let survives = node.ring.survives();
     let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
@@ -203,7 +200,7 @@ async fn view(node: &Node, range: Range) -> View {
     }
 }
 
-fn verdict(node: &Node, alarms: &[AlarmView]) -> Verdict {
+fn verdict(node: &Node, alarms: &[AlarmView], changes: &[String]) -> Verdict {
     let harm = match alarms.iter().map(|alarm| alarm.harm).min() {
         Some(Harm::Now) => "Act now.",
         Some(Harm::Some) => "Some requests may be slow or refused.",
@@ -212,7 +209,8 @@ fn verdict(node: &Node, alarms: &[AlarmView]) -> Verdict {
     let kind = alarms.iter().map(|alarm| alarm.kind).min().unwrap_or("ok");
     let sentence = match alarms {
         _ if node.stopping.has_begun() => "This machine is stopping: it finishes what it has begun.".to_owned(),
-        [] => "All is well.".to_owned(),
+        [] if changes.is_empty() => "All is well.".to_owned(),
+        [] => "No alarm is raised.".to_owned(),
         [one] => format!("{}. {harm}", one.summary),
         several => format!("{} things need attention. {harm}", several.len()),
     };

@@ -108,7 +108,7 @@ impl Machine {
 /// Logs an audit entry, because the log may keep it longer than the audit does. All texts are quoted, so it takes one
 /// line.
 fn log(entry: &audit::Entry) {
-    let audit::Entry { seq, by, what, outcome, hash: _ } = entry;
+    let audit::Entry { seq, by, what, outcome, .. } = entry;
     let from = by.from.map(tracing::field::display);
     tracing::info!(target: "ringfort::audit", seq, by = by.name, via = ?by.via, from, what, ?outcome, "a change");
 }

@@ -27,13 +27,14 @@ use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::last_words::Ends;
 use ringfort_cluster::members::Membership;
 use ringfort_observe::alarm::judge::{Faults, HeldBack, RefusedThreads, Stall};
+use ringfort_observe::alarm::machine_prefix;
 use ringfort_observe::alarm::{Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge};
-use ringfort_observe::old_quotes;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::legacy;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
@@ -247,12 +248,14 @@ impl Alarms {
         found.extend(self.config_refused());
         found.extend(self.findings_of_this_node());
         found.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.own_findings(self.me())));
-        // Name this node, because the alarm is also shown on other nodes.
-        let me = self.me();
-        let called = self.called();
-        for finding in found.iter_mut().filter(|finding| finding.key.subject == me) {
-            finding.cause = format!("{called}: {}", finding.cause);
+
+        let who = &self.cluster.who;
+        let name = self.control.state().members.get(&who.node).map_or(&who.name, |member| &member.name).clone();
+        for finding in found.iter_mut().filter(|finding| finding.key.subject == self.me()) {
+            finding.cause.insert_str(0, &machine_prefix(who.node, &name));
+            finding.facts.machine = Some(name.clone());
         }
+
         found.extend(self.findings_of_the_cluster());
         found.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.findings()));
         found
@@ -408,9 +411,9 @@ impl Alarms {
                  command.";
             found.push(Finding::new(Code::Removed, me, cause, to_do));
         }
-        if let Some(text) = self.configuration.now().certificate.as_ref().and_then(|view| view.warning(time::wall_ms()))
+        if let Some((cause, to_do)) =
+            self.configuration.now().certificate.as_ref().and_then(|view| view.expiry(time::wall_ms()))
         {
-            let (cause, to_do) = text.split_once("; ").unwrap_or((&text, "replace it"));
             let cause = format!("{cause}.");
             found.push(Finding::new(Code::CertificateEnds, me, cause, sentence(to_do)));
         }
@@ -538,7 +541,7 @@ impl AllAlarms {
             self.unanswered.insert(node, "its answer is not understood".to_owned());
             return;
         };
-        old_quotes::remove(&mut alarm.cause);
+        legacy::quotes::remove(&mut alarm.cause);
         let same = |other: &&mut ReportedAlarm| other.alarm.code == alarm.code && other.alarm.subject == alarm.subject;
         match self.alarms.iter_mut().find(same) {
             Some(known) => known.told_by.push(node),

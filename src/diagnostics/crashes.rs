@@ -247,13 +247,16 @@ impl CrashReports {
     fn tell_crash(&self, report: &Report) {
         let Report { node, name, kind, reason, .. } = report;
         tracing::warn!(%node, id = report.id.as_str(), kind = kind.name(), reason, "a crash report is kept");
-        let (kind, how) = if report.fatal {
-            let Some(how) = self.ends.note_end(report) else { return };
-            (event::Kind::Crash, how)
+
+        let (kind, how, cause) = if report.fatal {
+            let Some((how, cause)) = self.ends.note_end(report) else { return };
+            (event::Kind::Crash, how, Some(cause))
         } else {
-            (event::Kind::Failure, format!("had a failure and goes on: {reason}"))
+            (event::Kind::Failure, format!("had a failure and goes on: {reason}"), None)
         };
-        self.timeline.record_events(vec![Event::of_node(kind, *node, format!("node {node} ({name}) {how}"))]);
+        let mut event = Event::of_node(kind, *node, format!("node {node} ({name}) {how}"));
+        event.facts.crash = cause;
+        self.timeline.record_events(vec![event]);
     }
 
     /// Stores a report from another node. The report must be about the sender.

@@ -10,6 +10,7 @@ use crate::timeline::Timeline;
 use ringfort_base::id::NodeId;
 use ringfort_base::{flight, time};
 use ringfort_observe::event::{Event, Kind, NumberedEvent};
+use ringfort_proto::access::audit::record::AuditAction;
 
 pub mod watcher;
 
@@ -68,7 +69,8 @@ impl Timeline {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
         let text = format!("node {node} ({name}) reloaded its configuration, by order of {by}: {changed}");
-        let event = Event::of_node(Kind::ConfigReloaded, node, text);
+        let mut event = Event::of_node(Kind::ConfigReloaded, node, text);
+        event.facts.action = Some(AuditAction::Change);
         self.record_events(vec![Event { by: Some(by.to_owned()), ..event }]);
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::timeline::Timeline;
-use ringfort_proto::control::Command;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
@@ -33,9 +33,10 @@ impl Reloads {
         let mut changed = done.changes.clone();
         changed.extend(done.certificate_changed.then(|| "the certificate shown".to_owned()));
         let changed = if changed.is_empty() { "nothing".to_owned() } else { changed.join(", ") };
+        // The timeline gets an entry of its own kind, which also works without a majority.
         self.timeline.record_reload(&caller.name, &changed);
         self.control
-            .order_in_words(caller, format!("reads the configuration anew: changes {changed}"), Command::Note)
+            .note(caller, AuditAction::Internal, format!("reads the configuration anew: changes {changed}"))
             .await?;
         Ok(())
     }

@@ -28,7 +28,7 @@ use ringfort_base::{flight, program, release, time};
 use ringfort_observe::crash::Report;
 use ringfort_observe::rescue::{Lives, Next};
 use ringfort_observe::{crash, rescue as rescue_rules};
-use ringfort_proto::control::update::CRASH_LOOP;
+use ringfort_proto::legacy::CRASH_LOOP;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_store::slots;
 use ringfort_store::slots::Slots;

@@ -286,7 +286,7 @@ mod tests {
         let by = Caller::local().by();
         let log = |texts: &str| {
             let mut log = Log::default();
-            texts.chars().for_each(|text| log.push(by.clone(), text.into(), Outcome::Noted));
+            texts.chars().for_each(|text| log.push(by.clone(), text.into(), None, Outcome::Noted));
             log
         };
         assert_eq!(["abc", "ab", "axc", "a"].map(|now| resume_after(&log(now), log("ab").head())), [2, 2, 0, 0]);

@@ -22,6 +22,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
 use ringfort_base::{schema, sort, time};
+use ringfort_observe::crash::Short;
 use ringfort_observe::crash::UNNOTED;
 use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
 use ringfort_observe::logline::Record;
@@ -30,6 +31,7 @@ use ringfort_observe::timeline::{Entry, Linked};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::facts::{self, CrashCause, EventFacts};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 use ringfort_runtime::cluster::Cluster;
@@ -98,6 +100,9 @@ pub struct EntryView {
     pub cause_text: Option<String>,
     /// The id of the entry that it ends.
     pub ends: Option<String>,
+    /// Null in the response of an older release.
+    #[serde(default, deserialize_with = "facts::if_known")]
+    pub facts: Option<EventFacts>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -144,9 +149,9 @@ impl Gathered {
         let view = |link: &&Linked| {
             let Linked { entry, told_by, cause, ends } = (*link).clone();
             let at = time::rfc3339(entry.at_ms());
-            let Entry { id, kind, node, code, by, text, .. } = entry;
+            let Entry { id, kind, node, code, by, text, facts, .. } = entry;
             let cause_text = cause.as_deref().and_then(|cause| texts.get(cause)).map(|text| (*text).to_owned());
-            EntryView { id, at, kind, node, code, by, text, told_by, cause, cause_text, ends }
+            EntryView { id, at, kind, node, code, by, text, told_by, cause, cause_text, ends, facts: Some(facts) }
         };
         TimelineView {
             entries: fitting.iter().skip(skip).map(view).collect(),
@@ -244,7 +249,7 @@ impl Timeline {
     }
 
     /// How this node's previous run ended, if it did not stop cleanly.
-    pub(crate) async fn last_unclean_exit(&self) -> Option<String> {
+    pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
         let dir = self.dir();
         let looked = worker::block("reading the timeline", move || {
             let last = logs::reader(dir).tail(1);
@@ -257,27 +262,27 @@ impl Timeline {
         }
         let deadline = time::mono() + END_FOUND_WITHIN;
         loop {
-            if let Some(reason) = self.end_reported_since(last.at_ms()).await {
-                return Some(format!("failed: {reason}"));
+            if let Some(report) = self.end_reported_since(last.at_ms()).await {
+                return Some((format!("failed: {}", report.reason), report.cause()));
             }
             if time::mono() >= deadline {
-                return Some(format!(
-                    "failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it"
-                ));
+                let text =
+                    format!("failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it");
+                return Some((text, CrashCause::Unrecorded));
             }
             // The supervisor is investigating at the same time.
             tokio::time::sleep(WATCH_TICK).await;
         }
     }
 
-    /// The reason in the last fatal report of this node since `since_ms`.
-    async fn end_reported_since(&self, since_ms: u64) -> Option<String> {
+    /// The last fatal report of this node since `since_ms`.
+    async fn end_reported_since(&self, since_ms: u64) -> Option<Short> {
         let me = self.cluster.who.node;
         let reports = crashes::list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
         let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
         let mut its = reports.into_iter().rev().filter(|report| report.node == me && report.fatal);
         let since = since_ms..=dates::latest_ms(time::wall_ms().max(since_ms)).unwrap_or(u64::MAX);
-        its.find(|report| since.contains(&at_ms(&report.at))).map(|report| report.reason)
+        its.find(|report| since.contains(&at_ms(&report.at)))
     }
 
     fn dir(&self) -> PathBuf {
@@ -369,12 +374,12 @@ impl Timeline {
 /// The form of an event on disk and between nodes.
 fn record_of(teller: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     let NumberedEvent { seq, stamp, lost_before, event, .. } = numbered.clone();
-    let Event { kind, node, code, text, epoch, by } = event;
+    let Event { kind, node, code, text, epoch, by, facts } = event;
     let text = if lost_before > 0 { format!("{text} ({lost_before} entries before this one are lost)") } else { text };
     let id = EventId { node: teller, start, seq }.to_string();
     let kind = kind.name().to_owned();
     let code = code.map(str::to_owned);
-    Entry { id, stamp, teller, kind, node, code, epoch, by, text }.to_record(start, seq)
+    Entry { id, stamp, teller, kind, node, code, epoch, by, text, facts }.to_record(start, seq)
 }
 
 /// The lines from disk, plus those in memory that are not among them, oldest first.

@@ -17,7 +17,7 @@ use ringfort_base::sort;
 use ringfort_config::shared;
 use ringfort_features::backup::Backups;
 use ringfort_features::backup::s3::S3Backups;
-use ringfort_proto::control::Command;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::app_alarms::AppAlarms;
@@ -83,9 +83,7 @@ impl Trials {
         let group = shared::group(name).ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
         // The test must also work while the cluster has no majority.
         if self.control.group.catch_up().await.is_ok() {
-            self.control
-                .order_in_words(caller, format!("tests the settings for {}", group.name), Command::Note)
-                .await?;
+            self.control.note(caller, AuditAction::Inspect, format!("tests the settings for {}", group.name)).await?;
         }
         let question = Question::Test(group.name.to_owned());
         let (mut trials, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, self.here(group.name)).await;

@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use ringfort_proto::control::{Bucket, Command, Refused, State};
+use ringfort_proto::control::{Bucket, Refused, State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -30,6 +30,7 @@ use crate::tasks::TaskService;
 use ringfort_base::{release, time};
 use ringfort_kv::Keys;
 use ringfort_kv::snapshot::Snapshot;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
@@ -236,7 +237,7 @@ impl Backups {
         // runs.
         if self.control.group.catch_up().await.is_ok() {
             let lacking: String = without.iter().map(|name| format!(", without bucket `{name}`")).collect();
-            self.control.order_in_words(caller, format!("makes a backup{lacking}"), Command::Note).await?;
+            self.control.note(caller, AuditAction::Inspect, format!("makes a backup{lacking}")).await?;
         }
 
         let at_ms = self.cluster.time_ms();

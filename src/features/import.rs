@@ -22,10 +22,12 @@ use crate::tasks::lease::LeaseWatch;
 use ringfort_base::{compressed, rng, time};
 use ringfort_kv::Keys;
 use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::{Bucket, Command, Refused};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::kv::object::Action;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::admission::{Permit, Permits};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
@@ -199,7 +201,13 @@ impl Imports {
         self.control.view().check_writable(name)?;
         let import = self.prepare(caller, name, surveyed, None).await?;
         // Write the audit entry before the first row, so that no import goes unrecorded.
-        self.control.order_in_words(caller, format!("imports into bucket `{name}`"), Command::Note).await?;
+        self.control
+            .note(
+                caller,
+                AuditAction::WriteData.on(ResourceKind::Bucket, name),
+                format!("imports into bucket `{name}`"),
+            )
+            .await?;
         Ok(import)
     }
 
@@ -292,7 +300,11 @@ impl Import {
         if let Some(columns) = &report.columns {
             imports
                 .control
-                .order_in_words(&caller, format!("changes the columns of bucket `{name}`: {columns}"), Command::Note)
+                .note(
+                    &caller,
+                    AuditAction::ChangeColumns.on(ResourceKind::Bucket, &name),
+                    format!("changes the columns of bucket `{name}`: {columns}"),
+                )
                 .await?;
         }
         if let Some(columns) = columns.filter(|_| report.stored + report.unchanged > 0) {

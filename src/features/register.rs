@@ -17,16 +17,18 @@ use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::WriteOptions;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cluster::ring;
+use ringfort_proto::control::Bucket;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Sibling};
 use ringfort_proto::kv::strong::operation;
 use ringfort_proto::register::Row;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::program::Life;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
@@ -290,6 +292,6 @@ impl Registers {
     async fn audit(&self, caller: &Caller, does: &str, name: &str, id: &Key) -> Result<(), NodeError> {
         let hash = ring::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
         let words = format!("{does} in register `{name}` (id {hash:016x})");
-        self.control.order_in_words(caller, words, Command::Note).await.map(drop)
+        self.control.note(caller, AuditAction::WriteData.on(ResourceKind::Bucket, name), words).await
     }
 }

@@ -20,13 +20,13 @@ use ringfort_http::range::{self, Wanted};
 use ringfort_manual::Visit;
 use ringfort_net::call;
 use ringfort_observe::alarm::remedy;
-use ringfort_observe::mentions;
 use ringfort_observe::outcomes::history::{History, Merged};
 use ringfort_observe::outcomes::trends;
 use ringfort_proto::access::certificate;
 use ringfort_proto::access::sign_on;
 use ringfort_proto::cluster::join::JoinRequest;
 use ringfort_proto::control::State;
+use ringfort_proto::legacy;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::{app, files, queue};
 
@@ -63,8 +63,8 @@ pub fn rows(bytes: &[u8]) {
         assert_eq!(JobId::parse(written).map(|id| id.to_string()).as_ref(), Some(written));
     }
     let _any = (Receipt::parse(&text), text.parse::<Proxy>(), sign_on::parse_grants(&text));
-    let _any =
-        (ringfort_apps::log::parse_cursor(&text), mentions::of(&text).count(), remedy::cause_without_commands(&text));
+    let _any = (ringfort_apps::log::parse_cursor(&text), remedy::cause_without_commands(&text));
+    let _any = (legacy::audit::record(&text), legacy::alarm_facts("access_refused", &text), legacy::exit_status(&text));
     let headers = HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
     for size in [0, 1, 1000, u64::MAX] {
         if let Wanted::Part(part) = range::wanted(&headers, b"\"a\"", size) {

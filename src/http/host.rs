@@ -50,7 +50,14 @@ pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let code = problem.code;
         let text = "it names another host than this node";
-        node.refusals.note_rejection(Rejection { code, fault: Fault::Theirs, text, from, counted: false });
+        node.refusals.note_rejection(Rejection {
+            code,
+            fault: Fault::Theirs,
+            text,
+            bucket: None,
+            from,
+            counted: false,
+        });
         if let Some(dropped) = node.refusals.misdirected.admit(time::mono()) {
             tracing::info!(dropped, "a request over plain HTTP named another host");
         }

@@ -56,13 +56,21 @@ impl Asked {
         let Self { route, uri, shown, from, .. } = self;
         let status = response.status();
         let Some(ProblemNote { code, detail, reason }) = response.extensions().get() else { return };
-        if !is_of_token(status) {
-            let Some(fault) = fault_of(status, code).filter(|_| is_for_devices(route.need)) else { return };
-            node.refusals.note_rejection(Rejection { code, fault, text: detail, from: *from, counted: true });
-        }
         let names_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
             || route.path.starts_with("/v1/buckets/");
-        let bucket = path::segment(uri.path(), 2).ok().filter(|_| names_bucket);
+        let bucket = if names_bucket { path::segment(uri.path(), 2).ok() } else { None };
+
+        if !is_of_token(status) {
+            let Some(fault) = fault_of(status, code).filter(|_| is_for_devices(route.need)) else { return };
+            node.refusals.note_rejection(Rejection {
+                code,
+                fault,
+                text: detail,
+                bucket: bucket.as_deref(),
+                from: *from,
+                counted: true,
+            });
+        }
         let last = Last { from: *from, route: Some((route.method, route.path)), reason: reason.clone() };
         node.refusals.count(code, shown, bucket.as_deref(), last);
     }

@@ -2,6 +2,7 @@
 
 use crate::Keys;
 use ringfort_base::time;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -20,7 +21,10 @@ impl Keys {
         let restore = self.0.control.state().unfinished_restores().find(|restore| restore.closed.contains(name));
         if let Some(restore) = restore {
             let give_up = restore.retaining(|closed| closed != name, self.0.control.state().level());
-            self.0.control.order_in_words(caller, format!("gives up the restore of `{name}`"), give_up).await?;
+            self.0
+                .control
+                .order_as(caller, AuditAction::Restore, format!("gives up the restore of `{name}`"), give_up)
+                .await?;
         }
         tracing::info!(bucket = name, at = time::rfc3339(time::wall_ms()), "bucket removed");
         Ok(())

@@ -8,12 +8,14 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::mentions;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 use ringfort_base::{schema, sort, time};
 use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
+use ringfort_proto::diagnostics::facts::{self, AlarmFacts};
+use ringfort_proto::legacy;
+use ringfort_proto::resource::{self, Resource};
 
 pub mod judge;
 pub mod rejections;
@@ -21,8 +23,8 @@ pub mod remedy;
 #[cfg(test)]
 mod tests;
 
-/// Ends the cause of an alarm of which gossip has told only the code.
-pub const BY_GOSSIP: &str = ", as it says itself.";
+/// Bounds the facts of an alarm, which every timeline entry about it repeats.
+const RESOURCES_MAX: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum Subject {
@@ -70,12 +72,32 @@ pub struct Finding {
     pub to_do: String,
     /// How long it must last to become an alarm, if that is longer than its code requires.
     pub doubt_ms: u64,
+    pub facts: AlarmFacts,
 }
 
 impl Finding {
     #[must_use]
     pub fn new(code: Code, subject: Subject, cause: String, to_do: impl Into<String>) -> Self {
-        Self { key: Key { code, subject }, cause, to_do: to_do.into(), doubt_ms: 0 }
+        let app = matches!(code, Code::AppFailing | Code::AppBehind).then_some(Resource::APP);
+        Self {
+            key: Key { code, subject },
+            facts: AlarmFacts::of_cause(&cause),
+            cause,
+            to_do: to_do.into(),
+            doubt_ms: 0,
+        }
+        .about(app)
+    }
+
+    /// Adds the resources that the problem is about, the most important first.
+    #[must_use]
+    pub fn about(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
+        for resource in resources {
+            if self.facts.resources.len() < RESOURCES_MAX && !self.facts.resources.contains(&resource) {
+                self.facts.resources.push(resource);
+            }
+        }
+        self
     }
 }
 
@@ -101,6 +123,7 @@ pub struct Alarm {
     pub follow: usize,
     /// Other nodes that have raised it too.
     pub also_on: Vec<NodeId>,
+    pub facts: AlarmFacts,
 }
 
 /// An alarm as JSON. Its codes are text, because a newer release may know more of them.
@@ -123,6 +146,22 @@ pub struct AlarmDocument {
     /// Other nodes that have raised it too.
     #[serde(default)]
     pub also_on: Vec<NodeId>,
+    /// Null if the alarm comes from an older release.
+    #[serde(default, deserialize_with = "facts::if_known")]
+    pub facts: Option<AlarmFacts>,
+}
+
+impl AlarmDocument {
+    #[must_use]
+    pub fn facts(&self) -> AlarmFacts {
+        self.facts.clone().unwrap_or_else(|| legacy::alarm_facts(&self.code, &self.cause))
+    }
+}
+
+/// Begins the cause of an alarm that a machine raises about itself, because other machines show that alarm too.
+#[must_use]
+pub fn machine_prefix(node: NodeId, name: &str) -> String {
+    format!("Node {node} ({name}): ")
 }
 
 impl From<&Alarm> for AlarmDocument {
@@ -140,6 +179,7 @@ impl From<&Alarm> for AlarmDocument {
             follows_from: alarm.follows_from.map(|code| code.to_string()),
             follow: alarm.follow,
             also_on: alarm.also_on.clone(),
+            facts: Some(alarm.facts.clone()),
         }
     }
 }
@@ -215,7 +255,7 @@ impl Alarm {
     /// An alarm without links to others. `since_ms` is wall time.
     #[must_use]
     pub fn new(finding: Finding, since_ms: u64) -> Self {
-        let Finding { key: Key { code, subject }, cause, to_do, .. } = finding;
+        let Finding { key: Key { code, subject }, cause, to_do, facts, .. } = finding;
         Self {
             code,
             severity: code.severity(),
@@ -229,6 +269,7 @@ impl Alarm {
             follows_from: None,
             follow: 0,
             also_on: Vec::new(),
+            facts,
         }
     }
 
@@ -248,11 +289,11 @@ impl Alarm {
     #[must_use]
     pub fn has_cause_of(&self, other: &Self) -> bool {
         self.key_of_cause() == other.key_of_cause()
-            && (self.is_only_a_code() || other.is_only_a_code() || is_same_cause(self.code, &self.cause, &other.cause))
+            && (self.is_only_a_code() || other.is_only_a_code() || is_same_cause(self.code, &self.facts, &other.facts))
     }
 
     fn is_only_a_code(&self) -> bool {
-        self.cause.ends_with(BY_GOSSIP)
+        self.facts.digest.is_none()
     }
 
     /// The start in RFC 3339 form.
@@ -273,20 +314,17 @@ impl Alarm {
     }
 }
 
-/// Whether two nodes' texts for one shared code describe the same cause.
+/// Whether two nodes' facts for one shared code describe the same cause.
 #[must_use]
-pub fn is_same_cause(code: Code, one: &str, other: &str) -> bool {
-    let letters = |text: &str| -> String {
-        text.split_once("): ").map_or(text, |(_, rest)| rest).matches(char::is_alphabetic).collect()
-    };
+pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
     // These name no sink, token or bucket.
     if matches!(
         code,
         Code::BackupFailed | Code::CertificateEnds | Code::MailFailing | Code::SyslogFailing | Code::SignOnFailing
     ) {
-        return letters(one) == letters(other);
+        return one.digest == other.digest;
     }
-    mentions::covers(one, other) || mentions::covers(other, one)
+    resource::covers(&one.resources, &other.resources) || resource::covers(&other.resources, &one.resources)
 }
 
 /// Keeps one of the alarms that several nodes raise for one cause: the one that says most.
@@ -298,7 +336,7 @@ pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
             merged.push(alarm);
             continue;
         };
-        if known.is_only_a_code() || !mentions::covers(&known.cause, &alarm.cause) {
+        if known.is_only_a_code() || !resource::covers(&known.facts.resources, &alarm.facts.resources) {
             std::mem::swap(known, &mut alarm);
         }
         known.since_ms = known.since_ms.min(alarm.since_ms);

@@ -5,12 +5,14 @@ use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::old_quotes;
+use ringfort_base::exit::Exit;
 use ringfort_base::flight::{WorkInProgress, cut};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_ROWS};
 use ringfort_base::{checksum, codec, module_name, schema};
 use ringfort_proto::diagnostics::dates;
+use ringfort_proto::diagnostics::facts::CrashCause;
+use ringfort_proto::legacy;
 
 pub mod filter;
 #[cfg(test)]
@@ -179,6 +181,9 @@ pub struct Report {
     pub build: String,
     pub kind: Kind,
     pub reason: String,
+    /// The exit code of the process, or 128 plus the number of the signal that ended it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_status: Option<i32>,
     /// Whether it ended the process.
     pub fatal: bool,
     /// Groups reports of one cause.
@@ -249,6 +254,9 @@ pub struct Short {
     pub at: String,
     pub kind: Kind,
     pub reason: String,
+    /// The exit code of the process, or 128 plus the number of the signal that ended it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_status: Option<i32>,
     pub fatal: bool,
     /// Equal for crashes with the same cause.
     pub fingerprint: String,
@@ -271,6 +279,19 @@ pub enum CrashError {
     OtherNode,
 }
 
+impl Short {
+    #[must_use]
+    pub fn cause(&self) -> CrashCause {
+        let exit = self.exit_status.or_else(|| legacy::exit_status(&self.reason)).and_then(Exit::from_code);
+        match self.kind {
+            Kind::Power => CrashCause::Unrecorded,
+            Kind::Watchdog => CrashCause::Hang,
+            Kind::Exit if matches!(exit, Some(Exit::Io | Exit::TryAgain)) => CrashCause::Disk,
+            Kind::Exit | Kind::Panic | Kind::Signal | Kind::Oom | Kind::App => CrashCause::Other,
+        }
+    }
+}
+
 impl Report {
     /// A report with only the required fields.
     #[must_use]
@@ -286,6 +307,7 @@ impl Report {
             build: String::new(),
             kind,
             reason,
+            exit_status: None,
             fatal: true,
             fingerprint: String::new(),
             rescue: false,
@@ -338,6 +360,7 @@ impl Report {
     #[must_use]
     pub fn short(&self) -> Short {
         Short {
+            exit_status: self.exit_status,
             id: self.id.clone(),
             node: self.node,
             name: self.name.clone(),
@@ -368,7 +391,7 @@ impl Report {
             }
         };
         self.log.iter_mut().for_each(hide_code);
-        old_quotes::remove_from_events(&mut self.events);
+        legacy::quotes::remove_from_events(&mut self.events);
         rows("the log", &mut self.log, CRASH_LOG_LINES, true);
         rows("the events", &mut self.events, CRASH_EVENTS, true);
         rows("the members", &mut self.members, CRASH_ROWS, false);

@@ -6,9 +6,12 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::alarm::Key;
 use ringfort_base::id::NodeId;
 use ringfort_base::units::lasting;
+use ringfort_proto::access::audit;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::diagnostics::stamp::Stamp;
+use ringfort_proto::resource::Resource;
 
 pub mod data;
 pub mod presence;
@@ -210,6 +213,7 @@ pub struct Event {
     pub epoch: u64,
     /// Who ordered it.
     pub by: Option<String>,
+    pub facts: EventFacts,
 }
 
 impl Event {
@@ -219,14 +223,14 @@ impl Event {
     }
 
     fn of_all(kind: Kind, text: String) -> Self {
-        Self { kind, node: None, code: None, text, epoch: 0, by: None }
+        Self { kind, node: None, code: None, text, epoch: 0, by: None, facts: EventFacts::default() }
     }
 
-    /// An operator's command. `seq` is its number in the audit log.
+    /// An operator's command.
     #[must_use]
-    pub fn ordered(seq: u64, by: &str, words: &str) -> Self {
-        let order = Self::of_all(Kind::Ordered, format!("{by}: {words}"));
-        Self { epoch: seq, by: Some(by.to_owned()), ..order }
+    pub fn ordered(entry: &audit::Entry) -> Self {
+        let event = Self::of_all(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
+        Self { epoch: entry.seq, by: Some(entry.by.name.clone()), facts: entry.record.clone().into(), ..event }
     }
 
     #[must_use]
@@ -257,7 +261,8 @@ fn control(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<E
         && was != now
     {
         let text = format!("node {now} now manages the settings instead of node {was}, in term {term}");
-        events.push(Event { epoch: term, ..Event::of_node(Kind::LeaderChanged, now, text) });
+        let facts = EventFacts { node: Some(was), ..EventFacts::default() };
+        events.push(Event { epoch: term, facts, ..Event::of_node(Kind::LeaderChanged, now, text) });
     }
     match (&before.paused, &after.paused) {
         (was, Some(why)) if was.as_ref() != Some(why) => {
@@ -406,22 +411,20 @@ fn layout(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
 }
 
 fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
-    let of = |kind, key: &Key, text: String| {
-        let node = key.subject.node();
-        let code = Some(key.code.name());
-        Event { node, code, ..Event::of_all(kind, text) }
+    let event = |kind, key: &Key, alarm: &AlarmSnapshot, text: String| {
+        let facts = EventFacts { resources: alarm.resources.clone(), ..EventFacts::default() };
+        Event { node: key.subject.node(), code: Some(key.code.name()), facts, ..Event::of_all(kind, text) }
     };
-    let new = after.alarms.iter().filter(|(key, _)| !before.alarms.contains_key(key));
-    events.extend(
-        new.map(|(key, AlarmSnapshot { cause, to_do, .. })| of(Kind::AlarmRaised, key, format!("{cause} {to_do}"))),
-    );
-    let over = before.alarms.iter().filter(|(key, _)| !after.alarms.contains_key(key));
-    // The advice is left out, because nothing is left to do.
-    let ended = |(key, seen): (&Key, &AlarmSnapshot)| {
-        let stood = lasting(after.at_ms.saturating_sub(seen.since_ms));
-        of(Kind::AlarmCleared, key, format!("Over after {stood}: {}", seen.cause))
-    };
-    events.extend(over.map(ended));
+
+    for (key, alarm) in after.alarms.iter().filter(|(key, _)| !before.alarms.contains_key(key)) {
+        events.push(event(Kind::AlarmRaised, key, alarm, format!("{} {}", alarm.cause, alarm.to_do)));
+    }
+
+    for (key, alarm) in before.alarms.iter().filter(|(key, _)| !after.alarms.contains_key(key)) {
+        // The advice is left out, because nothing is left to do.
+        let duration = lasting(after.at_ms.saturating_sub(alarm.since_ms));
+        events.push(event(Kind::AlarmCleared, key, alarm, format!("Over after {duration}: {}", alarm.cause)));
+    }
 }
 
 /// An alarm as it stood at a look.
@@ -431,6 +434,7 @@ pub struct AlarmSnapshot {
     pub since_ms: u64,
     pub cause: String,
     pub to_do: String,
+    pub resources: Vec<Resource>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

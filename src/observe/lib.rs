@@ -11,8 +11,6 @@ pub mod event;
 pub mod figures;
 pub mod flood;
 pub mod logline;
-pub mod mentions;
-pub mod old_quotes;
 pub mod outcomes;
 pub mod refusals;
 pub mod rescue;

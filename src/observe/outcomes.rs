@@ -10,7 +10,18 @@ pub mod trends;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::mentions;
+use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
+
+// Activities are stored in histories, and programs match them. These are the ones that a rule depends on.
+pub const APP_CALLS: &str = "calls of the app";
+pub const DELETES: &str = "deletes";
+pub const OTHER_REQUESTS: &str = "other requests for data";
+pub const SIGN_OFFS: &str = "sign-offs";
+
+/// The kind of a series about one function of the app.
+pub const EXPORT: &str = "export";
+/// The kind of a series about a server that the app calls.
+pub const SERVER: &str = "server";
 
 pub const OK: &str = "ok";
 /// A list or a query without rows.
@@ -85,9 +96,9 @@ impl Series {
     fn reading(&self) -> (Meaning, Option<&'static str>) {
         let (meaning, words) = match self.result.as_str() {
             // Tools and waiting copies of a program ask as often as they like.
-            OK if self.activity == "other requests for data" => (Meaning::Idle, "succeed"),
+            OK if self.activity == OTHER_REQUESTS => (Meaning::Idle, "succeed"),
             NOTHING_NEW if self.kind == "task" => (Meaning::Idle, "find nothing new"),
-            OK if self.activity == "sign-offs" => (Meaning::Load, "succeed"),
+            OK if self.activity == SIGN_OFFS => (Meaning::Load, "succeed"),
             OK => (Meaning::Served, "succeed"),
             "not_modified" => (Meaning::Served, "send a current ETag (304)"),
             "redirected" => (Meaning::Served, "get redirected"),
@@ -126,6 +137,23 @@ impl Series {
         (meaning, Some(words))
     }
 
+    /// What the series is about. The caller comes last.
+    #[must_use]
+    pub fn resources(&self) -> Vec<Resource> {
+        let app = (self.activity == APP_CALLS || self.kind == EXPORT || self.kind == SERVER).then_some(Resource::APP);
+        let object = ResourceKind::parse(&self.kind)
+            .map(|kind| kind.named(&self.object))
+            .filter(|it| !it.name.is_empty() || *it == Resource::SITE);
+        let caller = (!self.token.is_empty()).then(|| CallerName(&self.token).resource());
+        [app, object, caller].into_iter().flatten().collect()
+    }
+
+    /// Whether the result is the code of a problem document.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        self.reading().1.is_none()
+    }
+
     fn meaning(&self) -> Meaning {
         self.reading().0
     }
@@ -145,8 +173,7 @@ impl Series {
             (kind @ ("bucket" | "queue" | "register"), name) => format!(" in {kind} `{name}`"),
             (kind, name) => format!(" of {kind} `{name}`"),
         };
-        let caller =
-            if self.token.is_empty() { String::new() } else { format!(" by {}", mentions::caller(&self.token)) };
+        let caller = if self.token.is_empty() { String::new() } else { format!(" by {}", CallerName(&self.token)) };
         format!("{}{object}{caller}", self.activity)
     }
 

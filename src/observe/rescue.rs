@@ -6,8 +6,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::crash::Kind;
+use ringfort_base::exit::Exit;
 use ringfort_base::flight::cut;
 use ringfort_base::limits::RESCUE_AFTER_ENDS;
+use ringfort_proto::legacy;
 
 /// A worker that ran this long counts as healthy. Only a start with a very long replay takes longer.
 const WELL_AFTER: Duration = Duration::from_secs(30);
@@ -80,6 +82,8 @@ pub struct LastEnd {
     pub id: Option<String>,
     pub kind: Kind,
     pub reason: String,
+    #[serde(default)]
+    pub exit_status: Option<i32>,
     /// Wall time.
     pub at_ms: u64,
 }
@@ -162,16 +166,16 @@ impl Cause {
         if lacks_room {
             return Self::DiskFull;
         }
-        let Some(LastEnd { kind, reason, .. }) = last else { return Self::Unknown };
-        let status = |code: &str| reason.strip_prefix("exit status ").is_some_and(|rest| rest.starts_with(code));
+        let Some(LastEnd { kind, reason, exit_status, .. }) = last else { return Self::Unknown };
+        let exit = exit_status.or_else(|| legacy::exit_status(reason)).and_then(Exit::from_code);
         match kind {
             Kind::Oom => Self::OutOfMemory,
             Kind::Panic => Self::Panic,
             Kind::Signal => Self::Signal,
             Kind::Watchdog => Self::Stuck,
             Kind::Power | Kind::App => Self::Unknown,
-            Kind::Exit if status("74:") => Self::Store,
-            Kind::Exit if status("75:") => Self::NotYet,
+            Kind::Exit if exit == Some(Exit::Io) => Self::Store,
+            Kind::Exit if exit == Some(Exit::TryAgain) => Self::NotYet,
             Kind::Exit => Self::Exit,
         }
     }
@@ -296,7 +300,8 @@ mod tests {
 
     #[test]
     fn what_is_told_fits_into_a_word_and_is_read_as_it_was() {
-        let last = LastEnd { id: None, kind: Kind::Exit, reason: "\u{0}é\"".repeat(10_000), at_ms: 3 };
+        let last =
+            LastEnd { exit_status: None, id: None, kind: Kind::Exit, reason: "\u{0}é\"".repeat(10_000), at_ms: 3 };
         let told = RescueHandover { ends: 5, since_ms: 1, next_ms: 2, last: Some(last) };
         let word = told.encode();
         assert!(word.len() <= RESCUE_WORD_BYTES_MAX, "{}", word.len());
@@ -310,7 +315,7 @@ mod tests {
     #[test]
     fn what_to_do_is_chosen_by_the_reason_and_always_ends_with_a_start() {
         let of = |kind, reason: &str, lacks_room| {
-            let last = LastEnd { id: None, kind, reason: reason.to_owned(), at_ms: 0 };
+            let last = LastEnd { exit_status: None, id: None, kind, reason: reason.to_owned(), at_ms: 0 };
             Cause::judge(Some(&last), lacks_room)
         };
         let cases = [

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::crash::UNNOTED;
 use crate::event::Kind;
 use crate::logline::{Record, text};
-use crate::mentions;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 use ringfort_base::sort;
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::diagnostics::facts::{CrashCause, EventFacts};
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
+use ringfort_proto::{legacy, resource};
 
-pub mod orders;
+pub mod changes;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +50,7 @@ pub struct Entry {
     /// Who ordered it.
     pub by: Option<String>,
     pub text: String,
+    pub facts: EventFacts,
 }
 
 /// A merged entry with its links.
@@ -80,6 +81,7 @@ impl Entry {
             ("code", self.code.clone()),
             ("epoch", (self.epoch > 0).then(|| self.epoch.to_string())),
             ("by", self.by.clone()),
+            ("facts", serde_json::to_string(&self.facts).ok()),
         ];
         let level = match self.kind() {
             Some(Kind::AlarmRaised | Kind::MemberDown | Kind::Crash | Kind::Failure | Kind::RecoveryBegun) => {
@@ -106,6 +108,9 @@ impl Entry {
         let number = |text: String| text.parse::<u64>().ok();
         let kind = fields.remove("kind")?;
         let life = number(fields.remove("life")?)?;
+        let facts = fields.remove("facts").and_then(|json| serde_json::from_str(&json).ok());
+        let facts = facts.unwrap_or_else(|| legacy::event_facts(&kind, &message));
+
         (target == TARGET).then(|| Self {
             id: format!("{node}.{life}.{n}"),
             stamp,
@@ -116,6 +121,7 @@ impl Entry {
             epoch: fields.remove("epoch").and_then(number).unwrap_or_default(),
             by: fields.remove("by"),
             text: message,
+            facts,
         })
     }
 
@@ -130,12 +136,12 @@ impl Entry {
     /// Whether the node only guessed afterwards how it crashed. A peer that heard of the crash at the time knows
     /// better.
     fn is_supposed(&self) -> bool {
-        self.kind() == Some(Kind::Crash) && self.text.contains(UNNOTED)
+        self.facts.crash == Some(CrashCause::Unrecorded)
     }
 
     fn is_of_the_same(&self, other: &Self) -> bool {
         (&self.kind, self.place(), &self.code, self.epoch) == (&other.kind, other.place(), &other.code, other.epoch)
-            && (self.node == other.node || mentions::covers(&self.text, &other.text))
+            && (self.node == other.node || resource::covers(&self.facts.resources, &other.facts.resources))
     }
 
     /// Its node, unless it is an alarm that many nodes raise for one cause.
@@ -188,6 +194,7 @@ fn together(entries: Vec<Entry>) -> Vec<Linked> {
                 known.told_by.push(entry.teller);
                 if known.entry.is_supposed() {
                     known.entry.text = entry.text;
+                    known.entry.facts = entry.facts;
                 }
             }
             None => {
@@ -266,9 +273,9 @@ impl Rule {
         cause.kind() == Some(self.kind)
             && self.code.is_none_or(|code| cause.code() == Some(code))
             && (!self.same_node || cause.node == effect.node)
-            && (self.kind != Kind::Ordered || orders::is_ordered(effect, &cause.text))
+            && (self.kind != Kind::Ordered || changes::has_caused(&cause.facts, effect))
             && (effect.kind() != Some(Kind::LeaderChanged)
-                || cause.node.is_some_and(|node| is_led_no_more_by(effect, node)))
+                || cause.node.is_some_and(|node| effect.facts.node == Some(node)))
             && (effect.kind() != Some(Kind::Crash) || is_why_it_failed(effect, cause))
     }
 }
@@ -295,18 +302,11 @@ fn is_over(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
     }
 }
 
-/// Whether the text of a `LeaderChanged` entry names this node as the previous leader.
-fn is_led_no_more_by(effect: &Entry, node: NodeId) -> bool {
-    let before = effect.text.split_once("instead of node ").map(|(_, rest)| rest);
-    before.is_some_and(|rest| rest.split(|c: char| !c.is_ascii_digit()).next() == Some(node.to_string().as_str()))
-}
-
 /// Whether an alarm explains a crash. A full or slow disk does not explain one that gives another reason.
 fn is_why_it_failed(crash: &Entry, alarm: &Entry) -> bool {
-    let says = |words: &[&str]| words.iter().any(|words| crash.text.contains(words));
     match alarm.code() {
-        Some(Code::SlowDisk) => says(&["did not turn", "did not answer", "sync"]),
-        Some(Code::DiskFull) => says(&["room", "No space left", "exit status 74", "exit status 75"]),
+        Some(Code::SlowDisk) => crash.facts.crash == Some(CrashCause::Hang),
+        Some(Code::DiskFull) => crash.facts.crash == Some(CrashCause::Disk),
         Some(_) | None => true,
     }
 }

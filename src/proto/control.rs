@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::audit::record::AuditRecord;
 use crate::access::audit::{By, Chain, Log, Outcome, Via};
 use crate::access::rights::Rights;
 use crate::access::scope::Scope;
@@ -36,6 +37,7 @@ use ringfort_base::shared::Shared;
 
 mod access;
 mod app;
+mod audit_record;
 mod audit_text;
 mod buckets;
 pub mod bytes;
@@ -328,6 +330,13 @@ pub enum Command {
         old: Box<restore::Unfinished>,
         new: Box<restore::Unfinished>,
     },
+    /// [`Command::Ordered`] with a record for its audit entry. [`Command::audited`] chooses between the two.
+    Audited {
+        by: By,
+        what: String,
+        record: Box<AuditRecord>,
+        command: Box<Self>,
+    },
 }
 
 /// Sent between nodes: variants are appended, never reordered.
@@ -508,24 +517,33 @@ impl State {
             Command::StartCacheDrops => Ok(self.start_cache_drops()),
             Command::App(command) => self.apply_to_app(command),
             Command::Trust(command) => self.apply_to_trust(command),
-            Command::Ordered { by, what, command } => self.order(by, what, *command),
+            Command::Ordered { by, what, command } => self.order(by, what, None, *command),
+            Command::Audited { by, what, record, command } => self.order(by, what, Some(*record), *command),
         }
     }
 
-    fn order(&mut self, by: By, what: String, command: Command) -> Result<Applied, Refused> {
+    fn order(
+        &mut self,
+        by: By,
+        what: String,
+        record: Option<AuditRecord>,
+        command: Command,
+    ) -> Result<Applied, Refused> {
         if by.via != Via::Local
             && let Some(name) = self.last_admin_lost_by(&command)
         {
             return Err(Refused::LastAdmin(name.to_owned()));
         }
+
         let concerns_access = command.concerns_access();
-        let tells = command.tells();
+        let is_audited = command.is_audited();
         let applied = self.apply(command)?;
-        if let Some(outcome) = applied.outcome().filter(|_| tells) {
+
+        if is_audited && let Some(outcome) = applied.outcome() {
             if concerns_access {
-                self.access_audit.push(by.clone(), what.clone(), outcome);
+                self.access_audit.push(by.clone(), what.clone(), record.clone(), outcome);
             }
-            self.audit.push(by, what, outcome);
+            self.audit.push(by, what, record, outcome);
         }
         Ok(applied)
     }

@@ -3,5 +3,6 @@
 pub mod alarm_code;
 pub mod dates;
 pub mod diagnosis;
+pub mod facts;
 pub mod search;
 pub mod stamp;

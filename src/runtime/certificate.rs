@@ -52,6 +52,12 @@ impl CertificateView {
     /// A warning if a customer's certificate expires soon. The cluster renews its own certificates automatically.
     #[must_use]
     pub fn warning(&self, now_ms: u64) -> Option<String> {
+        self.expiry(now_ms).map(|(cause, to_do)| format!("{cause}; {to_do}"))
+    }
+
+    /// The two parts of [`Self::warning`]: the cause, and what to do.
+    #[must_use]
+    pub fn expiry(&self, now_ms: u64) -> Option<(String, &'static str)> {
         let left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
         if self.is_own() || left >= CERTIFICATE_WARN {
             return None;
@@ -62,9 +68,9 @@ impl CertificateView {
         };
         let until = time::rfc3339(self.not_after_ms);
         Some(if left.is_zero() {
-            format!("The {which} ended at {until}, and devices that check it do not connect; {to_do}")
+            (format!("The {which} ended at {until}, and devices that check it do not connect"), to_do)
         } else {
-            format!("The {which} is valid until {until} only; {to_do}")
+            (format!("The {which} is valid until {until} only"), to_do)
         })
     }
 }

@@ -18,6 +18,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
+use ringfort_proto::access::audit::record::AuditRecord;
 use ringfort_proto::access::credential::Credential;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::format::Level;
@@ -150,8 +151,25 @@ impl Control {
 
     /// [`Self::order`] with `what` as the text of the audit entry.
     pub async fn order_in_words(&self, caller: &Caller, what: String, command: Command) -> Result<Applied, NodeError> {
+        let record = command.record(&self.state());
+        self.order_as(caller, record, what, command).await
+    }
+
+    /// [`Self::order`] with another record and text, for a command that is only a step of what the caller does.
+    pub async fn order_as(
+        &self,
+        caller: &Caller,
+        record: impl Into<AuditRecord>,
+        what: String,
+        command: Command,
+    ) -> Result<Applied, NodeError> {
         Box::pin(self.require_level(caller, command.level())).await?;
-        self.commit(caller, what, command).await
+        self.commit(caller, record.into(), what, command).await
+    }
+
+    /// Adds an audit entry for an action that changes no control state.
+    pub async fn note(&self, caller: &Caller, record: impl Into<AuditRecord>, what: String) -> Result<(), NodeError> {
+        self.commit(caller, record.into(), what, Command::Note).await.map(drop)
     }
 
     /// The gate for new formats: raises the cluster to this level if it is below. Call it before a feature stores or
@@ -164,7 +182,7 @@ impl Control {
         self.state().check_raise(&format).map_err(NodeError::Control)?;
         self.check_all_are_up()?;
         let command = Command::RaiseLevel(format);
-        self.commit(caller, command.in_words(), command).await.map(drop)
+        self.commit(caller, command.record(&self.state()), command.in_words(), command).await.map(drop)
     }
 
     /// Raises the level if possible, for a feature that also works without it. Returns whether the cluster has the
@@ -186,8 +204,14 @@ impl Control {
         Err(NodeError::Control(Refused::Level(why)))
     }
 
-    async fn commit(&self, caller: &Caller, what: String, command: Command) -> Result<Applied, NodeError> {
-        let order = Command::Ordered { by: caller.by(), what, command: Box::new(command) };
+    async fn commit(
+        &self,
+        caller: &Caller,
+        record: AuditRecord,
+        what: String,
+        command: Command,
+    ) -> Result<Applied, NodeError> {
+        let order = command.audited(caller.by(), what, record, self.state().level());
         Ok(self.group.propose(order).await?)
     }
 

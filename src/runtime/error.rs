@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use ringfort_base::id::NodeId;
+use ringfort_base::message;
 use ringfort_base::units::lasting;
 use ringfort_control::consensus::ProposeError;
 use ringfort_proto::app::call::ObjectError;
@@ -40,9 +41,9 @@ pub enum NodeError {
     NoSuchQueue { name: String },
     #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
     Restoring { name: String },
-    #[error("the restore stopped ({}); once that is fixed, run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
+    #[error("the restore stopped ({}); once that is fixed, run the same command again to finish it", message::cause(.0))]
     RestoreStopped(Box<NodeError>),
-    #[error("the deployment stopped halfway ({}); apply the same package again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
+    #[error("the deployment stopped halfway ({}); apply the same package again to finish it", message::cause(.0))]
     DeploymentStopped(Box<NodeError>),
     #[error(transparent)]
     Object(#[from] ObjectError),
@@ -85,7 +86,7 @@ pub enum NodeError {
     IndexFailed { detail: String },
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
     Unknown,
-    #[error("{}", whole(.0))]
+    #[error("{}", with_outcome(.0))]
     Control(Refused),
     #[error(
         "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
@@ -221,10 +222,33 @@ impl NodeError {
     }
 }
 
-/// Appends "nothing was changed", unless the refusal already has it before its advice.
-fn whole(refused: &Refused) -> String {
-    let text = refused.to_string();
-    if text.contains("nothing was changed") { text } else { format!("{text}; nothing was changed") }
+/// Adds the outcome to the refusals whose own message lacks it.
+fn with_outcome(refused: &Refused) -> String {
+    match refused {
+        Refused::NotFound { .. }
+        | Refused::Taken { .. }
+        | Refused::OutOfRange(_)
+        | Refused::BadName(_)
+        | Refused::KindFixed(_)
+        | Refused::Full { .. }
+        | Refused::Begun
+        | Refused::Claimed
+        | Refused::LastAdmin(_)
+        | Refused::Task(_) => format!("{refused}; nothing was changed"),
+        Refused::NotBegun
+        | Refused::NotInvited
+        | Refused::Layout(_)
+        | Refused::LastNode(_)
+        | Refused::WouldLose { .. }
+        | Refused::Unfit { .. }
+        | Refused::NoPlan { .. }
+        | Refused::Outrun
+        | Refused::StillMember(_)
+        | Refused::OldGeneration { .. }
+        | Refused::Update(_)
+        | Refused::Level(_)
+        | Refused::Rejected { .. } => refused.to_string(),
+    }
 }
 
 fn may_return(node: NodeId, why: MayReturn) -> String {

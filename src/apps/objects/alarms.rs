@@ -16,6 +16,7 @@ use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::row::{ALARMS_INDEX, STUCK};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::due;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, IdPage};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::Subsystem;
@@ -175,16 +176,19 @@ impl Subsystem for Objects {
             };
             if name == STUCK {
                 let to_do = "Each is tried again. The console lists them under App, Objects, with their errors.";
-                return Some(Finding::new(
-                    Code::AppBehind,
-                    subject,
-                    format!("The timer, a put or a job of {objects} keeps failing."),
-                    to_do,
-                ));
+                return Some(
+                    Finding::new(
+                        Code::AppBehind,
+                        subject,
+                        format!("The timer, a put or a job of {objects} keeps failing."),
+                        to_do,
+                    )
+                    .about([ResourceKind::Class.named(class)]),
+                );
             }
             let alarm = manifest.alarms.get(name)?;
             let cause = format!("App {}, alarm `{name}` of {objects}: {}", manifest.name, alarm.text);
-            Some(Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do))
+            Some(Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do).about([ResourceKind::Class.named(class)]))
         };
         self.alarms.lock().iter().filter_map(finding).chain(self.missing_indexes(manifest)).collect()
     }

@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 
 use super::{INPUT_BYTES, Located, Objects, busy, unavailable};
 use crate::call::Work;
-use crate::cause_of;
 use crate::host::CallError;
 use ringfort_base::codec::{self, Blob};
+use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::{CALL_TIME, cut};
 use ringfort_features::queues::FREE_BYTES;
 use ringfort_kv::requests::WriteOptions;
@@ -77,7 +77,7 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
         options.since = Some(now_ms);
         options.device = device;
         options.job(content_type, &body).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
-        *key = format!("{:032x}", rng::u128().map_err(cause_of)?);
+        *key = format!("{:032x}", rng::u128().map_err(without_outcome)?);
     }
 
     // Other `once` keys can come again for a new call.
@@ -367,16 +367,16 @@ impl Objects {
         if !is_allowed {
             return Err(format!("app.toml allows no puts into bucket `{}`", cut(bucket, 64).escape_debug()));
         }
-        self.control.view().check_open(bucket).map_err(cause_of)?;
+        self.control.view().check_open(bucket).map_err(without_outcome)?;
 
         let (content_type, body) = content_of(value)?;
         if let Some(options) = job {
             let once = format!("object {key}");
             let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()), None);
-            return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", cause_of(error)));
+            return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", without_outcome(error)));
         }
         let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };
-        let key = Key::new(key.as_str().into()).map_err(cause_of)?;
-        self.keys.put(bucket, key, action, WriteOptions::default()).await.map(drop).map_err(cause_of)
+        let key = Key::new(key.as_str().into()).map_err(without_outcome)?;
+        self.keys.put(bucket, key, action, WriteOptions::default()).await.map(drop).map_err(without_outcome)
     }
 }

@@ -26,6 +26,7 @@ use ringfort_node::Node;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Content};
+use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 
 /// Bytes of a text that can be edited in a page; larger ones are changed in an editor and put.
@@ -399,9 +400,9 @@ async fn store(
     let deletes = matches!(action, Action::Delete);
     node.keys.put_unchanged(bucket, key, action, base.state.clone(), options).await?;
     if deletes {
-        node.control.note_by_hand(&visit.caller, "deletes a value", bucket, &subject.key).await;
+        node.control.note_by_hand(&visit.caller, ManualChange::DeleteValue, bucket, &subject.key).await;
     } else {
-        node.control.note_edit(&visit.caller, bucket, &subject.key).await;
+        node.control.note_by_hand(&visit.caller, ManualChange::EditValue, bucket, &subject.key).await;
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 
 pub const UPLOAD: &str = "/data/{bucket}/upload";
@@ -169,7 +170,7 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
         UploadOptions { content_type: form.content_type(), sha256: sha256.transpose()?, ..UploadOptions::default() };
     let file = node.files.bucket(bucket).await?.file(key.clone());
     node.files.begin_upload(&visit.caller, file, options).await?.receive(form.file()).await?;
-    node.control.note_by_hand(&visit.caller, "uploads a file", bucket, &key).await;
+    node.control.note_by_hand(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
     Ok(())
 }
 
@@ -184,6 +185,6 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
         let problem = explained(error, "the file has changed since this page was loaded; nothing was deleted");
         return refuse(&node, &visit, bucket, &problem, Fields::default()).await;
     }
-    node.control.note_by_hand(&visit.caller, "deletes a file", &bucket, &key).await;
+    node.control.note_by_hand(&visit.caller, ManualChange::DeleteFile, &bucket, &key).await;
     Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&bucket))))
 }

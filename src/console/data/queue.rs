@@ -19,6 +19,7 @@ use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::options::JobOptions;
 use ringfort_proto::queue::step::Order;
 use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 
 pub const PUT: &str = "/data/{bucket}/put-job";
@@ -171,7 +172,7 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
             )
             .await?;
         if let Some(key) = JobId::parse(&put.id).and_then(|id| Key::new(id.key.into()).ok()) {
-            node.control.note_by_hand(&visit.caller, "puts a job", &bucket, &key).await;
+            node.control.note_by_hand(&visit.caller, ManualChange::PutJob, &bucket, &key).await;
         }
         Ok("put")
     };

@@ -25,6 +25,7 @@ use crate::data::value::Notice;
 use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::{data, show};
+use ringfort_runtime::control::edits::ManualChange;
 
 pub const PATH: &str = "/data/{bucket}/fields";
 const FORM_BYTES_MAX: usize = 64 * 1024;
@@ -207,7 +208,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
         node.keys.put(&bucket, key.clone(), Action::Patch(patch), options).await
     };
     let Err(problem) = Box::pin(written).await.map_err(Problem::from) else {
-        node.control.note_edit(&visit.caller, &bucket, &key).await;
+        node.control.note_by_hand(&visit.caller, ManualChange::EditValue, &bucket, &key).await;
         return Ok(page::see_other(&format!("{}&done=saved", data::key_url(&bucket, "fields", key.as_bytes()))));
     };
     let notice = Some(Notice { kind: "bad", text: show::sentence(&problem.detail) });

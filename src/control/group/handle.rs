@@ -57,7 +57,7 @@ fn speaks_for_another(command: &Command, from: NodeId) -> bool {
     {
         return *node != from;
     }
-    if let Command::Ordered { command, .. } = command
+    if let Command::Ordered { command, .. } | Command::Audited { command, .. } = command
         && let Command::Cluster(Change::Report { node, .. }) = &**command
     {
         return *node != from;

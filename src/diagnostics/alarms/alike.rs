@@ -8,7 +8,7 @@ use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::alarm::{AlarmDocument, is_same_cause, merge_shared};
-use ringfort_observe::mentions;
+use ringfort_proto::resource;
 
 /// The fewest machines for which a shared cause is suggested. Two may fail alike by chance.
 const ALIKE_MACHINES_MIN: usize = 3;
@@ -56,14 +56,15 @@ impl Alarms {
         let is_shared = |it: &AlarmDocument| {
             it.node.is_some() && it.follows_from.is_none() && Code::named(&it.code).is_some_and(Code::is_shared)
         };
-        let covers =
-            |one: &ReportedAlarm, other: &ReportedAlarm| mentions::covers(&one.alarm.cause, &other.alarm.cause);
+        let covers = |one: &ReportedAlarm, other: &ReportedAlarm| {
+            resource::covers(&one.alarm.facts().resources, &other.alarm.facts().resources)
+        };
         for mut told in std::mem::take(&mut all.alarms) {
             let is_same = |known: &&mut ReportedAlarm| {
                 known.alarm.code == told.alarm.code
                     && is_shared(&known.alarm)
                     && Code::named(&told.alarm.code)
-                        .is_some_and(|code| is_same_cause(code, &known.alarm.cause, &told.alarm.cause))
+                        .is_some_and(|code| is_same_cause(code, &known.alarm.facts(), &told.alarm.facts()))
             };
             let Some(known) = all.alarms.iter_mut().find(is_same).filter(|_| is_shared(&told.alarm)) else {
                 all.alarms.push(told);

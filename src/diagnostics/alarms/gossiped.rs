@@ -6,26 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
-use ringfort_observe::alarm::BY_GOSSIP;
+use ringfort_observe::alarm::AlarmDocument;
 use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
-use ringfort_observe::old_quotes;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::diagnostics::alarm_code::CodeSet;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::legacy;
 use ringfort_runtime::join::join_all;
-use serde::Deserialize;
 
 /// When each alarm first arrived by gossip, in wall milliseconds.
 pub(super) type FirstReported = BTreeMap<Key, u64>;
-
-#[derive(Deserialize)]
-struct ToldAlarm {
-    code: String,
-    node: Option<NodeId>,
-    cause: String,
-    to_do: String,
-    since: String,
-}
 
 impl Alarms {
     /// Gossip carries only codes. This asks the machines for the causes of the alarms that they raised themselves.
@@ -36,13 +26,14 @@ impl Alarms {
         });
         for (node, answer) in join_all(asked).await {
             let Ok(DiagnosisResponse::Alarms(told)) = answer else { continue };
-            for told in told.iter().filter_map(|json| serde_json::from_slice::<ToldAlarm>(&json.0).ok()) {
+            for told in told.iter().filter_map(|json| serde_json::from_slice::<AlarmDocument>(&json.0).ok()) {
                 let is_it = |alarm: &&mut Alarm| {
                     alarm.said_by == Some(node) && alarm.node == told.node && alarm.code.name() == told.code
                 };
                 let Some(alarm) = alarms.iter_mut().find(is_it) else { continue };
+                alarm.facts = told.facts();
                 (alarm.cause, alarm.to_do) = (told.cause, told.to_do);
-                old_quotes::remove(&mut alarm.cause);
+                legacy::quotes::remove(&mut alarm.cause);
 
                 alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
                 alarm.since_ms = time::parse_rfc3339(&told.since).unwrap_or(alarm.since_ms);
@@ -65,9 +56,10 @@ impl Alarms {
                 let key = Key { code, subject: Subject::Node(node) };
                 let since_ms = before.get(&key).copied().unwrap_or(now_ms);
                 heard.insert(key, since_ms);
-                let cause = format!("Node {node} ({name}) {}{BY_GOSSIP}", code.says());
+                let cause = format!("Node {node} ({name}) {}, as it says itself.", code.says());
                 let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
-                let finding = Finding::new(code, key.subject, cause, to_do);
+                let mut finding = Finding::new(code, key.subject, cause, to_do);
+                finding.facts.digest = None;
                 told.push(Alarm { said_by: Some(node), ..Alarm::new(finding, since_ms) });
             }
         }

@@ -1,10 +1,13 @@
 //! Puts groups of refused requests into words, for the alarms `access_refused` and `requests_refused`.
 
 use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_base::time;
 use ringfort_features::fleets::NAME_PREFIX;
-use ringfort_observe::mentions;
+use ringfort_observe::alarm::Finding;
 use ringfort_observe::refusals::TokenState;
-use ringfort_proto::control::{Command, State};
+use ringfort_proto::control::State;
+use ringfort_proto::resource::CallerName;
+use ringfort_proto::resource::ResourceKind;
 
 /// Groups that an alarm names. The table of refusals lists all.
 const NAMED_MAX: usize = 4;
@@ -30,11 +33,37 @@ pub(super) fn in_words(groups: &[RefusalView], state: &State) -> String {
     named.chain(more).collect::<Vec<_>>().join(" ")
 }
 
+/// Adds the callers, buckets and starts of the groups to their alarm.
+pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &State) -> Finding {
+    for group in groups {
+        let caller = group.token.as_deref().map(|name| CallerName(name).resource());
+        let is_set_by_fleet =
+            group.is_of_token() || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
+        if is_set_by_fleet && let Some(fleet) = caller.as_ref().filter(|caller| caller.kind == ResourceKind::Fleet) {
+            let name = if state.sections.fleets.contains_key(&fleet.name) { &fleet.name } else { "" };
+            finding.facts.limiting_fleet.get_or_insert_with(|| ResourceKind::Fleet.named(name));
+        }
+
+        // An invalid token fails in every bucket alike.
+        let bucket = match group.token_state {
+            TokenState::Removed | TokenState::Expired => None,
+            TokenState::None | TokenState::Valid | TokenState::Unknown => group.bucket.as_deref(),
+        };
+        finding = finding.about(caller).about(bucket.map(|name| ResourceKind::Bucket.named(name)));
+    }
+
+    finding.facts.onsets_ms =
+        groups.iter().take(NAMED_MAX).filter_map(|group| time::parse_rfc3339(&group.first)).collect();
+    finding
+}
+
 fn cause(group: &RefusalView, state: &State) -> String {
     let RefusalView { code, token, token_state, bucket, .. } = group;
     let is_of_fleet = token.as_ref().is_some_and(|name| name.starts_with(NAME_PREFIX));
-    let token =
-        token.as_deref().map(mentions::caller).map(|it| if is_of_fleet { format!("a token of {it}") } else { it });
+    let token = token
+        .as_deref()
+        .map(|name| CallerName(name).to_string())
+        .map(|it| if is_of_fleet { format!("a token of {it}") } else { it });
     let with = token.as_ref().map(|token| format!(" with {token}")).unwrap_or_default();
     let within = bucket.as_ref().map(|name| format!(" in bucket `{name}`")).unwrap_or_default();
     match (code.as_str(), token_state, token, bucket) {
@@ -49,8 +78,7 @@ fn cause(group: &RefusalView, state: &State) -> String {
         ("unauthorized", ..) => format!("Requests{within} come without a token"),
         ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{within}"),
         ("no_such_bucket", .., Some(name)) => {
-            let removal = Command::RemoveBucket { name: name.clone() }.in_words();
-            let was_removed = state.audit.entries().any(|entry| entry.what == removal);
+            let was_removed = state.was_bucket_removed(name);
             format!(
                 "Requests{with} name bucket `{name}`, which {}",
                 if was_removed { "was removed" } else { "does not exist" }

@@ -6,9 +6,9 @@ use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::alarm::rejections::{Fault, ManyRejected};
-use ringfort_proto::access::audit::Chain;
-use ringfort_proto::control::{Command, State};
+use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::resource::ResourceKind;
 
 impl Alarms {
     pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
@@ -21,7 +21,10 @@ impl Alarms {
         let asks = if matches!(code, "busy" | "too_slow") { self.clients.who_asks_most() } else { String::new() };
         let named = (!failing.is_empty()).then(|| groups::in_words(failing, &state));
         let cause: Vec<String> = named.into_iter().chain(many.as_ref().map(|many| in_words(many, &state))).collect();
-        Some(Finding::new(Code::RequestsRefused, self.me(), cause.join(" ") + &asks, to_do(code, fault)))
+
+        let finding = Finding::new(Code::RequestsRefused, self.me(), cause.join(" ") + &asks, to_do(code, fault));
+        let removed = many.as_ref().and_then(|many| removed_bucket(many, &state));
+        Some(groups::add_facts(finding, failing, &state).about(removed.map(|name| ResourceKind::Bucket.named(name))))
     }
 }
 
@@ -31,15 +34,13 @@ fn reason(many: &ManyRejected, state: &State) -> Option<String> {
         (_, Fault::Ours) | ("tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected", _) => {
             Some(many.last.clone())
         }
-        ("no_such_bucket", Fault::Theirs) => {
-            // A misspelt bucket is named by the groups instead, once it recurs.
-            let name = many.last.split('`').nth(1)?;
-            let removal = Command::RemoveBucket { name: name.to_owned() }.in_words();
-            let was_removed = state.audit_chain(Chain::All).entries().any(|entry| entry.what == removal);
-            was_removed.then(|| format!("bucket `{name}` was removed"))
-        }
-        (_, Fault::Theirs) => None,
+        (_, Fault::Theirs) => removed_bucket(many, state).map(|name| format!("bucket `{name}` was removed")),
     }
+}
+
+/// A misspelt bucket is named by the groups instead, once it recurs.
+fn removed_bucket<'m>(many: &'m ManyRejected, state: &State) -> Option<&'m str> {
+    many.bucket.as_deref().filter(|name| many.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
 fn in_words(many: &ManyRejected, state: &State) -> String {

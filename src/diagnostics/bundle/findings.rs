@@ -6,13 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ringfort_base::sort;
-use ringfort_observe::timeline::orders;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
-use crate::timeline::suspects;
 use ringfort_base::flight::cut;
+use ringfort_observe::alarm::machine_prefix;
 use ringfort_proto::diagnostics::alarm_code::{CODES, Code};
+use ringfort_proto::diagnostics::facts::AlarmFacts;
+use ringfort_proto::legacy;
+use ringfort_proto::resource::Resource;
 
 mod changes;
 mod network;
@@ -26,6 +29,8 @@ const FRAMES_MAX: usize = 3;
 /// Bytes of each frame. The rest is generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
 const POOL_FULL_PERCENT: u64 = 95;
+/// The exit status after `SIGKILL`.
+const KILLED: i32 = 128 + 9;
 
 /// A limit below half a processor slows requests before the load is high enough for an alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
@@ -34,6 +39,7 @@ const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 #[derive(Debug, Default)]
 pub struct Finding {
     pub cause: String,
+    pub resources: Vec<Resource>,
     pub since: String,
     pub evidence: Vec<String>,
     /// What the evidence leaves open.
@@ -72,9 +78,7 @@ impl Findings {
         let mut earlier = of_crashes(documents);
         earlier.extend(of_losses(documents));
         sort::by(&mut earlier, |one, other| other.since.cmp(&one.since));
-        let changes =
-            list(documents, "timeline", "/entries").iter().rev().filter(|it| suspects::is_change(&text(it, "/kind")));
-        let removals = changes.filter(|entry| orders::takes_away(&text(entry, "/text")));
+
         let trends = changes::trends(documents, &mut now);
         Self {
             now,
@@ -82,7 +86,7 @@ impl Findings {
             pending: changes::pending(documents),
             latest: changes::latest(documents),
             earlier,
-            removals: removals.take(2 * PAST_MAX).map(dated).collect(),
+            removals: changes::removals(documents),
             over: over(documents),
         }
     }
@@ -143,6 +147,7 @@ fn of_alarms(documents: &Documents) -> Vec<Finding> {
         }
         let mut finding = network::of_silence(documents, root).unwrap_or_else(|| of_alike(root, &roots));
         finding.follow.extend(follow);
+        finding.resources = alarm_facts(root).resources;
         changes::explain_alarm(documents, root, &mut finding);
         finding.evidence.extend(flood(documents, root));
         found.push(finding);
@@ -164,10 +169,20 @@ fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
     (0..CODES.len()).fold(alarm, |at, _| parent(alarms, at).unwrap_or(at))
 }
 
-/// The name and text of an alarm that a machine raises about itself: `Node 2 (NAME): TEXT`.
-fn own(alarm: &Value) -> Option<(&str, &str)> {
-    let (name, rest) = alarm.get("cause")?.as_str()?.strip_prefix("Node ")?.split_once(" (")?.1.split_once(')')?;
-    Some((name, rest.strip_prefix(": ")?))
+fn typed<T: DeserializeOwned>(document: &Value, pointer: &str) -> Option<T> {
+    T::deserialize(document.pointer(pointer)?).ok()
+}
+
+fn alarm_facts(alarm: &Value) -> AlarmFacts {
+    typed(alarm, "/facts").unwrap_or_else(|| legacy::alarm_facts(&text(alarm, "/code"), &text(alarm, "/cause")))
+}
+
+/// For an alarm that a machine raises about itself: the machine's name, and the cause without that name.
+fn own(alarm: &Value) -> Option<(String, &str)> {
+    let name = alarm_facts(alarm).machine?;
+    let cause = alarm.get("cause")?.as_str()?;
+    let prefix = machine_prefix(typed(alarm, "/node")?, &name);
+    Some((name, cause.strip_prefix(&prefix).unwrap_or(cause)))
 }
 
 /// One finding for the same alarm on several machines; figures that differ are kept.
@@ -175,9 +190,10 @@ fn of_alike(first: &Value, all: &[&Value]) -> Finding {
     let since = all.iter().map(|alarm| text(alarm, "/since")).min().unwrap_or_default();
     let mut finding =
         Finding { cause: text(first, "/cause"), since, to_do: text(first, "/to_do"), ..Finding::default() };
-    let said: Vec<(&str, &str)> = all.iter().filter_map(|alarm| own(alarm)).collect();
+    let said: Vec<(String, &str)> = all.iter().filter_map(|alarm| own(alarm)).collect();
     if let [(_, words), _, ..] = said.as_slice() {
-        finding.cause = format!("{}: {words}", said.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "));
+        finding.cause =
+            format!("{}: {words}", said.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", "));
         let differing = said.iter().filter(|(_, other)| other != words);
         finding.evidence = differing.map(|(name, words)| format!("{name}: {words}")).collect();
     }
@@ -312,12 +328,14 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
     let mut evidence = Vec::from_iter((!frames.is_empty()).then(|| format!("Stack: {}", frames.join(" < "))));
     evidence.extend(items(crash, "/kernel").iter().map(|line| format!("The kernel: {}", text(line, ""))));
     evidence.extend(memory(crash, "/memory/resident", "/memory/machine_free"));
+
+    let exit_status = typed(crash, "/exit_status").or_else(|| legacy::exit_status(&reason));
     let (unknown, to_do) = match kind.as_str() {
         "oom" => ("", "Give it more memory, or take away what else runs there."),
         "power" => {
             ("Who or what did it: no process was left to see it.", "Read that machine's system journal for that time.")
         }
-        "signal" if reason.starts_with("SIGKILL") => (
+        "signal" if exit_status == Some(KILLED) => (
             "Who sent the signal: Linux tells that only to its audit log.",
             "Read that machine's system journal for that time.",
         ),
@@ -362,15 +380,15 @@ fn of_losses(documents: &Documents) -> Vec<Finding> {
     });
     // Damage that a machine repairs from its own second copy is not in the timeline.
     let is_damage = |line: &&Value| {
-        text(line, "/target").starts_with("ringfort::node::open") && text(line, "/message").contains("damaged")
+        text(line, "/target").starts_with("ringfort::node::open") && line.pointer("/fields/kept_as").is_some()
     };
-    let mended = list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_MAX).map(|line| Finding {
+    let repaired = list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_MAX).map(|line| Finding {
         cause: format!("{} found damage on its disk: {}", text(line, "/name"), text(line, "/message")),
         since: text(line, "/at"),
         to_do: "Check that disk.".to_owned(),
         ..Finding::default()
     });
-    data.chain(mended).chain(machines).collect()
+    data.chain(repaired).chain(machines).collect()
 }
 
 /// The last cleared alarm of each code and machine, without those that only repeat that a machine was gone.

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::bundle::Bundles;
 use ringfort_base::{schema, sort, time};
-use ringfort_proto::access::audit::Chain;
-use ringfort_proto::control::Command;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::legacy;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -35,6 +35,9 @@ pub struct Step {
     /// Null for the control socket.
     pub from: Option<IpAddr>,
     pub what: String,
+    /// Null in the steps that an older release has recorded without the audit.
+    #[serde(default)]
+    pub action: Option<AuditAction>,
 }
 
 impl Bundles {
@@ -44,14 +47,14 @@ impl Bundles {
         let reading = worker::block("reading who got bundles", move || Ok(read(&path)));
         let mut steps = tokio::time::timeout(PATIENCE, reading).await.ok().and_then(Result::ok).unwrap_or_default();
         let state = self.control.state();
-        let is_of_bundle =
-            |what: &str| what.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("diagnostics bundle "));
-        let audited = state.audit_chain(Chain::All).entries().filter(|entry| is_of_bundle(&entry.what));
+        let actions = [AuditAction::ShareBundle, AuditAction::ReadBundleFile];
+        let audited = state.audit.entries().filter(|entry| actions.contains(&entry.record.action));
         steps.extend(audited.map(|entry| Step {
             at: time::rfc3339(entry.by.at_ms),
             by: entry.by.name.clone(),
             from: entry.by.from,
             what: entry.what.clone(),
+            action: Some(entry.record.action),
         }));
         sort::by(&mut steps, |one, other| one.at.cmp(&other.at));
         newest(steps)
@@ -59,22 +62,33 @@ impl Bundles {
 
     /// Records the download of a whole bundle, or of one of its files.
     pub async fn note_download(self: &Arc<Self>, caller: &Caller, id: &str, file: Option<&str>) {
-        let what = match file {
-            Some(file) => format!("reads diagnostics bundle {id}, file {file}"),
-            None => format!("downloads diagnostics bundle {id}"),
-        };
-        self.note_bundle(caller, what).await;
+        match file {
+            Some(file) => {
+                self.record(caller, AuditAction::ReadBundleFile, format!("reads diagnostics bundle {id}, file {file}"))
+                    .await
+            }
+            None => self.note_bundle(caller, format!("downloads diagnostics bundle {id}")).await,
+        }
     }
 
-    /// `what` is a verb followed by `diagnostics bundle`.
+    /// Records that the caller has made, downloaded or sent a whole bundle.
     pub(crate) async fn note_bundle(self: &Arc<Self>, caller: &Caller, what: String) {
-        let noted =
-            tokio::time::timeout(PATIENCE, self.control.order_in_words(caller, what.clone(), Command::Note)).await;
+        self.record(caller, AuditAction::ShareBundle, what).await;
+    }
+
+    async fn record(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
+        let noted = tokio::time::timeout(PATIENCE, self.control.note(caller, action, what.clone())).await;
         if matches!(noted, Ok(Ok(_))) {
             return;
         }
         tracing::warn!(by = %caller.name, what, "the audit could not be told");
-        let step = Step { at: time::rfc3339(time::wall_ms()), by: caller.name.to_string(), from: caller.from, what };
+        let step = Step {
+            at: time::rfc3339(time::wall_ms()),
+            by: caller.name.to_string(),
+            from: caller.from,
+            what,
+            action: Some(action),
+        };
         let this = self.clone();
         let doing = "noting who got a bundle";
         let writing = worker::block(doing, move || {
@@ -88,7 +102,8 @@ impl Bundles {
 /// The last steps, newest first. Reads of single files fill at most half of the list, so they cannot hide a download.
 fn newest(steps: Vec<Step>) -> Vec<Step> {
     let mut places_for_reads = 0..STEPS_MAX / 2;
-    let has_place = |step: &Step| !step.what.starts_with("reads ") || places_for_reads.next().is_some();
+    let action = |step: &Step| step.action.unwrap_or_else(|| legacy::audit::record(&step.what).action);
+    let has_place = |step: &Step| action(step) != AuditAction::ReadBundleFile || places_for_reads.next().is_some();
     steps.into_iter().rev().filter(has_place).take(STEPS_MAX).collect()
 }
 

@@ -9,6 +9,7 @@ use aho_corasick::{AhoCorasick, MatchKind};
 use ringfort_base::checksum::HmacKey;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::State;
+use ringfort_proto::legacy::TOKEN_AREAS;
 
 /// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
@@ -29,8 +30,6 @@ const NAMED: [&str; 14] = [
     "machine `",
     "`, in `",
 ];
-/// In the audit log, the text before the buckets and key prefixes of a limited token. They end the sentence.
-const AREAS: &str = ", only in `";
 
 pub enum Names {
     Shown,
@@ -75,8 +74,10 @@ impl Names {
         );
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
         for entry in state.audit_chain(Chain::All).entries() {
+            known.extend(entry.record.resources.iter().map(|resource| resource.name.clone()));
             let quoted = NAMED.iter().filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
             known.extend(quoted.map(|(name, _)| name.to_owned()));
+
             // The servers of sinks, sources, tasks and the app.
             let is_of_host = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-');
             known.extend(
@@ -101,10 +102,10 @@ impl Names {
         let Self::Hidden(hidden) = self else { return text.to_owned() };
         let text = &hidden.without_private(text);
         // A prefix may contain any character, and the text may be cut short, so all the rest is hidden.
-        let Some((before, areas)) = text.split_once(AREAS) else { return hidden.without_names(text) };
+        let Some((before, areas)) = text.split_once(TOKEN_AREAS) else { return hidden.without_names(text) };
         let areas = areas.strip_suffix('`').unwrap_or(areas).split("`, `");
         let areas: Vec<String> = areas.map(|area| hidden.pseudonym("name", area)).collect();
-        format!("{}{AREAS}{}`", hidden.without_names(before), areas.join("`, `"))
+        format!("{}{TOKEN_AREAS}{}`", hidden.without_names(before), areas.join("`, `"))
     }
 
     /// The pseudonym for a value that is entirely a name, if names are hidden.

@@ -48,6 +48,7 @@ fn report(data: &Path, exit: Exit, sentence: &str) -> Option<Report> {
     let reason = format!("exit status {}: {}; it did not start: {sentence}", exit.code(), exit.means());
     let mut report = classify::report(who.node, Kind::Exit, reason, &CrashContext::default())?;
     report.name = who.name;
+    report.exit_status = Some(exit.code().into());
     Some(report.finish())
 }
 

@@ -15,6 +15,7 @@ use ringfort_control::consensus::Consensus;
 use ringfort_control::group::Group;
 use ringfort_control::lane::Nobody;
 use ringfort_control::{group, recover};
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::Kind;
@@ -310,7 +311,7 @@ async fn tell_audit(dir: &DataDir, me: NodeId, given_up: usize) -> Result<(), St
     let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: time::wall_ms() };
     let what = format!("accepts the loss of damaged data with `ringfort doctor`: {given_up} findings");
     // The loss may include changes of access rights.
-    let order = Command::Ordered { by, what, command: Box::new(Command::NoteAccess) };
+    let order = Command::NoteAccess.audited(by, what, AuditAction::Recover.into(), group.state().level());
     let told = group.propose(order).await.map(|_noted| ()).map_err(|error| error.to_string());
     group.close();
     told

@@ -16,9 +16,10 @@ use ringfort_cluster::repair::Repair;
 use ringfort_cluster::ring;
 use ringfort_control::message;
 use ringfort_observe::alarm::Alarm;
+use ringfort_observe::event;
 use ringfort_observe::event::presence::{Change, Presence};
 use ringfort_observe::event::{AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs};
-use ringfort_observe::{event, timeline};
+use ringfort_observe::timeline::changes::{Effects, Impact};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::cluster::member::view::{Reason, Status};
 use ringfort_proto::control::State;
@@ -118,8 +119,13 @@ impl EventWatcher {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
         let ended = tokio::time::timeout(TIMELINE_LOOK_BACK, self.timeline.last_unclean_exit()).await.ok().flatten();
-        let ended = ended.map(|how| Event::of_node(Kind::Crash, node, format!("node {node} ({name}) {how}")));
-        let mut events: Vec<Event> = ended.into_iter().collect();
+        let mut events = Vec::new();
+        if let Some((how, cause)) = ended {
+            let mut crash = Event::of_node(Kind::Crash, node, format!("node {node} ({name}) {how}"));
+            crash.facts.crash = Some(cause);
+            events.push(crash);
+        }
+
         let began = format!("node {node} ({name}) started");
         events.push(Event::of_node(Kind::NodeStarted, node, began));
         self.timeline.record_events(events);
@@ -130,8 +136,10 @@ impl EventWatcher {
         let state = self.control.state();
         let chain = state.audit_chain(Chain::All);
         let entries = chain.after(*seen).map(|(_, entry)| entry);
-        let told = entries.filter(|entry| timeline::orders::is_told(&entry.what));
-        let events = told.map(|entry| Event::ordered(entry.seq, &entry.by.name, &entry.what)).collect();
+        let events = entries
+            .filter(|entry| Effects::of(entry.record.action).impact != Impact::None)
+            .map(Event::ordered)
+            .collect();
         *seen = chain.head().seq;
         events
     }
@@ -169,8 +177,8 @@ impl EventWatcher {
 }
 
 fn seen(alarm: Alarm) -> AlarmSnapshot {
-    let Alarm { since_ms, cause, to_do, .. } = alarm;
-    AlarmSnapshot { since_ms, cause, to_do }
+    let Alarm { since_ms, cause, to_do, facts, .. } = alarm;
+    AlarmSnapshot { since_ms, cause, to_do, resources: facts.resources }
 }
 
 /// Records the members in the crash buffer.

@@ -20,7 +20,7 @@ use ringfort_observe::logline::filter::{Filter, SearchError};
 use ringfort_observe::logline::merge::Part;
 use ringfort_observe::logline::{Record, merge, text};
 use ringfort_proto::access::audit::Via;
-use ringfort_proto::control::Command;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
@@ -255,7 +255,7 @@ impl LogSearch {
         let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("node {node}"));
         let until = time::rfc3339(time::wall_ms().saturating_add(for_ms));
         let what = format!("logs `{target}` at level {level} on {whose} until {until}");
-        match self.control.order_in_words(caller, what, Command::Note).await {
+        match self.control.note(caller, AuditAction::Inspect, what).await {
             Ok(_) => {}
             Err(error) if caller.via == Via::Local => {
                 tracing::warn!(%error, part = target, level = level.name(), "a level is changed that the audit does not have");

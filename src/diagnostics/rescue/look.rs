@@ -348,6 +348,7 @@ fn end_of(short: &Short) -> LastEnd {
         id: Some(short.id.as_str().to_owned()),
         kind: short.kind,
         reason: short.reason.clone(),
+        exit_status: short.exit_status,
         at_ms: time::parse_rfc3339(&short.at).unwrap_or_default(),
     }
 }

@@ -2,6 +2,7 @@
 //! crash report when the worker ends.
 
 use std::io;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -240,7 +241,13 @@ impl WatchedWorker {
             }
             None => None,
         };
-        let end = LastEnd { id, kind: report.kind, reason: report.reason.clone(), at_ms: report.at_ms };
+        let end = LastEnd {
+            id,
+            kind: report.kind,
+            reason: report.reason.clone(),
+            exit_status: report.exit_status,
+            at_ms: report.at_ms,
+        };
         let fingerprint = report.fingerprint.clone();
         LastExit { new: may_write.then_some(report), told: may_write, end, fingerprint }
     }
@@ -273,6 +280,7 @@ impl WatchedWorker {
             (report.id, report.at, report.at_ms) = (hung.id.clone(), hung.at.clone(), hung.at_ms);
         }
         report.disk = space::look(&self.data).ok().map(|space| Disk { free: space.free, total: space.total });
+        report.exit_status = status.code().or(status.signal().map(|signal| 128 + signal));
         report.kernel = kernel;
         if let Some(group) = group.as_ref().filter(|_| killed_more) {
             let path = group.path().display();

@@ -3,8 +3,10 @@
 use std::ops::RangeInclusive;
 
 use ringfort_base::time;
-use ringfort_observe::timeline::orders;
+use ringfort_observe::timeline::changes::{self, Effects, Impact};
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::diagnostics::facts::EventFacts;
+use ringfort_proto::resource::Resource;
 
 /// A changed TTL or a paused sink may show only this much later.
 const DEFINITION_ACTS_MS: u64 = 3_600_000;
@@ -21,33 +23,41 @@ pub struct Suspects {
     pub shortly_before: Vec<String>,
 }
 
-/// Whether entries of this kind are changes by people or their schedules.
-pub fn is_change(kind: &str) -> bool {
-    matches!(kind, "ordered" | "data_changed" | "config_reloaded")
+/// A timeline entry about a change that a person or a schedule has made.
+pub struct Change {
+    /// RFC 3339.
+    pub at: String,
+    pub text: String,
+    pub facts: EventFacts,
+    pub effects: Effects,
+}
+
+impl Change {
+    /// `None` for any other entry.
+    pub fn new(at: String, text: String, facts: EventFacts) -> Option<Self> {
+        Some(Self { at, text, effects: Effects::of(facts.action?), facts })
+    }
 }
 
 impl Suspects {
-    /// `changes` are times and texts, the latest first. The problem began within `began_ms`.
-    pub fn of(changes: &[(String, String)], problem: &str, code: Option<Code>, began_ms: &RangeInclusive<u64>) -> Self {
+    /// `all` has the latest change first. The problem began within `began_ms`.
+    pub fn of(all: &[Change], problem: &[Resource], code: Option<Code>, began_ms: &RangeInclusive<u64>) -> Self {
         let mut found = Self::default();
-        for (at, told) in changes.iter().filter(|(_, told)| orders::alters(told)) {
+        for Change { at, text, facts, effects } in all.iter().filter(|change| change.effects.alters()) {
             let Some(at_ms) = time::parse_rfc3339(at).filter(|at_ms| at_ms <= began_ms.end()) else { continue };
             let earlier_ms = began_ms.start().saturating_sub(at_ms);
-            let is_of_definition =
-                [": changes ", ": pauses ", ": removes ", ": sets the "].iter().any(|verb| told.contains(verb))
-                    && !told.contains(" by hand");
-            let acts_ms = if is_of_definition { DEFINITION_ACTS_MS } else { CONTENT_ACTS_MS };
-            match orders::link(told, problem, code).filter(|_| earlier_ms <= acts_ms) {
-                Some(kind) => {
-                    let when = if earlier_ms > 0 { "after" } else { "at about the time of" };
-                    found.linked.push(format!("It began {when} a change of the same {kind}, at {at}: {told}"));
-                }
-                None if earlier_ms <= SHORTLY_MS && at_ms < began_ms.start().midpoint(*began_ms.end()) => {
-                    found.shortly_before.push(format!("{at}: {told}"))
-                }
-                None => {}
+            let acts_ms = if effects.impact == Impact::Delayed { DEFINITION_ACTS_MS } else { CONTENT_ACTS_MS };
+
+            if earlier_ms <= acts_ms
+                && let Some(kind) = changes::shared_resource(facts, problem, code)
+            {
+                let when = if earlier_ms > 0 { "after" } else { "at about the time of" };
+                found.linked.push(format!("It began {when} a change of the same {}, at {at}: {text}", kind.name()));
+            } else if earlier_ms <= SHORTLY_MS && at_ms < began_ms.start().midpoint(*began_ms.end()) {
+                found.shortly_before.push(format!("{at}: {text}"));
             }
         }
+
         found.linked.truncate(SHOWN_MAX);
         found.shortly_before.truncate(if found.linked.is_empty() { SHOWN_MAX } else { 0 });
         found

@@ -8,14 +8,16 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Trends, advice};
-use crate::timeline::suspects::{self, Suspects};
+use crate::timeline::suspects::{Change, Suspects};
 use crate::timeline::{EntryView, Filter};
 use ringfort_base::{schema, sort, time};
+use ringfort_observe::outcomes::DELETES;
 use ringfort_observe::outcomes::history::{Merged, PARTS, Point, STEP_S, mean};
 use ringfort_observe::outcomes::trends;
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{Measure, OK, Series, WAITING};
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -49,6 +51,9 @@ pub struct LastingChange {
     #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods"]))]
     pub change: String,
     pub text: String,
+    /// What it is about. The caller comes last.
+    #[serde(default)]
+    pub resources: Vec<Resource>,
     #[schemars(transform = schema::time)]
     pub since: String,
     /// What else changed at about that time for the same object or caller.
@@ -97,7 +102,7 @@ impl Trends {
             let entries = self.timeline.view(&filter).await.entries;
             groups.iter_mut().for_each(|group| group.retain(|trend| !is_of_lost_machine(trend, &entries, now_ms)));
             let entries = entries.into_iter().rev();
-            let told: Vec<_> = entries.filter(|it| suspects::is_change(&it.kind)).map(|it| (it.at, it.text)).collect();
+            let told: Vec<_> = entries.filter_map(|it| Change::new(it.at, it.text, it.facts?)).collect();
             changes.extend(
                 groups.iter().take(FINDINGS_MAX).filter_map(|group| LastingChange::of(group, &series, &told, now_ms)),
             );
@@ -171,20 +176,20 @@ impl LastingChange {
         }
     }
 
-    fn of(group: &[Trend], all: &[SeriesView], told: &[(String, String)], now_ms: u64) -> Option<Self> {
+    fn of(group: &[Trend], all: &[SeriesView], told: &[Change], now_ms: u64) -> Option<Self> {
         let (first, others) = group.split_first()?;
         let since_ms = now_ms.saturating_sub(first.age_s * 1000);
         let began_ms = since_ms.saturating_sub(first.blur_s * 1000)..=since_ms + first.blur_s * 1000;
-        let texts: String = group.iter().map(|trend| format!("{} ", trend.text)).collect();
+        let resources: Vec<_> = group.iter().flat_map(|trend| trend.resources.clone()).collect();
         let code = ["unauthorized", "forbidden"].contains(&first.series.result.as_str()).then_some(Code::AccessRefused);
-        let Suspects { linked, shortly_before } = Suspects::of(told, &texts, code, &began_ms);
+        let Suspects { linked, shortly_before } = Suspects::of(told, &resources, code, &began_ms);
         // The timeline does not have the writes of programs.
         let is_last_delete = |it: &&SeriesView| {
             let at_start =
                 time::parse_rfc3339(&it.last).is_some_and(|ms| ms.abs_diff(since_ms) <= (first.blur_s + STEP_S) * 1000);
             at_start
                 && (it.series.activity.as_str(), it.series.result.as_str(), &it.series.object)
-                    == ("deletes", OK, &first.series.object)
+                    == (DELETES, OK, &first.series.object)
         };
         let deletes =
             all.iter().filter(is_last_delete).filter(|it| group.iter().all(|trend| trend.series != it.series));
@@ -210,6 +215,7 @@ impl LastingChange {
             series: first.series.clone(),
             change: first.change.to_owned(),
             text: first.text.clone(),
+            resources: first.resources.clone(),
             since: time::rfc3339(since_ms / 1000 * 1000),
             beside: others.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).chain(deletes).collect(),
             linked,

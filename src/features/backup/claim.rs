@@ -10,6 +10,7 @@ use ringfort_proto::control::schemas::SchemaCommand;
 use crate::backup::format::BucketHead;
 use crate::backup::{Backups, refused};
 use ringfort_base::time;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
@@ -89,12 +90,15 @@ impl Claim {
 
         let earlier = match start {
             Start::Unrecorded => {
-                return backups.control.order_in_words(caller, what, Command::Note).await.map(|_| claim);
+                return backups.control.note(caller, AuditAction::Restore, what).await.map(|_| claim);
             }
             Start::Again(earlier) => earlier,
             Start::New => {
                 let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
-                if backups.control.order_in_words(caller, "prepares a restore".to_owned(), create).await?
+                if backups
+                    .control
+                    .order_as(caller, AuditAction::Internal, "prepares a restore".to_owned(), create)
+                    .await?
                     != Applied::Made
                 {
                     return Err(refused("the same restore has just been started elsewhere"));
@@ -109,14 +113,14 @@ impl Claim {
         targets.extend(claim.leftovers.iter().cloned());
         let level = backups.control.state().level();
         let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
-        backups.control.order_in_words(caller, what, record.clone().replacing(&earlier, level)).await?;
+        backups.control.order_as(caller, AuditAction::Restore, what, record.clone().replacing(&earlier, level)).await?;
 
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
         backups.control.group.catch_up().await?;
         let state = backups.control.state();
         if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
             let undo = record.retaining(|name| claim.leftovers.contains(name), level);
-            backups.control.order_in_words(caller, "gives up a restore".to_owned(), undo).await?;
+            backups.control.order_as(caller, AuditAction::Internal, "gives up a restore".to_owned(), undo).await?;
             return Err(refused(Obstacle::Taken(name.clone())));
         }
         claim.marker = Some(marker);
@@ -182,7 +186,11 @@ impl Claim {
         }
 
         let what = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
-        self.backups.control.order_in_words(&self.caller, what, new.replacing(&old, Level::THREE)).await.map(drop)
+        self.backups
+            .control
+            .order_as(&self.caller, AuditAction::Internal, what, new.replacing(&old, Level::THREE))
+            .await
+            .map(drop)
     }
 
     /// Opens the last buckets, and ends the restore.
@@ -191,7 +199,11 @@ impl Claim {
         filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
         let Some(name) = self.marker.clone() else { return Ok(()) };
         let what = "finishes the restore".to_owned();
-        self.backups.control.order_in_words(&self.caller, what, Command::RemoveBucket { name }).await.map(drop)
+        self.backups
+            .control
+            .order_as(&self.caller, AuditAction::Internal, what, Command::RemoveBucket { name })
+            .await
+            .map(drop)
     }
 
     /// Fails when the bucket is gone, or the caller has lost its access.

@@ -16,7 +16,7 @@ use super::NewBackup;
 use super::room::{self, Room};
 use crate::backup::{BackupFile, Backups, files};
 use ringfort_base::time;
-use ringfort_proto::control::Command;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::Schedule;
 use ringfort_runtime::caller::Caller;
@@ -67,7 +67,7 @@ impl Backups {
         let mut file = opened.await?.ok_or_else(missing)?;
         // Without a majority the audit takes no entry, but that is when a backup is needed most.
         if self.control.group.catch_up().await.is_ok() {
-            self.control.order_in_words(caller, format!("downloads the backup `{name}`"), Command::Note).await?;
+            self.control.note(caller, AuditAction::Inspect, format!("downloads the backup `{name}`")).await?;
         } else {
             tracing::warn!(name, "a backup is downloaded while the audit takes no entries");
         }

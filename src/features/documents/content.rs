@@ -6,6 +6,7 @@ use serde::de::IgnoredAny;
 
 use crate::import::text::Text;
 use ringfort_base::codec::Blob;
+use ringfort_base::message;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{BODY_BYTES_MAX, Content, routes};
@@ -59,9 +60,7 @@ pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Re
 fn utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
     let read = Text::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
-    read.map_err(|error| {
-        invalid(format!("{}; JSON must be UTF-8 text", error.to_string().split("; ").next().unwrap_or_default()))
-    })?;
+    read.map_err(|error| invalid(format!("{}; JSON must be UTF-8 text", message::cause(error))))?;
     Ok(text)
 }
 

@@ -10,6 +10,7 @@ use ringfort_base::codec;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::files::Version;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -104,7 +105,8 @@ impl Subsystem for Files {
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let failures = [&self.health.failed_sweeps, &self.health.failed_collections];
-        let (cause, to_do) = if let Some((file, version)) = self.health.damaged.lock().first() {
+        let damaged = self.health.damaged.lock().first().cloned();
+        let (cause, to_do) = if let Some((file, version)) = &damaged {
             (
                 format!("A download found that {}.", damage_in_words(file, version)),
                 "Upload that file again, or delete it. Until then backups fail.",
@@ -114,7 +116,9 @@ impl Subsystem for Files {
         } else {
             return Vec::new();
         };
-        vec![Finding::new(Code::FileBucketFailing, me, cause, to_do.to_owned())]
+
+        let bucket = damaged.map(|(file, _)| ResourceKind::Bucket.named(&file.bucket.name));
+        vec![Finding::new(Code::FileBucketFailing, me, cause, to_do).about(bucket)]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

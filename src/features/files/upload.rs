@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::{FileRef, Files, Retries, WRITES_AT_ONCE, is_unknown, may_pass, put};
 use ringfort_base::checksum::Running;
+use ringfort_base::message;
 use ringfort_base::{codec, rng, time};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::files::{
@@ -151,8 +152,7 @@ impl Chunker {
         while chunk.len() < CHUNK_BYTES {
             if self.rest.is_empty() {
                 let Some(piece) = self.pieces.recv().await else { break };
-                let cause = |error: std::io::Error| error.to_string().replace("; nothing was changed", "");
-                self.rest = piece.map_err(|error| NodeError::UploadBroken(cause(error)))?;
+                self.rest = piece.map_err(|error| NodeError::UploadBroken(message::without_outcome(error)))?;
             }
             chunk.extend_from_slice(&self.rest.split_to(self.rest.len().min(CHUNK_BYTES - chunk.len())));
         }

@@ -24,6 +24,7 @@ use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::{self, Row};
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
@@ -255,10 +256,13 @@ impl Subsystem for Queues {
         for (name, it) in counted.iter() {
             let jobs = if it.dead == 1 { "job" } else { "jobs" };
             let has_dead = it.dead > 0 && !self.handled.lock().contains(name);
-            dead.extend(has_dead.then(|| format!("Queue `{name}` has {} dead {jobs}.", it.dead)));
-            dead.extend((it.unreadable > 0).then(|| format!("Queue `{name}` has values that are no jobs.")));
+            dead.extend(has_dead.then(|| (name, format!("Queue `{name}` has {} dead {jobs}.", it.dead))));
+            dead.extend((it.unreadable > 0).then(|| (name, format!("Queue `{name}` has values that are no jobs."))));
             if it.running == 0 && is_long_ago(it.oldest_ms) && is_long_ago(it.asked_ms) {
-                unattended.push(format!("Jobs wait in queue `{name}`, and no worker has asked for one in 10 minutes."));
+                unattended.push((
+                    name,
+                    format!("Jobs wait in queue `{name}`, and no worker has asked for one in 10 minutes."),
+                ));
             }
         }
         [
@@ -276,7 +280,8 @@ impl Subsystem for Queues {
         ]
         .into_iter()
         .filter(|(_, causes, _)| !causes.is_empty())
-        .map(|(code, causes, to_do)| Finding::new(code, Subject::Cluster, causes.join(" "), to_do))
+        .map(|(code, causes, to_do)| { let (names, causes): (Vec<_>, Vec<_>) = causes.into_iter().unzip();
+Finding::new(code, Subject::Cluster, causes.join(" "), to_do).about(names.into_iter().map(|name| ResourceKind::Bucket.named(name))) })
         .collect()
     }
 

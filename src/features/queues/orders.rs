@@ -10,14 +10,15 @@ use super::view::{JobView, Jobs};
 use super::{Queue, Queues, check_access, unreadable};
 use crate::indexes::query::Query;
 use ringfort_base::codec;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::Command;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{Order, Step, Which};
 use ringfort_proto::queue::{DIED, archive, options};
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -131,16 +132,18 @@ impl Queues {
         let queue = self.named(name).await?;
         // A program cancels jobs as often as it puts them, which the audit cannot hold. A group's name may be personal data.
         if order != Order::Cancel && !caller.is_app() || caller.session.is_some() {
-            let does = match order {
-                Order::Retry => "retries dead jobs",
-                Order::Drop => "drops dead jobs",
-                Order::Cancel => "cancels jobs",
+            let (action, does) = match order {
+                Order::Retry => (AuditAction::WriteData, "retries dead jobs"),
+                Order::Drop => (AuditAction::DeleteData, "drops dead jobs"),
+                Order::Cancel => (AuditAction::DeleteData, "cancels jobs"),
             };
             let extent = match which {
                 Which::One(job) => format!("job {}", String::from(job)),
                 Which::All => key.as_ref().map_or("all", |_| "one group").to_owned(),
             };
-            self.control.order_in_words(caller, format!("{does} of bucket `{name}`: {extent}"), Command::Note).await?;
+            self.control
+                .note(caller, action.on(ResourceKind::Bucket, name), format!("{does} of bucket `{name}`: {extent}"))
+                .await?;
         }
 
         let outcome = match key {

@@ -6,6 +6,7 @@ use super::Registers;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
@@ -52,7 +53,7 @@ fn finding((register, refused_ms): (String, u64), me: Subject, now_ms: u64) -> O
     (now_ms.saturating_sub(refused_ms) < ALARM_MS).then(|| {
         let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
         let to_do = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
-        Finding::new(Code::SavesFenced, me, cause, to_do)
+        Finding::new(Code::SavesFenced, me, cause, to_do).about([ResourceKind::Bucket.named(&register)])
     })
 }
 

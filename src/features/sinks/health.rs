@@ -15,6 +15,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::log::entry::HOUR_MS;
 use ringfort_proto::log::request::{Backlog, SinkRequest, SinkResponse, Status};
 use ringfort_proto::log::sink::{Document, SITE, Sink};
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -187,7 +188,9 @@ impl Subsystem for SinkService {
                 "Start or correct the receiver; `{}` says more. Nothing is lost meanwhile.",
                 show_command(&worst.sink)
             );
-            found.push(Finding::new(Code::SinkBehind, me, told.chain(left).collect::<Vec<_>>().join(" "), to_do));
+            let mut finding = Finding::new(Code::SinkBehind, me, told.chain(left).collect::<Vec<_>>().join(" "), to_do);
+            finding.facts.onsets_ms = behind.iter().filter_map(|it| it.oldest_ms).collect();
+            found.push(finding.about(behind.iter().map(|it| ResourceKind::Sink.named(&it.sink))));
         } else if self.outboxes.left_for_ms() > OUTBOX_STUCK_MS {
             let cause = "Changes of a strong bucket have not reached the change log for a minute.".to_owned();
             found.push(Finding::new(
@@ -200,17 +203,20 @@ impl Subsystem for SinkService {
         if let Some(it) = status.sinks.iter().find(|it| it.parked > 0) {
             let to_do = format!(
                 "See them with `{}`. Correct the receiver and retry them, or drop them.",
-                show_command(&it.sink).replace("sink show", "sink parked")
+                if it.sink == SITE { show_command(SITE) } else { format!("ringfort sink parked {}", it.sink) }
             );
-            found.push(Finding::new(
-                Code::SinkParked,
-                me,
-                format!(
-                    "Changes for {} are parked: the receiver rejected them, or an operator set them aside.",
-                    called(&it.sink)
-                ),
-                to_do,
-            ));
+            found.push(
+                Finding::new(
+                    Code::SinkParked,
+                    me,
+                    format!(
+                        "Changes for {} are parked: the receiver rejected them, or an operator set them aside.",
+                        called(&it.sink)
+                    ),
+                    to_do,
+                )
+                .about([ResourceKind::Sink.named(&it.sink)]),
+            );
         }
         if !self.full_logs().is_empty() {
             let most = status.sinks.iter().max_by_key(|it| it.waiting + it.parked).unwrap_or(first);
@@ -219,12 +225,15 @@ impl Subsystem for SinkService {
                 status.bytes_max / 1024,
                 called(&most.sink)
             );
-            found.push(Finding::new(
-                Code::LogFull,
-                me,
-                cause,
-                "Let the receiver catch up, raise `log_bytes_max`, or remove the sink.",
-            ));
+            found.push(
+                Finding::new(
+                    Code::LogFull,
+                    me,
+                    cause,
+                    "Let the receiver catch up, raise `log_bytes_max`, or remove the sink.",
+                )
+                .about([ResourceKind::Sink.named(&most.sink)]),
+            );
         }
         found
     }

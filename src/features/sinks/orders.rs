@@ -9,13 +9,15 @@ use super::balance::parse_id;
 use super::view::{Affected, ParkedView};
 use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid, not_told};
 use ringfort_base::id::NodeId;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::control::Refused;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::control::{Command, Refused};
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::{EntryId, Segment, SinkId};
 use ringfort_proto::log::progress::{Outcome, Progress};
 use ringfort_proto::log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::log::tally::Tally;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
@@ -165,13 +167,13 @@ impl SinkService {
     ) -> Result<Affected, NodeError> {
         let (_, feeds) = self.find(name).await?;
         let chosen = self.select(name, &feeds, order, selection).await?;
-        let verb = match order {
-            Order::Resend => "resends events",
-            Order::Retry => "retries parked events",
-            Order::Drop => "drops parked events",
-            Order::Park => "parks waiting events",
+        let (action, verb) = match order {
+            Order::Resend => (AuditAction::WriteData, "resends events"),
+            Order::Retry => (AuditAction::WriteData, "retries parked events"),
+            Order::Drop => (AuditAction::DeleteData, "drops parked events"),
+            Order::Park => (AuditAction::WriteData, "parks waiting events"),
         };
-        self.control.order_in_words(caller, format!("{verb} of sink `{name}`"), Command::Note).await?;
+        self.control.note(caller, action.on(ResourceKind::Sink, name), format!("{verb} of sink `{name}`")).await?;
         let feeds = &feeds;
         let number = draw();
         let amend = |(segment, numbers): (Segment, Tally)| async move {

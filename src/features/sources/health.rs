@@ -10,6 +10,7 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::shared;
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::guard::Trouble;
 use ringfort_proto::sources::state::{RUNS_KEPT, Source};
 use ringfort_proto::tasks::state::Task;
@@ -43,7 +44,11 @@ impl Sources {
             "See why with `ringfort source show {first}`. Correct the file or the source; or, if a mirror holds back a \
              correct file, run `ringfort source approve {first}`."
         );
-        Some(Finding::new(Code::SourceFailed, Subject::Cluster, named.chain(more).collect::<Vec<_>>().join(" "), to_do))
+        let cause = named.chain(more).collect::<Vec<_>>().join(" ");
+        Some(
+            Finding::new(Code::SourceFailed, Subject::Cluster, cause, to_do)
+                .about(all.iter().map(|(name, _)| ResourceKind::Source.named(name))),
+        )
     }
 }
 

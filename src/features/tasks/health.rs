@@ -7,6 +7,7 @@ use super::view::RunView;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::shared;
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::health;
 use ringfort_proto::tasks::ledger::Outcome;
@@ -54,7 +55,11 @@ impl Subsystem for TaskService {
                 "Read the program's answer in the task's ledger (`ringfort task runs {first}`). The alarm ends when a run \
                  succeeds, when a program runs a task that should always run, or when you pause the task."
             );
-            Some(Finding::new(Code::TaskFailing, subject, named.chain(more).collect::<Vec<_>>().join(" "), to_do))
+            let cause = named.chain(more).collect::<Vec<_>>().join(" ");
+            Some(
+                Finding::new(Code::TaskFailing, subject, cause, to_do)
+                    .about(all.iter().map(|(name, _)| ResourceKind::Task.named(name))),
+            )
         };
         kinds.into_iter().filter_map(finding).collect()
     }

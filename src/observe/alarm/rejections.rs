@@ -38,6 +38,8 @@ pub struct Rejection<'t> {
     pub code: &'static str,
     pub fault: Fault,
     pub text: &'t str,
+    /// The bucket that the request names, unchecked.
+    pub bucket: Option<&'t str>,
     pub from: Option<IpAddr>,
     /// Whether the total of requests includes it.
     pub counted: bool,
@@ -64,6 +66,7 @@ struct Count {
     times: u64,
     fault: Fault,
     last: String,
+    bucket: Option<String>,
     /// Addresses beyond the limit count only in `times`.
     from: BTreeMap<IpAddr, u64>,
 }
@@ -80,6 +83,8 @@ pub struct ManyRejected {
     pub times: u64,
     /// Its latest message. It may quote the request, so it must not be shown unchecked.
     pub last: String,
+    /// The bucket of that latest request, unchecked.
+    pub bucket: Option<String>,
     /// Its most frequent address, with a lower bound on the count.
     pub most: Option<(IpAddr, u64)>,
 }
@@ -92,11 +97,12 @@ impl Rejections {
         if step.by_code.len() >= REJECTED_CODES && !step.by_code.contains_key(rejection.code) {
             return;
         }
-        let new = Count { times: 0, fault: rejection.fault, last: String::new(), from: BTreeMap::new() };
+        let new = Count { times: 0, fault: rejection.fault, last: String::new(), bucket: None, from: BTreeMap::new() };
         let count = step.by_code.entry(rejection.code).or_insert(new);
         count.times += 1;
         if count.last != rejection.text {
             rejection.text.clone_into(&mut count.last);
+            count.bucket = rejection.bucket.map(str::to_owned);
         }
         if let Some(from) = rejection.from.map(|from| from.to_canonical())
             && (count.from.len() < REJECTED_ADDRESSES || count.from.contains_key(&from))
@@ -152,7 +158,7 @@ impl Rejections {
         {
             return None;
         }
-        let (code, Count { times, last, from, .. }) = all.into_iter().max_by_key(|(_, count)| count.times)?;
+        let (code, Count { times, last, from, bucket, .. }) = all.into_iter().max_by_key(|(_, count)| count.times)?;
         Some(ManyRejected {
             asked,
             refused,
@@ -160,6 +166,7 @@ impl Rejections {
             code,
             times,
             last,
+            bucket,
             most: from.into_iter().max_by_key(|(_, count)| *count),
         })
     }
@@ -169,6 +176,7 @@ impl Count {
     fn add(&mut self, later: &Self) {
         self.times += later.times;
         self.last.clone_from(&later.last);
+        self.bucket.clone_from(&later.bucket);
         for (from, times) in &later.from {
             *self.from.entry(*from).or_default() += times;
         }
@@ -180,7 +188,14 @@ mod tests {
     use super::{Fault, REJECTED_CODES, Rejection, Rejections};
 
     fn no(code: &'static str, fault: Fault, last: u8) -> Rejection<'static> {
-        Rejection { code, fault, text: "two of three owners", from: Some([10, 0, 0, last].into()), counted: true }
+        Rejection {
+            code,
+            fault,
+            text: "two of three owners",
+            bucket: None,
+            from: Some([10, 0, 0, last].into()),
+            counted: true,
+        }
     }
 
     /// Simulates `asked` requests in each second, including the `refused` ones.

@@ -1,8 +1,9 @@
-//! Says what to do about an alarm without a shell: the console's page that mends it, and advice in place of commands.
+//! Says what to do about an alarm without a shell: the console's page that fixes it, and advice in place of commands.
 
-use crate::mentions;
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::diagnostics::facts::AlarmFacts;
+use ringfort_proto::resource::ResourceKind;
 
 /// How a command begins in the text of an alarm.
 const COMMANDS: [&str; 3] = ["`ringfort ", "`systemctl ", "`journalctl "];
@@ -28,19 +29,19 @@ const APP: (&str, &str) = ("/application", "Jobs › App");
 
 /// The page, the kind of thing that has a page below it, and the advice.
 #[expect(clippy::too_many_lines, reason = "a table, and a match so that no code lacks its row")]
-fn row(code: Code) -> ((&'static str, &'static str), &'static str, &'static str) {
+fn row(code: Code) -> ((&'static str, &'static str), Option<ResourceKind>, &'static str) {
     match code {
         Code::MemberDown | Code::MemberVanished | Code::VoterLost => (
             MACHINE,
-            "",
+            None,
             "Start or restart Ringfort on that machine. Only if it will never come back, replace or remove it.",
         ),
-        Code::CrashLoop => (MACHINE, "", "Open that machine's own console."),
-        Code::Removed => (MACHINE, "", "Then invite it as a new machine."),
+        Code::CrashLoop => (MACHINE, None, "Open that machine's own console."),
+        Code::Removed => (MACHINE, None, "Then invite it as a new machine."),
         Code::NoQuorum | Code::NoControl | Code::QuorumAtRisk => {
-            (MACHINE, "", "If they have new addresses or will never come back, follow the manual.")
+            (MACHINE, None, "If they have new addresses or will never come back, follow the manual.")
         }
-        Code::FilesGone => (MACHINE, "", "The manual has the steps."),
+        Code::FilesGone => (MACHINE, None, "The manual has the steps."),
         Code::Twin
         | Code::Recovering
         | Code::DiskFull
@@ -62,72 +63,75 @@ fn row(code: Code) -> ((&'static str, &'static str), &'static str, &'static str)
         | Code::LinkFlaps
         | Code::LinkSlow
         | Code::MemberFlaps
-        | Code::ProgramReplaced => (MACHINE, "", "That machine's page and its log have the details."),
-        Code::TransferStuck | Code::HandoffPaused => (RING, "", "Let the copying go on."),
-        Code::LogDropped => (("/logs", "Activity › Logs"), "", "Read that machine's log."),
+        | Code::ProgramReplaced => (MACHINE, None, "That machine's page and its log have the details."),
+        Code::TransferStuck | Code::HandoffPaused => (RING, None, "Let the copying go on."),
+        Code::LogDropped => (("/logs", "Activity › Logs"), None, "Read that machine's log."),
         Code::ConfigRefused => (
             ("/settings/configuration", "Settings › Configuration"),
-            "",
+            None,
             "Correct the file, then reload it in that machine's console.",
         ),
         Code::CertificateEnds | Code::AuthorityStuck => {
-            (CERTIFICATES, "", "Replace the certificate, or go on with the replacement of the authority.")
+            (CERTIFICATES, None, "Replace the certificate, or go on with the replacement of the authority.")
         }
         Code::UpdateFailed => {
-            (("/settings/updates", "Settings › Updates"), "", "Then resume the update, or roll it back.")
+            (("/settings/updates", "Settings › Updates"), None, "Then resume the update, or roll it back.")
         }
-        Code::BackupFailed => (BACKUPS, "", "Until then, download a backup by hand."),
-        Code::RestoreUnfinished => (BACKUPS, "", "Restore the same backup again."),
+        Code::BackupFailed => (BACKUPS, None, "Until then, download a backup by hand."),
+        Code::RestoreUnfinished => (BACKUPS, None, "Restore the same backup again."),
         Code::MailFailing => {
-            (("/settings/mail", "Settings › Mail"), "", "Correct the settings for mail, and test them.")
+            (("/settings/mail", "Settings › Mail"), None, "Correct the settings for mail, and test them.")
         }
-        Code::SnmpFailing | Code::SyslogFailing => (CONNECTIONS, "", "Correct the settings, and test them."),
-        Code::SignOnFailing => (("/settings/sign-on", "Access › Single sign-on"), "", "Correct that, and test it."),
+        Code::SnmpFailing | Code::SyslogFailing => (CONNECTIONS, None, "Correct the settings, and test them."),
+        Code::SignOnFailing => (("/settings/sign-on", "Access › Single sign-on"), None, "Correct that, and test it."),
         Code::AccessRefused => {
-            (("/settings/tokens", "Access › Tokens"), "", "The audit shows who changed tokens and fleets.")
+            (("/settings/tokens", "Access › Tokens"), None, "The audit shows who changed tokens and fleets.")
         }
-        Code::RequestsRefused => (REFUSED, "", "The table of refusals has each reason."),
-        Code::TaskFailing => (("/tasks", "Jobs › Tasks"), "task", "Read the program's answer in the task's ledger."),
+        Code::RequestsRefused => (REFUSED, None, "The table of refusals has each reason."),
+        Code::TaskFailing => {
+            (("/tasks", "Jobs › Tasks"), Some(ResourceKind::Task), "Read the program's answer in the task's ledger.")
+        }
         Code::SourceFailed => (
             ("/sources", "Jobs › Sources"),
-            "source",
+            Some(ResourceKind::Source),
             "Correct the file or the source. If a mirror holds back a correct file, approve it.",
         ),
         Code::SinkBehind | Code::LogFull => (
             SINKS,
-            "sink",
+            Some(ResourceKind::Sink),
             "Check the receiver, and the sink's address, secret and authorization. Resume the sink if it is paused.",
         ),
-        Code::SinkParked => (SINKS, "sink", "Read why the changes are parked."),
+        Code::SinkParked => (SINKS, Some(ResourceKind::Sink), "Read why the changes are parked."),
         Code::SiteFailing | Code::SiteClockSkew => {
-            (SITE, "", "Read the link's last error. If the other site is gone for good, remove the link.")
+            (SITE, None, "Read the link's last error. If the other site is gone for good, remove the link.")
         }
-        Code::SavesFenced => (DATA, "bucket", "The register's page lists such states."),
-        Code::JobsDead | Code::QueueUnattended => (DATA, "bucket", "See why on the queue's page."),
-        Code::IndexFailing | Code::FileBucketFailing => (DATA, "bucket", "The machine tries again by itself."),
+        Code::SavesFenced => (DATA, Some(ResourceKind::Bucket), "The register's page lists such states."),
+        Code::JobsDead | Code::QueueUnattended => (DATA, Some(ResourceKind::Bucket), "See why on the queue's page."),
+        Code::IndexFailing | Code::FileBucketFailing => {
+            (DATA, Some(ResourceKind::Bucket), "The machine tries again by itself.")
+        }
         Code::AppFailing | Code::AppAlarm | Code::AppBehind => {
-            (APP, "", "The app's page shows its failures, and how long its calls take.")
+            (APP, None, "The app's page shows its failures, and how long its calls take.")
         }
     }
 }
 
 impl Remedy {
     #[must_use]
-    pub fn of(code: Code, node: Option<NodeId>, cause: &str) -> Self {
-        let named = |wanted: &str| mentions::of(cause).find(|(kind, _)| *kind == wanted).map(|(_, name)| name);
+    pub fn of(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
         let (page, kind, advice) = row(code);
-        let is_of_fleet = code == Code::AccessRefused || (page == REFUSED && cause.contains("its fleet"));
-        let ((path, place), below) = match named("fleet").filter(|_| is_of_fleet) {
-            // A fleet that is removed has no page.
-            Some(fleet) => {
-                (("/fleets", "Access › Fleets"), (!cause.contains("does not have")).then(|| fleet.to_owned()))
-            }
+        let subject = kind.and_then(|kind| facts.first_of(kind));
+        let is_about = |kind| facts.first_of(kind).is_some();
+
+        let ((path, place), below) = match &facts.limiting_fleet {
+            // A removed fleet has no page.
+            Some(fleet) => (("/fleets", "Access › Fleets"), (!fleet.name.is_empty()).then(|| fleet.name.clone())),
             None if page == MACHINE => (page, node.map(|node| node.to_string())),
-            None if page == SINKS && named(kind).is_none() && cause.contains("second site") => (SITE, None),
-            None if page == APP && cause.contains(" of class `") => {
+            None if page == SINKS && subject.is_none() && is_about(ResourceKind::Site) => (SITE, None),
+            None if page == APP && is_about(ResourceKind::Class) => {
                 (("/application/objects", "Jobs › App › Objects"), None)
             }
-            None => (page, named(kind).map(str::to_owned)),
+            None => (page, subject.map(str::to_owned)),
         };
         Self { path: below.map_or_else(|| path.to_owned(), |name| format!("{path}/{name}")), place, advice }
     }

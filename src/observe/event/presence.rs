@@ -96,7 +96,8 @@ mod tests {
     fn scene((status, reason, has_alarm): (Status, &'static str, bool), part: MemberState) -> ClusterSnapshot {
         let node = NodeId(2);
         let seen = MemberSnapshot { name: "n2".to_owned(), part, addresses: Vec::new(), status, reason, drained: None };
-        let alarm = AlarmSnapshot { since_ms: 1, cause: "It failed.".to_owned(), to_do: String::new() };
+        let alarm =
+            AlarmSnapshot { resources: Vec::new(), since_ms: 1, cause: "It failed.".to_owned(), to_do: String::new() };
         let key = Key { code: Code::MemberDown, subject: Subject::Node(node) };
         let alarms = has_alarm.then_some((key, alarm)).into_iter().collect();
         ClusterSnapshot { members: [(node, seen)].into(), alarms, ..ClusterSnapshot::default() }

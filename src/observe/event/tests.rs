@@ -112,8 +112,12 @@ fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
         alarms: alarms
             .iter()
             .map(|(subject, text)| {
-                let seen =
-                    AlarmSnapshot { since_ms: 0, cause: (*text).to_owned(), to_do: "Start it again.".to_owned() };
+                let seen = AlarmSnapshot {
+                    resources: Vec::new(),
+                    since_ms: 0,
+                    cause: (*text).to_owned(),
+                    to_do: "Start it again.".to_owned(),
+                };
                 (Key { code: Code::MemberDown, subject: Subject::Node(NodeId(*subject)) }, seen)
             })
             .collect(),

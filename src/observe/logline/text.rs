@@ -4,8 +4,8 @@
 use std::fmt::Write;
 
 use crate::logline::Record;
-use crate::old_quotes;
-use ringfort_base::{time, units};
+use ringfort_base::time;
+use ringfort_proto::legacy;
 
 /// Cuts a text to `bytes_max`, including a note about the cut if that fits.
 pub fn cut(text: &mut String, bytes_max: usize) {
@@ -51,38 +51,12 @@ pub fn plain(text: &str) -> String {
     plain
 }
 
-/// Rephrases a bucket's definition from the audit log, such as `kind lww, n 3, r 2, w 2, ttl 3600000 ms, class normal`.
-fn bucket_in_words(text: &str) -> Option<String> {
-    let (head, definition) = text.split_once("`: kind ")?;
-    let parts: Vec<&str> = definition.split(", ").collect();
-    let [kind, n, r, w, ttl, class] = parts.as_slice() else { return None };
-    let n = n.strip_prefix("n ")?;
-    let r = r.strip_prefix("r ")?;
-    let w = w.strip_prefix("w ")?;
-    let life = match ttl.strip_prefix("ttl ")?.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
-        Some(ms) => format!("values are deleted after {}", units::short_duration(ms)),
-        None => "values stay".to_owned(),
-    };
-    let writers = match *kind {
-        "lww" => "the later of two writes stays",
-        "siblings" => "two writes at once are both kept",
-        "map" => "two writes at once are merged",
-        "file" => "it holds files",
-        _ => "all writes have one order",
-    };
-    let copies = if n == "1" { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
-    let class = class.strip_prefix("class ").filter(|class| *class != "normal");
-    let class = class.map(|class| format!("; {class}")).unwrap_or_default();
-    let head = head.replace("sets bucket", "defines bucket");
-    Some(format!("{head}`: {copies}; {writers}; {life}{class}"))
-}
-
 /// Rewrites a timeline text for display: `node 2 (n2)` becomes `n2`, `node 2` becomes `machine 2`, and a bucket's
 /// numbers are explained.
 #[must_use]
 pub fn with_names(text: &str) -> String {
     const WORD: &str = "node ";
-    let bucket = bucket_in_words(text);
+    let bucket = legacy::audit::explain_bucket(text);
     let text = bucket.as_deref().unwrap_or(text);
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
@@ -119,7 +93,7 @@ pub fn with_names(text: &str) -> String {
 /// Escapes all texts of a record, and removes a request that an older release quoted in it.
 #[must_use]
 pub fn plain_record(mut record: Record) -> Record {
-    old_quotes::remove(&mut record.message);
+    legacy::quotes::remove(&mut record.message);
     let fields = record.fields.iter().map(|(name, value)| (plain(name), plain(value))).collect();
     Record {
         target: plain(&record.target),

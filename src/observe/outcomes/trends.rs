@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::history::{Means, Merged, Point, STEP_S, mean};
 use super::shift::{self, DAY_S, Past, Shift, Way};
 use super::{Meaning, Measure, Series};
-use crate::mentions;
 use ringfort_base::sort;
+use ringfort_proto::resource::CallerName;
+use ringfort_proto::resource::Resource;
 
 /// Among more tokens on one object, each probably belongs to one device, which may be switched off.
 const TOKENS_WATCHED_MAX: usize = 3;
@@ -25,6 +26,7 @@ pub struct Trend {
     /// `rose`, `began`, `fell`, `stopped`, or `floods` for a result that most requests get.
     pub change: &'static str,
     pub text: String,
+    pub resources: Vec<Resource>,
     /// It began this long ago, give or take `blur_s`.
     pub age_s: u64,
     pub blur_s: u64,
@@ -115,7 +117,8 @@ fn of_all_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
         let callers = merged.series.iter().filter(|(it, _)| of_anyone(it) == series && !it.token.is_empty());
         let is_most = |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
         if let Some((most, _)) = callers.into_iter().find(|(_, means)| shift.way == Way::Up && is_most(means)) {
-            trend.text += &format!(" Most come from {}.", mentions::caller(&most.token));
+            trend.text += &format!(" Most come from {}.", CallerName(&most.token));
+            trend.resources.push(CallerName(&most.token).resource());
         }
         Some(trend)
     };
@@ -154,7 +157,14 @@ fn flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option
         format!(", {percent:.0} % of all")
     };
     let text = format!("{} {}: {rate}{unit}{share}.", series.subject(), series.predicate());
-    Some(Trend { series: series.clone(), change: "floods", text, age_s: first.began_s(), blur_s: first.span_s })
+    Some(Trend {
+        series: series.clone(),
+        resources: series.resources(),
+        change: "floods",
+        text,
+        age_s: first.began_s(),
+        blur_s: first.span_s,
+    })
 }
 
 impl Trend {
@@ -174,7 +184,14 @@ impl Trend {
             }
             Way::Up => ("rose", format!("{what} rose from {before} to {now}{unit}.")),
         };
-        Self { series: series.clone(), change, text, age_s: shift.age_s, blur_s: shift.blur_s }
+        Self {
+            series: series.clone(),
+            resources: series.resources(),
+            change,
+            text,
+            age_s: shift.age_s,
+            blur_s: shift.blur_s,
+        }
     }
 
     fn is_loss(&self) -> bool {
@@ -183,8 +200,7 @@ impl Trend {
 
     fn goes_with(&self, other: &Self) -> bool {
         self.age_s.abs_diff(other.age_s) <= TOGETHER_S.max(self.blur_s).max(other.blur_s)
-            && (mentions::shared(&self.text, &other.text).next().is_some()
-                || [self, other].iter().all(|it| it.text.contains(" app ")))
+            && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 }
 

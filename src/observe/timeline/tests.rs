@@ -1,8 +1,8 @@
 //! What becomes one entry, and what follows from what.
 
-use super::orders::is_told;
-use super::{Entry, Linked, link, stamp_after};
-use crate::crash::UNNOTED;
+use super::changes::{Effects, Impact};
+use super::{Entry, Linked, stamp_after};
+
 use crate::event::Kind;
 use crate::logline::Record;
 use crate::timeline::{TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
@@ -10,6 +10,16 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::stamp::Stamp;
+use ringfort_proto::legacy;
+
+/// Links entries whose facts come from their texts, as with those of release 0.4.0.
+fn link(entries: Vec<Entry>) -> Vec<Linked> {
+    super::link(entries.into_iter().map(|it| Entry { facts: legacy::event_facts(&it.kind, &it.text), ..it }).collect())
+}
+
+fn is_told(what: &str) -> bool {
+    Effects::of(legacy::audit::record(what).action).impact != Impact::None
+}
 
 /// Told by a node, at a millisecond, of a node.
 fn entry(teller: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
@@ -23,6 +33,7 @@ fn entry(teller: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
         epoch: 0,
         by: None,
         text: String::new(),
+        facts: Default::default(),
     }
 }
 
@@ -97,7 +108,7 @@ fn an_alarm_follows_from_a_lost_machine_that_is_recorded_a_moment_after_it() {
 #[test]
 fn an_end_that_its_node_only_supposes_is_told_as_those_heard_it_who_were_there() {
     let crash = |teller, at_ms, text: &str| Entry { text: text.to_owned(), ..entry(teller, at_ms, Kind::Crash, 2) };
-    let supposed = |at_ms| crash(2, at_ms, &format!("failed: {UNNOTED}: who knows"));
+    let supposed = |at_ms| crash(2, at_ms, "failed: it ended without a note on its disk: who knows");
     let told = |entries| -> Vec<(String, usize)> {
         link(entries).into_iter().map(|link| (link.entry.text, link.told_by.len())).collect()
     };

@@ -9,16 +9,21 @@
 //! hash = SHA-256(hash before (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
 //!
-//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an empty text.
+//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an empty text. The hash does not
+//! cover the [`AuditRecord`], so that older releases and exported chains still verify.
 
 use core::net::IpAddr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::access::audit::record::AuditRecord;
+use crate::legacy;
 use ringfort_base::{checksum, codec, schema, time};
 
+pub mod record;
 #[cfg(test)]
 mod tests;
 
@@ -71,9 +76,22 @@ pub struct Entry {
     pub outcome: Outcome,
     /// Covers this entry and all before it.
     pub hash: [u8; 32],
+    /// The stored form of an entry has no room for this; see [`Log::records`].
+    #[serde(skip)]
+    pub record: AuditRecord,
+    /// The entry was written without a record, so [`legacy`] has derived one from its text.
+    #[serde(skip)]
+    is_legacy: bool,
 }
 
 impl Entry {
+    /// An entry that has no hash yet.
+    fn new(seq: u64, by: By, what: String, record: Option<AuditRecord>, outcome: Outcome) -> Self {
+        let is_legacy = record.is_none();
+        let record = record.unwrap_or_else(|| legacy::audit::record(&what));
+        Self { seq, by, what, outcome, hash: [0; 32], record, is_legacy }
+    }
+
     /// The hash that this entry must have after one with the hash `before`.
     #[must_use]
     pub fn expected_hash(&self, before: &[u8; 32]) -> [u8; 32] {
@@ -145,7 +163,9 @@ struct Stored {
 impl From<Stored> for Log {
     fn from(stored: Stored) -> Self {
         let mut log = Self { anchor: stored.anchor, chunks: Vec::new() };
-        stored.entries.into_iter().for_each(|entry| log.append(entry));
+        for Entry { seq, by, what, outcome, hash, .. } in stored.entries {
+            log.append(Entry { hash, ..Entry::new(seq, by, what, None, outcome) });
+        }
         log
     }
 }
@@ -174,16 +194,32 @@ impl Log {
     }
 
     /// Adds an entry. Drops the oldest chunk once the rest holds [`AUDIT_ENTRIES_MAX`] entries.
-    pub fn push(&mut self, by: By, what: String, outcome: Outcome) {
+    pub fn push(&mut self, by: By, what: String, record: Option<AuditRecord>, outcome: Outcome) {
         let before = self.head();
-        let mut entry = Entry { seq: before.seq.saturating_add(1), by, what, outcome, hash: [0; 32] };
+        let mut entry = Entry::new(before.seq.saturating_add(1), by, what, record, outcome);
         entry.hash = entry.expected_hash(&before.hash);
         self.append(entry);
+
         let kept: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
         let oldest = self.chunks.first();
         if oldest.is_some_and(|oldest| kept - oldest.len() >= AUDIT_ENTRIES_MAX) {
             let dropped = self.chunks.remove(0);
             self.anchor = dropped.last().map_or(self.anchor, |entry| Anchor { seq: entry.seq, hash: entry.hash });
+        }
+    }
+
+    /// The records by the numbers of their entries. The control state stores them in a section of its own.
+    pub(crate) fn records(&self) -> BTreeMap<u64, &AuditRecord> {
+        self.entries().filter(|entry| !entry.is_legacy).map(|entry| (entry.seq, &entry.record)).collect()
+    }
+
+    /// Puts the result of [`Self::records`] back into a decoded log.
+    pub(crate) fn attach(&mut self, mut records: BTreeMap<u64, AuditRecord>) {
+        for entry in self.chunks.iter_mut().flat_map(Arc::make_mut) {
+            if let Some(record) = records.remove(&entry.seq) {
+                entry.record = record;
+                entry.is_legacy = false;
+            }
         }
     }
 
@@ -239,7 +275,7 @@ pub struct EntryDocument {
 impl EntryDocument {
     #[must_use]
     pub fn new(before: &[u8; 32], entry: &Entry) -> Self {
-        let Entry { seq, by, what, outcome, hash } = entry.clone();
+        let Entry { seq, by, what, outcome, hash, .. } = entry.clone();
         Self {
             seq,
             at: time::rfc3339(by.at_ms),
@@ -259,7 +295,7 @@ impl EntryDocument {
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
         let Some(before) = codec::from_hex::<32>(&self.prev) else { return false };
         let by = By { name: self.by.clone(), via: self.via, from: self.from, at_ms: self.at_ms };
-        let entry = Entry { seq: self.seq, by, what: self.what.clone(), outcome: self.outcome, hash: [0; 32] };
+        let entry = Entry::new(self.seq, by, self.what.clone(), None, self.outcome);
         let whole = self.at == time::rfc3339(self.at_ms) && self.hash == codec::hex(&entry.expected_hash(&before));
         whole && self.prev == hash && self.seq == seq.saturating_add(1)
     }

@@ -1,12 +1,15 @@
 //! Invites and sign-in links work only while their maker is an admin with the same token or password.
 //!
 //! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
-//! maker, and its text ends with `(ref INVITE-STAMP)`. That text is therefore a stored format.
+//! maker, and its record has the stamp.
 
+use crate::access::audit::Entry;
 use crate::access::audit::Via;
+use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::access::scope::Need;
-use crate::control::members::{Change, Invite};
-use crate::control::{Command, State};
+use crate::control::State;
+use crate::control::members::Invite;
+use crate::legacy;
 use ringfort_base::{checksum, codec};
 
 /// The admin who made an invite or a link.
@@ -29,21 +32,24 @@ impl Maker {
     /// The maker of an invite; `None` if the audit no longer has its entry.
     #[must_use]
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
-        let words = describe(invite);
-        let reference = reference(invite);
+        let wanted = reference(invite);
         let entries = || state.access_audit.entries().rev();
-        let stamped = entries().find_map(|entry| {
-            let stamp = entry.what.strip_prefix(&words)?.strip_prefix(&reference)?.strip_suffix(')')?;
-            Some((entry, Some(stamp.to_owned())))
+        let stamped = entries().find_map(|entry| match &entry.record.detail {
+            Some(Detail::Invite { reference, stamp }) if *reference == wanted => Some((entry, Some(stamp.clone()))),
+            _ => None,
         });
-        let (entry, stamp) = stamped.or_else(|| Some((entries().find(|entry| entry.what == words)?, None)))?;
+
+        let unstamped = legacy::audit::invite_text(invite.expires_ms, invite.replaces);
+        let is_unstamped = |entry: &&Entry| entry.record.detail.is_none() && entry.what == unstamped;
+        let (entry, stamp) = stamped.or_else(|| Some((entries().find(is_unstamped)?, None)))?;
         Some(Self { name: entry.by.name.clone(), via: entry.by.via, stamp })
     }
 
-    /// The audit text for a new invite, which [`Maker::of_invite`] reads.
+    /// The audit record for a new invite, which [`Maker::of_invite`] reads.
     #[must_use]
-    pub fn audit_text(&self, invite: &Invite) -> String {
-        format!("{}{}{})", describe(invite), reference(invite), self.stamp.as_deref().unwrap_or_default())
+    pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
+        let stamp = self.stamp.clone().unwrap_or_default();
+        AuditRecord::from(AuditAction::InviteNode).with(Detail::Invite { reference: reference(invite), stamp })
     }
 
     /// Whether what this admin made at `made_ms` is still valid.
@@ -79,13 +85,9 @@ fn admin(state: &State, via: Via, name: &str, now_ms: u64) -> Option<(String, u6
     }
 }
 
-fn describe(&Invite { hash, made_ms, expires_ms, replaces, .. }: &Invite) -> String {
-    Command::Cluster(Change::Invite { hash, made_ms, expires_ms, replaces }).in_words()
-}
-
-/// Distinguishes invites that expire in the same millisecond.
+/// Identifies an invite without revealing the hash of its secret.
 fn reference(invite: &Invite) -> String {
-    format!(" (ref {}-", digest(&[&invite.hash]))
+    digest(&[&invite.hash])
 }
 
 fn digest(parts: &[&[u8]]) -> String {
@@ -107,7 +109,7 @@ mod tests {
         let rights = vec![Scope::Admin].into();
         state.tokens.insert(id, Token { name: "ci".to_owned(), hash: [1; 32], rights, made_ms, expires_ms: Some(50) });
         let by = By { name: "ci".to_owned(), via: Via::Token, from: None, at_ms: 10 };
-        state.access_audit.push(by, audited.to_owned(), Outcome::Made);
+        state.access_audit.push(by, audited.to_owned(), None, Outcome::Made);
         state
     }
 

@@ -25,7 +25,9 @@ impl State {
             Command::RemoveUser { name } => name,
             Command::PutUser { name, user } if !user.is_admin() => name,
             Command::SetScopes { name, scopes } if !scopes.contains(&Scope::Admin) => name,
-            Command::Ordered { command, .. } => return self.last_admin_lost_by(command),
+            Command::Ordered { command, .. } | Command::Audited { command, .. } => {
+                return self.last_admin_lost_by(command);
+            }
             Command::Begin(_)
             | Command::PutBucket { .. }
             | Command::RemoveBucket { .. }

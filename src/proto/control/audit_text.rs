@@ -1,7 +1,8 @@
 //! Describes each command for the audit log, and says whether it concerns access. The text has names and numbers, never
 //! a secret.
 
-use crate::access::{rights, scope};
+use crate::access::scope;
+use crate::control::difference::private;
 use crate::control::members::{Change, LayoutCommit};
 use crate::control::part::{Drain, Part, Pause};
 use crate::control::{Command, Token};
@@ -26,13 +27,7 @@ impl Command {
             Self::SetColumns { bucket, columns } => {
                 format!("sets the {} columns of bucket `{bucket}` for CSV", columns.len())
             }
-            Self::AddToken(Token { name, rights, .. }) => {
-                let only = match rights.only.as_slice() {
-                    [] => String::new(),
-                    only => format!(", only in {}", rights::in_words(only)),
-                };
-                format!("makes token `{name}` for {}{only}", scope::in_words(&rights.scopes))
-            }
+            Self::AddToken(token) => new_token(token),
             Self::RemoveToken { id } => format!("removes token {id}"),
             Self::PutUser { name, user } => {
                 let password = way_in(user);
@@ -55,7 +50,7 @@ impl Command {
             Self::Recovered { generation } => {
                 format!("begins generation {generation} of the control plane, without the voters that are lost")
             }
-            Self::Ordered { what, .. } => what.clone(),
+            Self::Ordered { what, .. } | Self::Audited { what, .. } => what.clone(),
             Self::Cluster(change) => change.in_words(),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
@@ -84,7 +79,7 @@ impl Command {
     }
 
     /// Whether it enters the audit log. The nodes' layout reports do not.
-    pub(super) fn tells(&self) -> bool {
+    pub(super) fn is_audited(&self) -> bool {
         !matches!(self, Self::Cluster(Change::Report { .. }))
     }
 
@@ -106,7 +101,7 @@ impl Command {
             | Self::App(_)
             | Self::Trust(_)
             | Self::Recovered { .. } => true,
-            Self::Ordered { command, .. } => command.concerns_access(),
+            Self::Ordered { command, .. } | Self::Audited { command, .. } => command.concerns_access(),
             Self::Cluster(change) => change.concerns_access(),
             Self::Begin(_)
             | Self::PutBucket { .. }
@@ -212,6 +207,12 @@ impl Change {
             | Self::Lost { .. } => false,
         }
     }
+}
+
+fn new_token(Token { name, rights, .. }: &Token) -> String {
+    let areas: Vec<_> = rights.only.iter().map(|area| private(&area.to_string())).collect();
+    let only = if areas.is_empty() { String::new() } else { format!(", only in {}", areas.join(", ")) };
+    format!("makes token `{name}` for {}{only}", scope::in_words(&rights.scopes))
 }
 
 fn way_in(user: &super::User) -> &'static str {

@@ -64,6 +64,7 @@ impl Command {
     pub fn level(&self) -> Level {
         match self {
             Self::Ordered { command, .. } => command.level(),
+            Self::Audited { command, .. } => command.level().max(Level::THREE),
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
                 Kind::Strong | Kind::Register | Kind::Map => Level::ONE,
@@ -110,7 +111,7 @@ impl Command {
     /// The format to which this command raises the cluster.
     #[must_use]
     pub fn raises_to(&self) -> Option<&Format> {
-        if let Self::Ordered { command, .. } = self {
+        if let Self::Ordered { command, .. } | Self::Audited { command, .. } = self {
             return command.raises_to();
         }
         if let Self::RaiseLevel(format) = self { Some(format) } else { None }

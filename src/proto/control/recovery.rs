@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::access::audit::record::AuditAction;
 use crate::access::audit::{By, Outcome};
+use crate::control::format::Level;
 use crate::control::members::MemberState;
 use crate::control::{Birth, Command, Refused, State};
 use ringfort_base::id::NodeId;
@@ -47,8 +49,9 @@ impl State {
             format!("the voters {} and what only they knew", names.join(", "))
         };
         let what = format!("recovers the control plane as generation {generation}, without {without}");
-        self.access_audit.push(by.clone(), what.clone(), Outcome::Changed);
-        self.audit.push(by, what, Outcome::Changed);
+        let record = (self.level() >= Level::THREE).then(|| AuditAction::Recover.into());
+        self.access_audit.push(by.clone(), what.clone(), record.clone(), Outcome::Changed);
+        self.audit.push(by, what, record, Outcome::Changed);
         Ok(())
     }
 

@@ -57,6 +57,8 @@ const SINK_AUTHORIZATIONS: u32 = 17;
 const TRUST: u32 = 18;
 const APP_SITE: u32 = 19;
 const STAMP_FLOORS: u32 = 20;
+/// It holds the records of both audit chains, for which the stored form of an entry has no room.
+const AUDIT_RECORDS: u32 = 21;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -89,7 +91,7 @@ pub struct Sections {
 
 impl Sections {
     /// The sections in use, by rising tag.
-    fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
+    fn encode(state: &State) -> postcard::Result<Vec<(u32, Blob)>> {
         let Self {
             format,
             documents,
@@ -109,7 +111,10 @@ impl Sections {
             trust,
             app_site,
             stamp_floors,
-        } = self;
+        } = &state.sections;
+        let lives = &*state.tasks.lives;
+        let records = [state.audit.records(), state.access_audit.records()];
+
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
@@ -131,11 +136,12 @@ impl Sections {
             (**trust != Trust::default()).then(|| (TRUST, postcard::to_stdvec(trust))),
             (**app_site != AppSite::default()).then(|| (APP_SITE, postcard::to_stdvec(app_site))),
             (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_stdvec(stamp_floors))),
+            records.iter().any(|chain| !chain.is_empty()).then(|| (AUDIT_RECORDS, postcard::to_stdvec(&records))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
 
-    fn decode(stored: &[(u32, Blob)], tasks: &mut Tasks) -> Option<Self> {
+    fn decode(stored: &[(u32, Blob)], state: &mut State) -> Option<Self> {
         let mut sections = Self::default();
         for (tag, Blob(bytes)) in stored {
             match *tag {
@@ -145,7 +151,7 @@ impl Sections {
                 SINKS => sections.sinks = whole(bytes)?,
                 SITE => sections.site = whole(bytes)?,
                 FENCES => sections.fences = whole(bytes)?,
-                LIVES => tasks.lives = whole(bytes)?,
+                LIVES => state.tasks.lives = whole(bytes)?,
                 SCHEMAS => sections.schemas = whole(bytes)?,
                 SETTINGS => sections.settings = whole(bytes)?,
                 REMOVED_TOKENS => sections.removed_tokens = whole(bytes)?,
@@ -159,6 +165,11 @@ impl Sections {
                 TRUST => sections.trust = whole(bytes)?,
                 APP_SITE => sections.app_site = whole(bytes)?,
                 STAMP_FLOORS => sections.stamp_floors = whole(bytes)?,
+                AUDIT_RECORDS => {
+                    let (all, access) = whole(bytes)?;
+                    state.audit.attach(all);
+                    state.access_audit.attach(access);
+                }
                 _ => return None,
             }
         }
@@ -188,7 +199,7 @@ impl<'de> Deserialize<'de> for Head<State> {
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let sections = self.sections.encode(&self.tasks.lives).map_err(serde::ser::Error::custom)?;
+        let sections = Sections::encode(self).map_err(serde::ser::Error::custom)?;
         let unused = Tasks::default();
         let tasks = if self.tasks.is_used() { &*self.tasks } else { &unused };
         if !sections.is_empty() {
@@ -227,12 +238,11 @@ impl<'de> Visitor<'de> for StateVisitor {
     }
 }
 
-fn with_tail(state: State, mut tail: &[u8]) -> Option<State> {
-    let update = next(&mut tail)?;
-    let mut tasks = next(&mut tail)?;
-    let sections = next::<Vec<_>>(&mut tail)?;
-    let sections = Sections::decode(&sections, &mut tasks)?;
-    tail.is_empty().then_some(State { update, tasks: tasks.into(), sections, ..state })
+fn with_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
+    state.update = next(&mut tail)?;
+    state.tasks = next::<Tasks>(&mut tail)?.into();
+    state.sections = Sections::decode(&next::<Vec<_>>(&mut tail)?, &mut state)?;
+    tail.is_empty().then_some(state)
 }
 
 /// The next part, or its default at the end of the input.

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::format::Level;
 use crate::control::members::{Member, MemberState};
 use crate::control::{Applied, Refused, State};
+use crate::legacy::CRASH_LOOP;
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
 
@@ -26,10 +27,6 @@ mod tests;
 
 /// The first release that supports rollouts. Earlier ones know none of these commands.
 const FIRST: &str = "0.2.0";
-
-/// Part of the failure reason of a machine that rolled itself back. Later releases search for it, so it must not
-/// change.
-pub const CRASH_LOOP: &str = "crashed at every start";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Update {
@@ -368,7 +365,7 @@ impl UpdateCommand {
     pub(super) fn in_words(&self) -> String {
         match self {
             Self::Offer { release, waits: true, .. } => format!("offers release {release}"),
-            Self::Offer { release, waits: false, .. } => format!("{}{release}", preview::BEGINS),
+            Self::Offer { release, waits: false, .. } => format!("begins the update to release {release}"),
             Self::Pause => "pauses the update".to_owned(),
             Self::Resume => "lets the update go on".to_owned(),
             Self::RollBack { .. } => "rolls the update back".to_owned(),

@@ -3,12 +3,19 @@
 
 use crate::caller::Caller;
 use crate::control::Control;
-use ringfort_proto::access::audit::Chain;
+use ringfort_proto::access::audit::record::{AuditAction, Detail};
 use ringfort_proto::cluster::ring;
-use ringfort_proto::control::Command;
 use ringfort_proto::kv::key::Key;
+use ringfort_proto::resource::ResourceKind;
 
-const EDITS_VALUE: &str = "changes a value";
+#[derive(Debug, Clone, Copy)]
+pub enum ManualChange {
+    EditValue,
+    DeleteValue,
+    UploadFile,
+    DeleteFile,
+    PutJob,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edit {
@@ -19,14 +26,19 @@ pub struct Edit {
 
 impl Control {
     /// Records an edit that has been made. Without a control majority it is only logged, so that data stays editable.
-    pub async fn note_edit(&self, caller: &Caller, bucket: &str, key: &Key) {
-        self.note_by_hand(caller, EDITS_VALUE, bucket, key).await;
-    }
+    pub async fn note_by_hand(&self, caller: &Caller, change: ManualChange, bucket: &str, key: &Key) {
+        let Some(hash) = self.key_hash(bucket, key) else { return };
+        let (action, does) = match change {
+            ManualChange::EditValue => (AuditAction::EditValue, "changes a value"),
+            ManualChange::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
+            ManualChange::UploadFile => (AuditAction::WriteData, "uploads a file"),
+            ManualChange::DeleteFile => (AuditAction::DeleteData, "deletes a file"),
+            ManualChange::PutJob => (AuditAction::WriteData, "puts a job"),
+        };
 
-    /// Like [`Self::note_edit`], with other words for what was done.
-    pub async fn note_by_hand(&self, caller: &Caller, does: &str, bucket: &str, key: &Key) {
-        let Some(words) = self.edit_in_words(does, bucket, key) else { return };
-        if let Err(error) = self.order_in_words(caller, words, Command::Note).await {
+        let record = action.on(ResourceKind::Bucket, bucket).with(Detail::Key(hash));
+        let what = format!("{does} in bucket `{bucket}` by hand (key {hash:016x})");
+        if let Err(error) = self.note(caller, record, what).await {
             tracing::warn!(%error, by = %caller.name, bucket, "a value was changed by hand, and the audit does not know it");
         }
     }
@@ -34,15 +46,15 @@ impl Control {
     /// The last manual edit of a key that is still in the audit.
     #[must_use]
     pub fn last_edit(&self, bucket: &str, key: &Key) -> Option<Edit> {
-        let words = self.edit_in_words(EDITS_VALUE, bucket, key)?;
+        let record =
+            AuditAction::EditValue.on(ResourceKind::Bucket, bucket).with(Detail::Key(self.key_hash(bucket, key)?));
         let state = self.state();
-        let edits = state.audit_chain(Chain::All).after(0).filter(|(_, entry)| entry.what == words);
-        edits.last().map(|(_, entry)| Edit { by: entry.by.name.clone(), at_ms: entry.by.at_ms })
+        let entry = state.audit.entries().rfind(|entry| entry.record == record)?;
+        Some(Edit { by: entry.by.name.clone(), at_ms: entry.by.at_ms })
     }
 
-    /// Names the key by its hash, because keys may contain personal data and many people read the audit.
-    fn edit_in_words(&self, does: &str, bucket: &str, key: &Key) -> Option<String> {
-        let id = self.view().of_any_kind(bucket).ok()?.id;
-        Some(format!("{does} in bucket `{bucket}` by hand (key {:016x})", ring::hash_of(id, key.as_bytes())))
+    /// The audit names a key by its hash, because keys may contain personal data and many people read the audit.
+    fn key_hash(&self, bucket: &str, key: &Key) -> Option<u64> {
+        Some(ring::hash_of(self.view().of_any_kind(bucket).ok()?.id, key.as_bytes()))
     }
 }

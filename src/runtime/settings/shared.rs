@@ -128,7 +128,7 @@ impl Configuration {
         if let Some((way, address)) = secrets::revealed(&old, &changes).filter(|_| !is_owner) {
             return Err(Reason::Conflict
                 .because(format!(
-                    "{way}: it could reveal the secret in `{address}`; nothing was changed; unset `{address}`, set `{way}`, and \
+                    "{way}: it could reveal the secret in `{address}`; unset `{address}`, set `{way}`, and \
                      set `{address}` again"
                 ))
                 .into());

@@ -160,7 +160,8 @@ async fn the_report_has_reasons_staged_versions_and_changed_columns() {
         "deletes a file in bucket `firmware`",
         "Version 1 of document `tariff` is staged for",
         "the staged version 1 of document `hours` came into force",
-        "changed the columns of bucket `prices`: “price” is gone, “cost” is new.",
+        "An import has changed the columns of its bucket.",
+        "changes the columns of bucket `prices`: “price” is gone, “cost” is new.",
     ];
     says(&node, "problems", &expected).await;
     assert_not_in_bundle(&node, json!({}), &[PLANTED]).await;

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use super::{Files, InvalidFile, parse};
 use ringfort_base::time;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_runtime::caller::Caller;
@@ -83,7 +84,7 @@ impl Uploads {
         change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), NodeError> {
         // The audit comes first: without it nothing changes.
-        self.control.order_in_words(caller, what, Command::NoteAccess).await?;
+        self.control.order_as(caller, AuditAction::ChangeCertificate, what, Command::NoteAccess).await?;
         let path = self.path.clone();
         let doing = "storing the certificate";
         worker::block(doing, move || change(&path).map_err(|source| NodeError::Io { doing, source })).await?;

@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Refusals;
+use ringfort_base::message;
 use ringfort_base::{checksum, schema, sort, time};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
@@ -191,7 +192,7 @@ impl Refusals {
                 last: time::rfc3339(row.last_ms),
                 from: row.last.from,
                 route: row.last.route.map(|(method, path)| format!("{method} {path}")),
-                reason: row.last.reason.as_ref().map(|reason| reason.replace("; nothing was changed", "")),
+                reason: row.last.reason.as_ref().map(message::without_outcome),
                 keeps_failing,
                 machines: vec![self.cluster.who.name.clone()],
             })

@@ -9,8 +9,8 @@ use crate::access::Access;
 use crate::access::session::{SignInError, claim, link};
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::time;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::throttle::{Key, Rule, Throttle};
-use ringfort_proto::control::Command;
 use ringfort_runtime::caller::Caller;
 
 /// Failures per account and address before waits begin. They allow for typing mistakes.
@@ -174,8 +174,8 @@ impl Access {
         let lines = self.guard.lock().tell(self.steady_ms());
         for (failed, count) in lines {
             let (from, what) = in_words(failed.as_ref(), count);
-            match self.control.order_in_words(&Caller::anonymous(from), what, Command::Note).await {
-                Ok(_noted) => self.guard.lock().told(failed.as_ref(), count),
+            match self.control.note(&Caller::anonymous(from), AuditAction::Session, what).await {
+                Ok(()) => self.guard.lock().told(failed.as_ref(), count),
                 Err(error) => tracing::warn!(%error, "the audit could not be told of failed sign-ins"),
             }
         }

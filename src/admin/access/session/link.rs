@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 use crate::access::Access;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, time};
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::maker::Maker;
 use ringfort_proto::control::{Command, Refused, State};
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::error::NodeError;
 
@@ -76,7 +78,9 @@ impl Access {
             links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
         }
         let what = format!("makes a one-time sign-in link for user `{user}`");
-        self.control.order_in_words(caller, what, Command::NoteAccess).await?;
+        self.control
+            .order_as(caller, AuditAction::Grant.on(ResourceKind::User, user), what, Command::NoteAccess)
+            .await?;
         let expires_ms = time::wall_ms().saturating_add(time::millis(ttl));
         Ok(SignInLink { code: Redacted::new(code), expires_ms })
     }

@@ -4,39 +4,44 @@
 use serde_json::Value;
 
 use super::{Finding, PAST_MAX};
+use super::{alarm_facts, typed};
 use crate::bundle::documents::{Documents, items, list, text};
-use crate::timeline::suspects::{self, Suspects};
+use crate::timeline::suspects::{Change, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
-use ringfort_observe::mentions;
-use ringfort_observe::timeline::orders;
+use ringfort_observe::outcomes::Series;
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::legacy;
+use ringfort_proto::resource::Resource;
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
 const ALARM_LAG_MS: u64 = 30_000;
 
 /// The changes in the timeline, the latest first.
-fn told(documents: &Documents) -> Vec<(String, String)> {
-    let entries = list(documents, "timeline", "/entries").iter().rev();
-    entries
-        .filter(|it| suspects::is_change(&text(it, "/kind")))
-        .map(|it| (text(it, "/at"), text(it, "/text")))
-        .collect()
+fn timeline_changes(documents: &Documents) -> Vec<Change> {
+    let change = |entry: &Value| {
+        let facts =
+            typed(entry, "/facts").unwrap_or_else(|| legacy::event_facts(&text(entry, "/kind"), &text(entry, "/text")));
+        Change::new(text(entry, "/at"), text(entry, "/text"), facts)
+    };
+    list(documents, "timeline", "/entries").iter().rev().filter_map(change).collect()
 }
 
 /// Adds the changes that may explain an alarm about the cluster's use, and advice that support can pass on.
 pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut Finding) {
     let is_of_use = |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
     let Some(code) = Code::named(&text(alarm, "/code")).filter(is_of_use) else { return };
-    let remedy = Remedy::of(code, None, &finding.cause);
+    let facts = alarm_facts(alarm);
+    let remedy = Remedy::of(code, None, &facts);
     finding.to_do = format!("{} In the site's console: {}.", remedy.to_do(&finding.to_do), remedy.place);
+
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else { return };
-    let all = [finding.cause.clone(), finding.evidence.join(" ")].join(" ");
-    // An alarm may gain a further cause long after it was raised. Its text has the start of each.
-    let starts = all.split("since ").filter_map(|rest| time::parse_rfc3339(rest.get(..24)?));
+    let starts = facts.onsets_ms.iter().copied();
     let began_ms =
         starts.clone().min().unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))..=starts.fold(since_ms, u64::max) + 1000;
-    let Suspects { linked, shortly_before } = Suspects::of(&told(documents), &all, Some(code), &began_ms);
+    let Suspects { linked, shortly_before } =
+        Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), &began_ms);
     finding.evidence.extend(linked);
     finding.shortly_before = shortly_before;
 }
@@ -48,15 +53,17 @@ pub(super) fn trends(documents: &Documents, alarms: &mut [Finding]) -> Vec<Findi
     for change in list(documents, "outcomes", "/changes") {
         let texts = |at| items(change, at).iter().map(|it| text(it, "")).collect::<Vec<_>>();
         let cause = text(change, "/text");
-        // The last name is the caller's, if there is one.
-        let is_about_it = |alarm: &&mut Finding| {
-            mentions::of(&cause).last().is_some_and(|it| mentions::of(&alarm.cause).any(|named| named == it))
-        };
-        let is_refusal = cause.contains(" get the answer `") || text(change, "/kind") == "sink";
-        if let Some(alarm) = alarms.iter_mut().find(is_about_it).filter(|_| is_refusal) {
+        let resources: Vec<Resource> = typed(change, "/resources").unwrap_or_default();
+
+        // The last resource is the caller, if there is one.
+        if typed::<Series>(change, "").is_some_and(|series| series.is_refusal() || series.kind == "sink")
+            && let Some(last) = resources.last()
+            && let Some(alarm) = alarms.iter_mut().find(|alarm| alarm.resources.contains(last))
+        {
             alarm.beside.extend([cause].into_iter().chain(texts("/beside")));
             continue;
         }
+
         let mut evidence = texts("/linked");
         evidence.extend(hot_key(documents, change));
         evidence.extend(texts("/meanwhile").into_iter().map(|it| format!("Meanwhile: {it}")));
@@ -69,8 +76,10 @@ pub(super) fn trends(documents: &Documents, alarms: &mut [Finding]) -> Vec<Findi
             beside: texts("/beside"),
             shortly_before: texts("/shortly_before"),
             follow: Vec::new(),
+            resources,
         });
     }
+
     let is_told = |it: &Finding| found.iter().flat_map(|known| &known.evidence).any(|told| told.contains(&it.since));
     let of_columns: Vec<_> = of_columns(documents).into_iter().filter(|it| !is_told(it)).collect();
     found.extend(of_columns);
@@ -99,11 +108,16 @@ fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
 /// An import that changes the columns breaks readers without any error. Only the latest of each bucket counts.
 fn of_columns(documents: &Documents) -> Vec<Finding> {
     let mut seen = std::collections::BTreeSet::new();
-    let changes = told(documents).into_iter().filter_map(|(since, told)| {
-        let (by, rest) = told.split_once(": changes the columns of ")?;
-        let cause = format!("An import by {by} changed the columns of {rest}.");
-        let to_do = "Ask whether the file's maker intended that, and whether devices and indexes expect it.".to_owned();
-        seen.insert(rest.split(':').next()?.to_owned()).then(|| Finding { cause, since, to_do, ..Finding::default() })
+    let mut changes = timeline_changes(documents);
+    changes.retain(|change| {
+        change.facts.action == Some(AuditAction::ChangeColumns) && seen.insert(change.facts.resources.clone())
+    });
+
+    let changes = changes.into_iter().map(|change| Finding {
+        cause: format!("An import has changed the columns of its bucket. By {}.", change.text),
+        since: change.at,
+        to_do: "Ask whether the file's maker intended that, and whether devices and indexes expect it.".to_owned(),
+        ..Finding::default()
     });
     changes.take(PAST_MAX).collect()
 }
@@ -127,8 +141,16 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
     staged.chain(paused).collect()
 }
 
+/// The latest changes that removed data or access.
+pub(super) fn removals(documents: &Documents) -> Vec<String> {
+    let removals = timeline_changes(documents).into_iter().filter(|change| change.effects.is_destructive);
+    removals.take(2 * PAST_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
+}
+
+/// The latest other changes.
 pub(super) fn latest(documents: &Documents) -> Vec<String> {
-    let others =
-        told(documents).into_iter().filter(|(_, told)| !orders::takes_away(told) && !told.contains(": lets node `"));
-    others.take(PAST_MAX).map(|(at, told)| format!("{at}: {told}")).collect()
+    let is_other =
+        |change: &Change| !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode);
+    let others = timeline_changes(documents).into_iter().filter(is_other);
+    others.take(PAST_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
 }

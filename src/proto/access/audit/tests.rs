@@ -12,7 +12,7 @@ fn by(name: &str, at_ms: u64) -> By {
 fn log(entries: u64) -> Log {
     let mut log = Log::default();
     for at_ms in 1..=entries {
-        log.push(by("ann", at_ms), format!("makes bucket `b{at_ms}`"), Outcome::Made);
+        log.push(by("ann", at_ms), format!("makes bucket `b{at_ms}`"), None, Outcome::Made);
     }
     log
 }
@@ -69,15 +69,15 @@ fn the_last_entries_are_kept_and_their_chain_begins_where_the_dropped_ones_end()
     let mut again = codec::unseal::<Log>(1, b"", &sealed).unwrap();
     assert_eq!(again, many);
     let mut also = many;
-    again.push(by("bob", 1), "x".to_owned(), Outcome::Noted);
-    also.push(by("bob", 1), "x".to_owned(), Outcome::Noted);
+    again.push(by("bob", 1), "x".to_owned(), None, Outcome::Noted);
+    also.push(by("bob", 1), "x".to_owned(), None, Outcome::Noted);
     assert_eq!(again, also);
 }
 
 #[test]
 fn a_hash_is_made_as_the_head_of_the_file_says() {
     let mut log = Log::default();
-    log.push(by("ann", 1_795_188_990_123), "makes bucket `b`".to_owned(), Outcome::Made);
+    log.push(by("ann", 1_795_188_990_123), "makes bucket `b`".to_owned(), None, Outcome::Made);
     // From Python's hashlib over the layout in the file's head.
     assert_eq!(codec::hex(&log.head().hash), "5b8bbef26573065a123cda279faa57b14f1df83c367fb6b2e8fe38e5f7fc8069");
 }

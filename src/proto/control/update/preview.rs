@@ -1,18 +1,17 @@
 //! A preview is a release that an admin has checked but not started. An offer would replace the last rollout and so
 //! prevent its rollback, and no new command may be used while a rollback is possible. So the audit log holds the
-//! preview, in the texts below.
+//! preview, in the record of an entry.
 
+use serde::{Deserialize, Serialize};
+
+use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::control::State;
 use crate::control::format::Level;
 use crate::control::update::ReleaseFile;
 use ringfort_base::codec;
 
-const CHECKS: &str = "checks release ";
-const CANCELS: &str = "cancels the update to release ";
-pub(super) const BEGINS: &str = "begins the update to release ";
-
 /// A release that waits for `resume`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preview {
     pub release: String,
     pub file: ReleaseFile,
@@ -22,20 +21,18 @@ impl Preview {
     /// The audit text that records the preview.
     #[must_use]
     pub fn in_words(&self) -> String {
-        format!("{CHECKS}{}: {} bytes, SHA-256 {}", self.release, self.file.bytes, codec::hex(&self.file.sha256))
+        format!("checks release {}: {} bytes, SHA-256 {}", self.release, self.file.bytes, codec::hex(&self.file.sha256))
     }
 
     /// The audit text that cancels it.
     #[must_use]
     pub fn cancelled_in_words(&self) -> String {
-        format!("{CANCELS}{}", self.release)
+        format!("cancels the update to release {}", self.release)
     }
 
-    fn parse(words: &str) -> Option<Self> {
-        let (release, file) = words.strip_prefix(CHECKS)?.split_once(": ")?;
-        let (bytes, sha256) = file.split_once(" bytes, SHA-256 ")?;
-        let file = ReleaseFile { bytes: bytes.parse().ok()?, sha256: codec::from_hex(sha256)? };
-        Some(Self { release: release.to_owned(), file })
+    #[must_use]
+    pub fn record(&self, action: AuditAction) -> AuditRecord {
+        AuditRecord::from(action).with(Detail::Release(Box::new(self.clone())))
     }
 }
 
@@ -43,10 +40,14 @@ impl State {
     /// The waiting release, the release that it would replace, and the wall time of the preview.
     #[must_use]
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
-        let concerns = |words: &str| [CHECKS, CANCELS, BEGINS].iter().any(|start| words.starts_with(start));
-        let entry = self.audit.entries().rev().find(|entry| concerns(&entry.what))?;
-        let preview = Preview::parse(&entry.what)?;
+        let actions = [AuditAction::CheckRelease, AuditAction::CancelRelease, AuditAction::BeginUpdate];
+        let entry = self.audit.entries().rfind(|entry| actions.contains(&entry.record.action))?;
+        let (AuditAction::CheckRelease, Some(Detail::Release(preview))) = (entry.record.action, &entry.record.detail)
+        else {
+            return None;
+        };
+
         let before = self.check_offer(&preview.release, preview.file, Level::NEWEST).ok()??;
-        Some((preview, before, entry.by.at_ms))
+        Some((Preview::clone(preview), before, entry.by.at_ms))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::access::audit::record::AuditAction;
 use crate::access::audit::{By, Via};
 use crate::control::format::Level;
 use crate::control::members::tests::{admission, begun};
@@ -282,20 +283,25 @@ fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_return
 
 #[test]
 fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
-    let mut state = updated_site().state;
-    let update = state.update.clone();
     let preview = Preview { release: "0.5.0".to_owned(), file: FILE };
-    let order = |state: &mut State, what: String, command: Command| {
+    let order = |state: &mut State, action, command: Command| {
         let by = By { name: "admin".into(), via: Via::Local, from: None, at_ms: 7 };
-        state.apply(Command::Ordered { by, what, command: Box::new(command) }).unwrap();
+        state.apply(command.audited(by, "any text".to_owned(), preview.record(action), state.level())).unwrap();
     };
-    order(&mut state, preview.in_words(), Command::Note);
-    assert_eq!(state.waiting_release(), Some((preview.clone(), "0.3.0".to_owned(), 7)));
-    order(&mut state, preview.cancelled_in_words(), Command::Note);
-    assert_eq!((state.waiting_release(), &state.update), (None, &update));
-    order(&mut state, preview.in_words(), Command::Note);
-    order(&mut state, offer("0.5.0").in_words(), Command::Update(offer("0.5.0")));
-    assert_eq!(state.waiting_release(), None);
+
+    for format in [None, crate::control::format::Level::THREE.format()] {
+        let mut state = updated_site().state;
+        state.sections.format = format;
+        let update = state.update.clone();
+
+        order(&mut state, AuditAction::CheckRelease, Command::Note);
+        assert_eq!(state.waiting_release(), Some((preview.clone(), "0.3.0".to_owned(), 7)));
+        order(&mut state, AuditAction::CancelRelease, Command::Note);
+        assert_eq!((state.waiting_release(), &state.update), (None, &update));
+        order(&mut state, AuditAction::CheckRelease, Command::Note);
+        order(&mut state, AuditAction::BeginUpdate, Command::Update(offer("0.5.0")));
+        assert_eq!(state.waiting_release(), None);
+    }
 }
 
 #[test]

@@ -1,0 +1,18 @@
+//! Shortens messages for display inside other messages. An error message has the form `CAUSE; OUTCOME; ADVICE`, and the
+//! outcome of one step may be untrue of the whole operation. No decision depends on these functions.
+
+use std::fmt::Display;
+
+const UNCHANGED: &str = "; nothing was changed";
+
+/// The first clause of a message.
+pub fn cause(error: impl Display) -> String {
+    let mut text = error.to_string();
+    text.truncate(text.find("; ").unwrap_or(text.len()));
+    text
+}
+
+/// The cause and the advice.
+pub fn without_outcome(error: impl Display) -> String {
+    error.to_string().replace(UNCHANGED, "")
+}

@@ -1,0 +1,125 @@
+//! Decides which audit entries belong in the timeline, and which events and problems each can cause.
+
+use super::Entry;
+use crate::event::Kind;
+use ringfort_proto::access::audit::record::AuditAction as Action;
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::diagnostics::facts::EventFacts;
+use ringfort_proto::resource::{Resource, ResourceKind};
+
+/// How an action affects the users of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Impact {
+    /// The action stays out of the timeline.
+    None,
+    /// The action only adds something, so it explains no failure.
+    Adds,
+    /// Any effect shows at once, as with new content.
+    Immediate,
+    /// The effect may show much later, as with a new TTL or a paused sink.
+    Delayed,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Effects {
+    pub impact: Impact,
+    /// The action can remove data or access. The report has a finding of its own for a removed machine.
+    pub is_destructive: bool,
+    /// The events that the action causes directly.
+    events: &'static [Kind],
+}
+
+impl Effects {
+    #[must_use]
+    pub fn of(action: Action) -> Self {
+        let plain = |impact| Self { impact, is_destructive: false, events: &[] };
+        let destructive = |impact| Self { is_destructive: true, ..plain(impact) };
+        let causing = |events| Self { events, ..plain(Impact::Immediate) };
+
+        match action {
+            Action::Internal
+            | Action::Session
+            | Action::Grant
+            | Action::Inspect
+            | Action::ShareBundle
+            | Action::ReadBundleFile
+            | Action::Run
+            | Action::CheckRelease
+            | Action::InviteNode => plain(Impact::None),
+            Action::Create | Action::Resume => plain(Impact::Adds),
+            Action::Change | Action::Pause | Action::ChangeColumns => plain(Impact::Delayed),
+            Action::ChangeTtl | Action::ChangeRights | Action::Remove => destructive(Impact::Delayed),
+            Action::Block | Action::DeleteData => destructive(Impact::Immediate),
+            Action::Unblock
+            | Action::WriteData
+            | Action::EditValue
+            | Action::Deploy
+            | Action::Restore
+            | Action::ChangeCertificate
+            | Action::RaiseLevel
+            | Action::CancelRelease
+            | Action::BeginUpdate
+            | Action::ControlUpdate
+            | Action::RestartNode
+            | Action::Recover => plain(Impact::Immediate),
+
+            Action::AdmitNode => Self { events: &[Kind::MemberJoined], ..plain(Impact::Adds) },
+            Action::ChangeNode => causing(&[Kind::LayoutCommitted, Kind::PlanStaged]),
+            Action::DrainNode => causing(&[Kind::MemberDrained]),
+            Action::UndrainNode => causing(&[Kind::MemberUndrained]),
+            Action::LeaveNode => causing(&[Kind::MemberLeaving, Kind::PlanStaged]),
+            Action::RemoveNode => causing(&[Kind::MemberRemoved, Kind::PlanStaged]),
+            Action::ReplaceNode => causing(&[Kind::MemberLeaving, Kind::MemberRemoved, Kind::PlanStaged]),
+            Action::PauseHandoff => causing(&[Kind::HandoffPaused]),
+            Action::ResumeHandoff => causing(&[Kind::HandoffResumed]),
+            Action::StagePlan => causing(&[Kind::PlanStaged]),
+            Action::ClearPlan => causing(&[Kind::PlanCleared]),
+            Action::CommitPlan => causing(&[Kind::LayoutCommitted]),
+        }
+    }
+
+    /// Whether the action changes something that existed before.
+    #[must_use]
+    pub fn alters(self) -> bool {
+        matches!(self.impact, Impact::Immediate | Impact::Delayed)
+    }
+}
+
+/// The kind of a resource that `change` has altered and that a problem is about. `code` is the problem's alarm.
+#[must_use]
+pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<Code>) -> Option<ResourceKind> {
+    let action = change.action?;
+    // A blocked device raises no alarm.
+    if !Effects::of(action).alters() || (code.is_some() && matches!(action, Action::Block | Action::Unblock)) {
+        return None;
+    }
+
+    // No change of a bucket makes a token invalid.
+    let is_relevant = |kind: &ResourceKind| {
+        code != Some(Code::AccessRefused) || matches!(kind, ResourceKind::Token | ResourceKind::Fleet)
+    };
+    change
+        .resources
+        .iter()
+        .filter(|resource| problem.contains(resource))
+        .map(|resource| resource.kind)
+        .find(is_relevant)
+}
+
+/// Whether an operator's command has caused `effect`.
+pub(super) fn has_caused(command: &EventFacts, effect: &Entry) -> bool {
+    let Some((action, kind)) = command.action.zip(effect.kind()) else { return false };
+    if kind == Kind::AlarmRaised {
+        return shared_resource(command, &effect.facts.resources, effect.code()).is_some();
+    }
+
+    // A bucket's number of replicas is part of the layout.
+    if matches!(action, Action::Create | Action::Change | Action::ChangeTtl) {
+        let is_of_bucket = command.resources.first().is_some_and(|subject| subject.kind == ResourceKind::Bucket);
+        return is_of_bucket && kind == Kind::LayoutCommitted;
+    }
+
+    // A node that is being admitted has no number yet.
+    let is_same_node = action == Action::AdmitNode || effect.node.is_none() || effect.node == command.node;
+    is_same_node && Effects::of(action).events.contains(&kind)
+}

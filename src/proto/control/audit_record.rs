@@ -1,0 +1,279 @@
+//! Gives each command its [`AuditRecord`]. The matches are exhaustive, so a new command cannot be missing from the timeline.
+
+use super::fleets::FleetCommand;
+use super::format::Level;
+use super::members::Change;
+use super::part::Part;
+use super::schemas::SchemaCommand;
+use super::trust::TrustCommand;
+use super::update::UpdateCommand;
+use super::{Command, State};
+use crate::access::audit::By;
+use crate::access::audit::record::{AuditAction as Action, AuditRecord};
+use crate::app::AppCommand;
+use crate::documents::DocumentCommand;
+use crate::kv::bucket::Definition;
+use crate::legacy;
+use crate::log::sink::SinkCommand;
+use crate::resource::Resource;
+use crate::resource::ResourceKind::{Bucket, Document, Fleet, Index, Sink, Source, Task, Token, User};
+use crate::site::SiteCommand;
+use crate::sources::state::SourceCommand;
+use crate::tasks::state::{self as tasks, TaskCommand};
+
+impl Command {
+    /// Wraps this command so that it leaves an audit entry, in the form that a cluster at `level` can store.
+    #[must_use]
+    pub fn audited(self, by: By, what: String, record: AuditRecord, level: Level) -> Self {
+        if level >= Level::THREE {
+            Self::Audited { by, what, record: Box::new(record), command: Box::new(self) }
+        } else {
+            Self::Ordered { by, what: legacy::audit::text(what, &record, &self), command: Box::new(self) }
+        }
+    }
+
+    /// What this command would do to `state`.
+    #[must_use]
+    pub fn record(&self, state: &State) -> AuditRecord {
+        match self {
+            Self::PutBucket { name, definition } => put_bucket(state, name, definition),
+            Self::RemoveBucket { name } => Action::Remove.on(Bucket, name),
+            Self::RaiseFences { register, .. } => Action::WriteData.on(Bucket, register),
+            Self::SetColumns { bucket, .. }
+            | Self::StartPresence { bucket }
+            | Self::StopPresence { bucket }
+            | Self::RaiseStamps { bucket, .. } => Action::Internal.on(Bucket, bucket),
+
+            Self::AddToken(token) => Action::Grant.on(Token, &token.name),
+            Self::RemoveToken { id } => {
+                AuditRecord::from(Action::Remove).using(state.tokens.get(id).map(|token| Token.named(&token.name)))
+            }
+            Self::PutUser { name, user: super::User { scopes, .. } } | Self::SetScopes { name, scopes } => {
+                let changes_rights = state.users.get(name).is_some_and(|old| old.scopes != *scopes);
+                let action = if changes_rights { Action::ChangeRights } else { Action::Grant };
+                action.on(User, name)
+            }
+            Self::AddFirstUser { name, .. } | Self::SetPassword { name, .. } => Action::Grant.on(User, name),
+            Self::RemoveUser { name } => Action::Remove.on(User, name),
+            Self::ChangePassword { session, .. } => Action::Grant.on(User, &session.user),
+            Self::AddSession { session, .. } | Self::SignIn { session, .. } => Action::Session.on(User, &session.user),
+            Self::RemoveSession { .. } => Action::Session.into(),
+
+            Self::Set(_) => Action::Change.into(),
+            Self::RaiseLevel(_) => Action::RaiseLevel.into(),
+            Self::Recovered { .. } => Action::Recover.into(),
+            Self::Trust(TrustCommand::Begin { .. }) => Action::ChangeCertificate.into(),
+            Self::Trust(TrustCommand::Pin { node, .. } | TrustCommand::Done { node, .. }) => {
+                Action::Internal.on_node(*node)
+            }
+            Self::Begin(_)
+            | Self::Note
+            | Self::NoteAccess
+            | Self::RaiseFloors { .. }
+            | Self::StartCacheDrops
+            | Self::UpdateRestore { .. } => Action::Internal.into(),
+
+            Self::Cluster(change) => cluster(change),
+            Self::Update(command) => update(command).into(),
+            Self::Task(command) => task(state, command),
+            Self::Document(command) => document(command),
+            Self::Source(command) => source(state, command),
+            Self::Sink(command) => sink(state, command),
+            Self::Site(command) => AuditRecord::from(site(command)).using([Resource::SITE]),
+            Self::Schema(command) => schema(state, command),
+            Self::Fleet(command) => fleet(state, command),
+            Self::App(command) => AuditRecord::from(app(command)).using([Resource::APP]),
+            Self::Ordered { command, .. } => command.record(state),
+            Self::Audited { record, .. } => AuditRecord::clone(record),
+        }
+    }
+}
+
+impl State {
+    /// Whether the audit still records the removal of a bucket with this name.
+    #[must_use]
+    pub fn was_bucket_removed(&self, name: &str) -> bool {
+        let removal = Action::Remove.on(Bucket, name);
+        self.audit.entries().any(|entry| entry.record == removal)
+    }
+}
+
+fn put(exists: bool) -> Action {
+    if exists { Action::Change } else { Action::Create }
+}
+
+fn put_bucket(state: &State, name: &str, new: &Definition) -> AuditRecord {
+    let action = match state.buckets.get(name) {
+        Some(old) if new.ttl_ms.is_some() && new.ttl_ms != old.definition.ttl_ms => Action::ChangeTtl,
+        old => put(old.is_some()),
+    };
+    action.on(Bucket, name)
+}
+
+fn cluster(change: &Change) -> AuditRecord {
+    match change {
+        Change::Invite { .. } => Action::InviteNode.into(),
+        Change::RemoveInvite { .. } => Action::Remove.into(),
+        Change::Admit(_) => Action::AdmitNode.into(),
+        Change::Alter { node, .. } => Action::ChangeNode.on_node(*node),
+        Change::Parting { part: Part::Leave { node }, .. } => Action::LeaveNode.on_node(*node),
+        Change::Parting { part: Part::Remove { node, .. }, .. } => Action::RemoveNode.on_node(*node),
+        Change::Parting { part: Part::Replace { old, .. }, .. } => Action::ReplaceNode.on_node(*old),
+        Change::Drain { node, drain: Some(_) } => Action::DrainNode.on_node(*node),
+        Change::Drain { node, drain: None } => Action::UndrainNode.on_node(*node),
+        Change::PauseHandoff { pause: Some(_) } => Action::PauseHandoff.into(),
+        Change::PauseHandoff { pause: None } => Action::ResumeHandoff.into(),
+        Change::StagePlan => Action::StagePlan.into(),
+        Change::ClearPlan => Action::ClearPlan.into(),
+        Change::CommitPlan { .. } => Action::CommitPlan.into(),
+        Change::SetLayoutCommit(_) => Action::Change.into(),
+        Change::Recovered { .. } => Action::Recover.into(),
+        Change::Announce { node, .. } | Change::Report { node, .. } | Change::Lost { node } => {
+            Action::Internal.on_node(*node)
+        }
+    }
+}
+
+fn update(command: &UpdateCommand) -> Action {
+    match command {
+        UpdateCommand::Offer { waits: false, .. } => Action::BeginUpdate,
+        UpdateCommand::Pause | UpdateCommand::Resume | UpdateCommand::RollBack { .. } | UpdateCommand::Finish => {
+            Action::ControlUpdate
+        }
+        UpdateCommand::Offer { waits: true, .. } | UpdateCommand::Report { .. } => Action::Internal,
+    }
+}
+
+fn task(state: &State, command: &TaskCommand) -> AuditRecord {
+    match command {
+        TaskCommand::Put { name, .. } => put(state.tasks.all.contains_key(name)).on(Task, name),
+        TaskCommand::Remove { name } => Action::Remove.on(Task, name),
+        TaskCommand::Change { name, change } => {
+            let action = match **change {
+                tasks::Change::Pause => Action::Pause,
+                tasks::Change::Resume { .. } => Action::Resume,
+                tasks::Change::RunNow { .. } => Action::Run,
+                tasks::Change::Report { .. } | tasks::Change::Trim { .. } | tasks::Change::Decide { .. } => {
+                    Action::Internal
+                }
+            };
+            // A source is scheduled by a task of the same name.
+            action.on(if state.sections.sources.contains_key(name) { Source } else { Task }, name)
+        }
+        TaskCommand::Lead(_) | TaskCommand::Enrol { .. } | TaskCommand::Retire { .. } => Action::Internal.into(),
+    }
+}
+
+fn document(command: &DocumentCommand) -> AuditRecord {
+    match command {
+        DocumentCommand::Put { name, draft } => {
+            let action = match (&draft.content, draft.from_ms) {
+                (None, _) => Action::Remove,
+                // A staged version changes nothing until it comes into force.
+                (Some(_), Some(_)) => Action::Create,
+                (Some(_), None) => Action::WriteData,
+            };
+            action.on(Document, name)
+        }
+        DocumentCommand::Cancel { name, .. } => Action::WriteData.on(Document, name),
+        DocumentCommand::Archive { name, .. } | DocumentCommand::Restore { name, .. } => {
+            Action::Internal.on(Document, name)
+        }
+        DocumentCommand::ResetSeal { .. } => Action::Change.into(),
+        DocumentCommand::Seal { .. } => Action::Internal.into(),
+    }
+}
+
+fn source(state: &State, command: &SourceCommand) -> AuditRecord {
+    match command {
+        SourceCommand::Put { name, put: new } => put(state.sections.sources.contains_key(name))
+            .on(Source, name)
+            .using([Bucket.named(&new.definition.bucket)]),
+        SourceCommand::Remove { name } => Action::Remove.on(Source, name),
+        SourceCommand::Run { name, .. } => Action::Run.on(Source, name),
+        SourceCommand::Approve { name, .. } => Action::WriteData.on(Source, name),
+        SourceCommand::Report { name, .. } => Action::Internal.on(Source, name),
+    }
+}
+
+fn sink(state: &State, command: &SinkCommand) -> AuditRecord {
+    match command {
+        SinkCommand::Put { name, .. } | SinkCommand::PutAuthorized { name, .. } => {
+            put(state.sections.sinks.by_name.contains_key(name)).on(Sink, name)
+        }
+        SinkCommand::Remove { name } => Action::Remove.on(Sink, name),
+        SinkCommand::Pause { name, paused: true } => Action::Pause.on(Sink, name),
+        SinkCommand::Pause { name, paused: false } => Action::Resume.on(Sink, name),
+        SinkCommand::Copy { name } => Action::Run.on(Sink, name),
+        SinkCommand::Copied { .. } => Action::Internal.into(),
+    }
+}
+
+fn site(command: &SiteCommand) -> Action {
+    match command {
+        SiteCommand::Invite(_) => Action::Grant,
+        SiteCommand::Link { .. } => Action::Create,
+        SiteCommand::Remove => Action::Remove,
+    }
+}
+
+fn schema(state: &State, command: &SchemaCommand) -> AuditRecord {
+    match command {
+        SchemaCommand::PutMap { name, definition, .. } | SchemaCommand::PutByPrefix { name, definition, .. } => {
+            put_bucket(state, name, definition)
+        }
+        SchemaCommand::PutIndex { bucket, name, .. } => Action::Create.on(Index, name).using([Bucket.named(bucket)]),
+        SchemaCommand::RemoveIndex { bucket, name } => Action::Remove.on(Index, name).using([Bucket.named(bucket)]),
+    }
+}
+
+fn fleet(state: &State, command: &FleetCommand) -> AuditRecord {
+    match command {
+        FleetCommand::Put { name, .. } if state.sections.fleets.contains_key(name) => {
+            Action::ChangeRights.on(Fleet, name)
+        }
+        FleetCommand::Put { name, .. } => Action::Create.on(Fleet, name),
+        FleetCommand::Remove { name } => Action::Remove.on(Fleet, name),
+        FleetCommand::Block { name, .. } => Action::Block.on(Fleet, name),
+        FleetCommand::Unblock { name, .. } => Action::Unblock.on(Fleet, name),
+        FleetCommand::SetVolume { name, .. } => Action::Change.on(Fleet, name),
+    }
+}
+
+fn app(command: &AppCommand) -> Action {
+    match command {
+        AppCommand::Activate { .. } | AppCommand::RollBack { .. } | AppCommand::Hold(_) => Action::Deploy,
+        AppCommand::Remove { .. } | AppCommand::SetServer { server: None, .. } => Action::Remove,
+        AppCommand::SetServer { server: Some(_), .. } => Action::Change,
+        AppCommand::Prepare | AppCommand::AddOutputs(_) | AppCommand::SetAlarms(_) => Action::Internal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Action, Bucket, By, Command, Level, State};
+    use crate::access::audit::Via;
+    use crate::access::audit::record::Detail;
+
+    fn note(state: &mut State, what: &str) {
+        let by = By { name: "admin".to_owned(), via: Via::Local, from: None, at_ms: 7 };
+        let record = Action::EditValue.on(Bucket, "b").with(Detail::Key(9));
+        state.apply(Command::NoteAccess.audited(by, what.to_owned(), record, state.level())).unwrap();
+    }
+
+    #[test]
+    fn records_have_these_bytes_and_need_no_particular_text() {
+        let mut state = State::default();
+        note(&mut state, "changes a value in bucket `b` by hand (key 0000000000000009)");
+        state.sections.format = Level::THREE.format();
+        note(&mut state, "any text");
+
+        let bytes = postcard::to_stdvec(&state).unwrap();
+        let chain = [1, 2, 17, 1, 0, 1, b'b', 0, 1, 2, 9];
+        assert!(bytes.ends_with(&[&[21, 22], &chain[..], &chain].concat()), "{bytes:?}");
+
+        let decoded: State = postcard::from_bytes(&bytes).unwrap();
+        let records: Vec<_> = decoded.audit.entries().map(|entry| &entry.record).collect();
+        assert_eq!((&decoded, records[0], decoded.audit.verify()), (&state, records[1], Ok(())));
+    }
+}

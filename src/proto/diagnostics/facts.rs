@@ -1,0 +1,79 @@
+//! The typed parts of alarms and timeline entries. Decisions read these; the texts beside them are only displayed.
+//! Both travel as JSON, so fields are only added.
+
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::access::audit::record::{AuditAction, AuditRecord};
+use crate::resource::{Resource, ResourceKind};
+use ringfort_base::checksum;
+use ringfort_base::id::NodeId;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct AlarmFacts {
+    /// The resources that the alarm is about.
+    pub resources: Vec<Resource>,
+    /// The fleet whose definition causes the alarm. Its name is empty if the fleet was removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limiting_fleet: Option<Resource>,
+    /// When each cause began, in milliseconds since 1970. An alarm can gain a cause long after it was raised.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub onsets_ms: Vec<u64>,
+    /// The name of the machine that has raised this alarm about itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+    /// Equal on machines whose causes differ only in their figures. Null if gossip has brought only the alarm's code.
+    pub digest: Option<u32>,
+}
+
+impl AlarmFacts {
+    #[must_use]
+    pub fn of_cause(cause: &str) -> Self {
+        let letters: String = cause.matches(char::is_alphabetic).collect();
+        let [a, b, c, d, ..] = checksum::sha256_16(&[letters.as_bytes()]);
+        Self { digest: Some(u32::from_le_bytes([a, b, c, d])), ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn first_of(&self, kind: ResourceKind) -> Option<&str> {
+        self.resources.iter().find(|resource| resource.kind == kind).map(|resource| resource.name.as_str())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct EventFacts {
+    /// What an operator or a schedule has done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub action: Option<AuditAction>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub resources: Vec<Resource>,
+    /// The node that a command concerns, or the previous leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub crash: Option<CrashCause>,
+}
+
+impl From<AuditRecord> for EventFacts {
+    fn from(AuditRecord { action, resources, node, .. }: AuditRecord) -> Self {
+        Self { action: Some(action), resources, node, crash: None }
+    }
+}
+
+/// As much of a crash's cause as links it to other entries. `unrecorded` means that the node left no report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CrashCause {
+    Unrecorded,
+    Hang,
+    Disk,
+    Other,
+}
+
+/// Deserializes facts as `None` if a later release has added a variant, so that their alarm or entry is still shown.
+pub fn if_known<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Option<T>, D::Error> {
+    Ok(serde_json::from_value(serde_json::Value::deserialize(from)?).ok())
+}

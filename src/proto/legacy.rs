@@ -1,0 +1,105 @@
+//! Reads the texts of releases up to 0.4.0, which stored and sent sentences without a type. It is the only module that may
+//! decide by Ringfort's own wording. Its phrases are stored formats: never change one to match a new message.
+
+pub mod audit;
+pub mod quotes;
+#[cfg(test)]
+mod tests;
+
+use crate::access::audit::record::AuditAction;
+use crate::diagnostics::facts::{AlarmFacts, CrashCause, EventFacts};
+use crate::resource::{Resource, ResourceKind};
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+
+/// Marks the reason of a failed update. All releases apply the same control log, so all must look for this phrase.
+pub const CRASH_LOOP: &str = "crashed at every start";
+/// Precedes the buckets and key prefixes of a limited token, which end its audit text.
+pub const TOKEN_AREAS: &str = ", only in `";
+
+/// The resources that a sentence names, as in "bucket `meters`".
+fn resources(text: &str) -> Vec<Resource> {
+    let outside = text.split('`').step_by(2);
+    let quoted = text.split('`').skip(1).step_by(2);
+    let named = outside.zip(quoted).filter_map(|(before, name)| {
+        // A token may have its number before its name.
+        let is_number = |word: &str| word.strip_suffix(',').is_some_and(|it| it.parse::<u64>().is_ok());
+        let word = before.strip_suffix(' ')?.rsplit([' ', '(']).find(|word| !is_number(word))?;
+        Some(ResourceKind::parse(&word.to_ascii_lowercase())?.named(name))
+    });
+
+    let app = text.contains("he app").then_some(Resource::APP);
+    let site = text.contains("second site").then_some(Resource::SITE);
+    named.chain(app).chain(site).collect()
+}
+
+fn number_after(text: &str, phrase: &str) -> Option<u64> {
+    text.split_once(phrase)?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
+
+#[must_use]
+pub fn alarm_facts(code: &str, cause: &str) -> AlarmFacts {
+    let own = cause.strip_prefix("Node ").and_then(|rest| rest.split_once(" (")?.1.split_once("): "));
+    let own = own.filter(|(name, _)| !name.contains(')'));
+    let mut facts = AlarmFacts {
+        resources: resources(cause),
+        onsets_ms: cause.split("since ").filter_map(|rest| time::parse_rfc3339(rest.get(..24)?)).collect(),
+        machine: own.map(|(name, _)| name.to_owned()),
+        ..AlarmFacts::of_cause(own.map_or(cause, |(_, rest)| rest))
+    };
+
+    if (code == "access_refused" || cause.contains("its fleet"))
+        && let Some(fleet) = facts.first_of(ResourceKind::Fleet)
+    {
+        let name = if cause.contains("does not have") { "" } else { fleet };
+        facts.limiting_fleet = Some(ResourceKind::Fleet.named(name));
+    }
+    facts
+}
+
+/// `kind` is the name of a timeline entry's kind.
+#[must_use]
+pub fn event_facts(kind: &str, text: &str) -> EventFacts {
+    let mut facts = EventFacts { resources: resources(text), ..EventFacts::default() };
+    match kind {
+        "ordered" => facts = audit::record(text.split_once(": ").map_or(text, |(_author, what)| what)).into(),
+        "data_changed" => facts.action = Some(data_action(text)),
+        "config_reloaded" => facts.action = Some(AuditAction::Change),
+        "leader_changed" => facts.node = number_after(text, "instead of node ").map(NodeId),
+        "crash" => facts.crash = Some(crash_cause(text)),
+        _ => {}
+    }
+    facts
+}
+
+fn data_action(text: &str) -> AuditAction {
+    if text.contains("` filled bucket `") {
+        AuditAction::Create
+    } else if text.starts_with("source `") && !text.contains(" 0 removed") {
+        AuditAction::DeleteData
+    } else {
+        AuditAction::WriteData
+    }
+}
+
+fn crash_cause(text: &str) -> CrashCause {
+    let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    if has_any(&["it ended without a note on its disk"]) {
+        CrashCause::Unrecorded
+    } else if has_any(&["room", "No space left", "exit status 74", "exit status 75"]) {
+        CrashCause::Disk
+    } else if has_any(&["did not turn", "did not answer", "sync"]) {
+        CrashCause::Hang
+    } else {
+        CrashCause::Other
+    }
+}
+
+/// The exit status in the reason of a crash report, as a shell shows it.
+#[must_use]
+pub fn exit_status(reason: &str) -> Option<i32> {
+    if reason.starts_with("SIGKILL") {
+        return Some(128 + 9);
+    }
+    reason.strip_prefix("exit status ")?.split(':').next()?.parse().ok()
+}

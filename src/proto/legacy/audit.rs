@@ -1,0 +1,188 @@
+//! Audit entries below format level 3, which have only a text.
+
+use super::{number_after, resources};
+use crate::access::audit::record::{AuditAction as Action, AuditRecord, Detail};
+use crate::control::Command;
+use crate::control::members::Change;
+use crate::control::update::preview::Preview;
+use crate::control::update::{ReleaseFile, UpdateCommand};
+use ringfort_base::id::NodeId;
+use ringfort_base::{codec, time, units};
+
+const CHECKS: &str = "checks release ";
+const CANCELS: &str = "cancels the update to release ";
+const BEGINS: &str = "begins the update to release ";
+const RESTARTS: &str = "asks node ";
+const INVITES: &str = "makes an invite for one node";
+
+/// The first prefix that matches gives the action.
+const PREFIXES: &[(&str, Action)] = &[
+    ("changes their own", Action::Grant),
+    ("sets user", Action::Grant),
+    ("sets what user", Action::Grant),
+    ("sets alarms", Action::Internal),
+    ("signs ", Action::Session),
+    ("sends devices away from node", Action::DrainNode),
+    ("sends devices to node", Action::UndrainNode),
+    ("lets node `", Action::AdmitNode),
+    ("lets node ", Action::LeaveNode),
+    ("removes node", Action::RemoveNode),
+    ("replaces node", Action::ReplaceNode),
+    ("changes node", Action::ChangeNode),
+    (RESTARTS, Action::RestartNode),
+    (INVITES, Action::InviteNode),
+    ("pauses handoff", Action::PauseHandoff),
+    ("lets handoff go on", Action::ResumeHandoff),
+    ("stages a plan", Action::StagePlan),
+    ("drops the staged plan", Action::ClearPlan),
+    ("commits plan", Action::CommitPlan),
+    ("recovers ", Action::Recover),
+    ("accepts the loss", Action::Recover),
+    (CHECKS, Action::CheckRelease),
+    (CANCELS, Action::CancelRelease),
+    (BEGINS, Action::BeginUpdate),
+    ("pauses the update", Action::ControlUpdate),
+    ("lets the update", Action::ControlUpdate),
+    ("rolls the update", Action::ControlUpdate),
+    ("finishes the update", Action::ControlUpdate),
+    ("raises the format level", Action::RaiseLevel),
+    ("runs `ca ", Action::ChangeCertificate),
+    ("uploads a certificate", Action::ChangeCertificate),
+    ("takes the uploaded certificate", Action::ChangeCertificate),
+    ("reads diagnostics bundle", Action::ReadBundleFile),
+    ("deploys ", Action::Deploy),
+    ("rolls the app", Action::Deploy),
+    ("restores a backup", Action::Restore),
+    ("changes the columns", Action::ChangeColumns),
+    ("changes a value", Action::EditValue),
+    ("changes user", Action::ChangeRights),
+    ("changes fleet", Action::ChangeRights),
+    ("changes ", Action::Change),
+    ("sets document", Action::WriteData),
+    ("sets the ", Action::Change),
+    ("sets ", Action::Create),
+    ("defines ", Action::Create),
+    ("links site", Action::Create),
+    ("removes ", Action::Remove),
+    ("pauses ", Action::Pause),
+    ("resumes ", Action::Resume),
+    ("blocks ", Action::Block),
+    ("unblocks ", Action::Unblock),
+    ("deletes ", Action::DeleteData),
+    ("drops ", Action::DeleteData),
+    ("discards ", Action::DeleteData),
+    ("approves ", Action::WriteData),
+    ("cancels ", Action::WriteData),
+    ("ends all fences", Action::WriteData),
+    ("frees an id", Action::WriteData),
+    ("imports ", Action::WriteData),
+    ("parks ", Action::WriteData),
+    ("puts a job", Action::WriteData),
+    ("resends ", Action::WriteData),
+    ("restores a ", Action::WriteData),
+    ("retries ", Action::WriteData),
+    ("uploads ", Action::WriteData),
+];
+
+#[must_use]
+pub fn record(text: &str) -> AuditRecord {
+    let detail = release(text).or_else(|| invite(text)).or_else(|| key(text));
+    AuditRecord {
+        action: action(text),
+        resources: resources(text),
+        node: number_after(text, "node ").map(NodeId),
+        detail,
+    }
+}
+
+fn action(text: &str) -> Action {
+    let sets_ttl = || text.split_once("ttl from ").is_some_and(|(_, rest)| !rest.contains(" to none"));
+    match PREFIXES.iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, action)| *action) {
+        Some(Action::Change) if text.ends_with(" for CSV") => Action::Internal,
+        Some(Action::Change) if text.starts_with("changes bucket") && sets_ttl() => Action::ChangeTtl,
+        Some(Action::WriteData) if text.starts_with("sets document") && text.contains("` from ") => Action::Create,
+        Some(action) => action,
+        None if text.split_once(' ').is_some_and(|(_verb, rest)| rest.starts_with("diagnostics bundle ")) => {
+            Action::ShareBundle
+        }
+        None => Action::Internal,
+    }
+}
+
+fn release(text: &str) -> Option<Detail> {
+    let (release, file) = text.strip_prefix(CHECKS)?.split_once(": ")?;
+    let (bytes, sha256) = file.split_once(" bytes, SHA-256 ")?;
+    let file = ReleaseFile { bytes: bytes.parse().ok()?, sha256: codec::from_hex(sha256)? };
+    Some(Detail::Release(Box::new(Preview { release: release.to_owned(), file })))
+}
+
+fn invite(text: &str) -> Option<Detail> {
+    let (reference, stamp) = text.strip_prefix(INVITES)?.split_once(" (ref ")?.1.strip_suffix(')')?.split_once('-')?;
+    Some(Detail::Invite { reference: reference.to_owned(), stamp: stamp.to_owned() })
+}
+
+fn key(text: &str) -> Option<Detail> {
+    let hash = text.split_once(" by hand (key ")?.1.strip_suffix(')')?;
+    u64::from_str_radix(hash, 16).ok().map(Detail::Key)
+}
+
+/// The text for an entry that is stored without its record. It is `current`, unless an update, an invite or a restart
+/// depends on the wording.
+pub(crate) fn text(current: String, record: &AuditRecord, command: &Command) -> String {
+    match (record.action, &record.detail, command, record.node) {
+        (Action::CheckRelease, Some(Detail::Release(it)), ..) => {
+            format!("{CHECKS}{}: {} bytes, SHA-256 {}", it.release, it.file.bytes, codec::hex(&it.file.sha256))
+        }
+        (Action::CancelRelease, Some(Detail::Release(it)), ..) => format!("{CANCELS}{}", it.release),
+        (Action::BeginUpdate, _, Command::Update(UpdateCommand::Offer { release, .. }), _) => {
+            format!("{BEGINS}{release}")
+        }
+        (
+            _,
+            Some(Detail::Invite { reference, stamp }),
+            Command::Cluster(Change::Invite { expires_ms, replaces, .. }),
+            _,
+        ) => {
+            format!("{} (ref {reference}-{stamp})", invite_text(*expires_ms, *replaces))
+        }
+        (Action::RestartNode, .., Some(node)) if !current.starts_with(RESTARTS) => {
+            format!("{RESTARTS}{node} to restart")
+        }
+        _ => current,
+    }
+}
+
+/// The text of an invite without the reference to its maker, as the first releases wrote it.
+pub(crate) fn invite_text(expires_ms: u64, replaces: Option<NodeId>) -> String {
+    let replacing = replaces.map(|old| format!(" in the place of node {old}")).unwrap_or_default();
+    format!("{INVITES}{replacing}, good until {}", time::rfc3339(expires_ms))
+}
+
+/// Rephrases a bucket's definition from the audit log, such as `kind lww, n 3, r 2, w 2, ttl 3600000 ms, class normal`.
+#[must_use]
+pub fn explain_bucket(text: &str) -> Option<String> {
+    let (head, definition) = text.split_once("`: kind ")?;
+    let parts: Vec<&str> = definition.split(", ").collect();
+    let [kind, n, r, w, ttl, class] = parts.as_slice() else { return None };
+    let n = n.strip_prefix("n ")?;
+    let r = r.strip_prefix("r ")?;
+    let w = w.strip_prefix("w ")?;
+
+    let expiry = match ttl.strip_prefix("ttl ")?.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
+        Some(ms) => format!("values are deleted after {}", units::short_duration(ms)),
+        None => "values stay".to_owned(),
+    };
+    let writers = match *kind {
+        "lww" => "the later of two writes stays",
+        "siblings" => "two writes at once are both kept",
+        "map" => "two writes at once are merged",
+        "file" => "it holds files",
+        _ => "all writes have one order",
+    };
+    let copies = if n == "1" { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
+    let class = class.strip_prefix("class ").filter(|class| *class != "normal");
+    let class = class.map(|class| format!("; {class}")).unwrap_or_default();
+
+    let head = head.replace("sets bucket", "defines bucket");
+    Some(format!("{head}`: {copies}; {writers}; {expiry}{class}"))
+}

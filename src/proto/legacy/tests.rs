@@ -1,0 +1,35 @@
+//! The texts here are those of release 0.4.0.
+
+use super::{alarm_facts, audit, event_facts};
+use crate::access::audit::record::AuditAction as Action;
+use crate::resource::ResourceKind::{Bucket, Document, Fleet, Token};
+use ringfort_base::id::NodeId;
+
+#[test]
+fn an_old_audit_text_gets_its_action_and_subject() {
+    for (text, record) in [
+        ("removes token 7, `d`", Action::Remove.on(Token, "d")),
+        ("changes bucket `b`: ttl from none to 1h", Action::ChangeTtl.on(Bucket, "b")),
+        ("changes bucket `b`: ttl from 1h to none", Action::Change.on(Bucket, "b")),
+        ("sets the 3 columns of bucket `b` for CSV", Action::Internal.on(Bucket, "b")),
+        ("sets document `d` from 2027-01-01T00:00:00Z: 2 bytes", Action::Create.on(Document, "d")),
+        ("replaces node 12 by node 4", Action::ReplaceNode.on_node(NodeId(12))),
+        ("runs `ca switch` for the new certificate authority 00ab", Action::ChangeCertificate.into()),
+        ("downloads diagnostics bundle 1", Action::ShareBundle.into()),
+    ] {
+        assert_eq!(audit::record(text), record, "{text}");
+        assert_eq!(event_facts("ordered", &format!("admin: {text}")), record.into());
+    }
+}
+
+#[test]
+fn an_old_alarm_gets_its_resources_and_its_start() {
+    let cause = "Node 2 (n2): Queue `jobs` answers `busy` to token `a` (fleet `b`) since 1970-01-01T00:00:00.100Z.";
+    let facts = alarm_facts("access_refused", cause);
+
+    assert_eq!(facts.resources, [Bucket.named("jobs"), Token.named("a"), Fleet.named("b")]);
+    assert_eq!(
+        (facts.machine.as_deref(), facts.onsets_ms, facts.limiting_fleet),
+        (Some("n2"), vec![100], Some(Fleet.named("b")))
+    );
+}

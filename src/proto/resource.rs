@@ -1,0 +1,121 @@
+//! Identifies what an audit entry, an alarm or a trend is about. Diagnostics link two of them if they share a resource.
+
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::log::sink::SITE;
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ResourceKind {
+    /// Includes queues and registers.
+    Bucket,
+    Index,
+    Token,
+    User,
+    Fleet,
+    Sink,
+    Source,
+    Task,
+    Document,
+    App,
+    /// A class of the app's objects.
+    Class,
+    /// The second site.
+    Site,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct Resource {
+    pub kind: ResourceKind,
+    /// The resource's name. Empty for the app and the second site, because a cluster has only one of each.
+    #[serde(rename = "object")]
+    pub name: String,
+}
+
+impl ResourceKind {
+    #[must_use]
+    pub fn named(self, name: &str) -> Resource {
+        if self == Self::App {
+            Resource::APP
+        } else if self == Self::Sink && name == SITE {
+            Resource::SITE
+        } else {
+            Resource { kind: self, name: name.to_owned() }
+        }
+    }
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Bucket => "bucket",
+            Self::Index => "index",
+            Self::Token => "token",
+            Self::User => "user",
+            Self::Fleet => "fleet",
+            Self::Sink => "sink",
+            Self::Source => "source",
+            Self::Task => "task",
+            Self::Document => "document",
+            Self::App => "app",
+            Self::Class => "class",
+            Self::Site => "site",
+        }
+    }
+
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        Some(match name {
+            "bucket" | "queue" | "register" => Self::Bucket,
+            "index" => Self::Index,
+            "token" => Self::Token,
+            "user" => Self::User,
+            "fleet" => Self::Fleet,
+            "sink" => Self::Sink,
+            "source" => Self::Source,
+            "task" => Self::Task,
+            "document" => Self::Document,
+            "app" => Self::App,
+            "class" => Self::Class,
+            "site" => Self::Site,
+            _ => return None,
+        })
+    }
+}
+
+impl Resource {
+    pub const APP: Self = Self { kind: ResourceKind::App, name: String::new() };
+    pub const SITE: Self = Self { kind: ResourceKind::Site, name: String::new() };
+}
+
+/// A caller as counters name it: `fleet:NAME`, `app:NAME`, or the name of a token.
+#[derive(Debug, Clone, Copy)]
+pub struct CallerName<'n>(pub &'n str);
+
+impl CallerName<'_> {
+    fn split(&self) -> (&str, &str) {
+        self.0.split_once(':').unwrap_or(("token", self.0))
+    }
+
+    #[must_use]
+    pub fn resource(self) -> Resource {
+        let (kind, name) = self.split();
+        ResourceKind::parse(kind).unwrap_or(ResourceKind::Token).named(name)
+    }
+}
+
+impl fmt::Display for CallerName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name) = self.split();
+        write!(f, "{kind} `{name}`")
+    }
+}
+
+/// Whether `all` has every resource of `some`.
+#[must_use]
+pub fn covers(all: &[Resource], some: &[Resource]) -> bool {
+    some.iter().all(|resource| all.contains(resource))
+}
