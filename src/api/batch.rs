@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use parking_lot::Mutex;
-use ringfort_http::{body, gate, query, refusals, routing};
+use ringfort_http::{body, gate, query, routing};
 use ringfort_runtime::join::join_all;
 use schemars::JsonSchema;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
@@ -26,9 +26,10 @@ use ringfort_features::fleets;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{activity, outcomes};
+use ringfort_http::{activity, count};
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
+use ringfort_observe::outcomes::DELETES;
 use ringfort_observe::outcomes::OK;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
@@ -242,7 +243,7 @@ pub async fn batch(
     let whole = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&whole.bytes)?;
     let ops = batch.ops.within_limit()?;
-    fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::shut_out(&node, why, caller.from))?;
+    fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::shut_out(&node, why))?;
     let of_share = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
     let left = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { BATCH_ANSWER_BYTES_MAX };
     let room = Mutex::new(Room { left, of_share });
@@ -271,7 +272,7 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, ro
     let activity = match op.op {
         Kind::Get => activity::READS,
         Kind::Put | Kind::Patch => activity::WRITES,
-        Kind::Delete => activity::DELETES,
+        Kind::Delete => DELETES,
     };
     let result = match &done {
         Ok(Answer::Several { .. }) => "siblings",
@@ -279,9 +280,10 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, ro
         Err(problem) => problem.code,
     };
     let token = if caller.via == Via::Token { &*caller.name } else { "" };
-    outcomes::count(node, &Outcome { token, ..Outcome::new(activity, ("bucket", &op.bucket), result) });
+    let outcome = Outcome { token, ..Outcome::new(activity, ("bucket", &op.bucket), result) };
+    count::operation(node, caller, &outcome, done.as_ref().err());
+
     done.unwrap_or_else(|problem| {
-        refusals::count_operation(node, caller, &op.bucket, &problem);
         let Problem { status, code, detail, outcome, .. } = problem;
         Answer::Refused { status: status.as_u16(), code, detail, outcome }
     })

@@ -18,7 +18,7 @@ use crate::parameter::{self, Form, Parameter};
 use crate::{kv, lists};
 use ringfort_base::{codec, schema, time};
 use ringfort_features::files::{FileBucket, FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
-use ringfort_http::outcomes::Remark;
+use ringfort_http::count::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;

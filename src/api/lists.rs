@@ -29,7 +29,7 @@ use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
-use ringfort_http::outcomes::Remark;
+use ringfort_http::count::Remark;
 use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
 
 mod page;

@@ -17,7 +17,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::units;
 use ringfort_features::presence::view::{Listing, Present};
-use ringfort_http::outcomes::Remark;
+use ringfort_http::count::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;

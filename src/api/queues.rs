@@ -28,7 +28,7 @@ use ringfort_features::queues::nested::JobRun;
 use ringfort_features::queues::take::{LIMIT_MAX, Wish};
 use ringfort_features::queues::view::{JobPut, Jobs};
 use ringfort_features::queues::{Queue, check_access};
-use ringfort_http::outcomes::Remark;
+use ringfort_http::count::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::duration_ms;
 use ringfort_http::reach::Touches;

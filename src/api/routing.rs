@@ -17,7 +17,7 @@ use crate::parameter::{self, Form, Parameter};
 use crate::ranges;
 use crate::{describe, documents, kv};
 use ringfort_base::{checksum, codec};
-use ringfort_http::outcomes::Remark;
+use ringfort_http::count::Remark;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;

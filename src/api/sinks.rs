@@ -17,7 +17,7 @@ use crate::parameter::{self, Form};
 use ringfort_base::time;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
-use ringfort_http::outcomes::Remark;
+use ringfort_http::count::Remark;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;

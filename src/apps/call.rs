@@ -77,6 +77,22 @@ impl Work {
         }
     }
 
+    pub(crate) fn is_timer(&self) -> bool {
+        matches!(self.export().split_once('.'), Some((_, "wake")))
+    }
+
+    /// The activity under which the outcomes count this work.
+    pub(crate) fn activity(&self) -> &'static str {
+        match self.role() {
+            Role::Handlers => "handler calls",
+            Role::Methods if self.is_timer() => "timers",
+            Role::Methods => "method calls",
+            Role::Tasks => "task runs",
+            Role::Consumers => "sink deliveries",
+            Role::Workers => "job runs",
+        }
+    }
+
     pub(crate) fn attempt(&self) -> Option<&Attempt> {
         if let Self::Job { attempt, .. } = self { attempt.as_deref() } else { None }
     }

@@ -40,6 +40,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::worker;
 
@@ -98,6 +99,7 @@ pub(crate) struct Shared {
     /// `None` while a package is only tried.
     pub(crate) servers: Option<Arc<Servers>>,
     pub(crate) log: Log,
+    pub(crate) outcomes: Arc<Outcomes>,
     /// The app's last word on this node about each of its alarms.
     pub(crate) alarms: Mutex<BTreeMap<String, Switch>>,
     pub(crate) failures: mpsc::Sender<Unreported>,
@@ -148,6 +150,7 @@ impl Shared {
             servers: None,
             api: RwLock::default(),
             log: Log::default(),
+            outcomes: Arc::default(),
             alarms: Mutex::default(),
             failures: mpsc::channel(1).0,
             runs_tests: false,
@@ -196,6 +199,7 @@ impl Host {
                 time_ms: Box::new(move || cluster.time_ms()),
                 has_closed_buckets: Box::new(move || control.state().has_closed_buckets()),
                 servers: Some(servers),
+                outcomes: runtime.outcomes.clone(),
                 failures,
                 ..Shared::without_node()
             }),

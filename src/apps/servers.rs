@@ -14,8 +14,10 @@ use tokio::time::timeout;
 use crate::call::Role;
 use crate::manifest::Manifest;
 use crate::messages::{self, refusal};
+use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
+use ringfort_observe::outcomes::{OK, SERVER};
 use ringfort_proto::app::{AppCommand, Server};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::secret::Secret;
@@ -24,6 +26,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::outcomes::{Outcome, Outcomes};
 use ringfort_runtime::settings::Configuration;
 
 /// The path of such a nested request is `server:NAME PATH`.
@@ -48,6 +51,7 @@ pub struct Address {
 }
 
 pub struct Servers {
+    outcomes: Arc<Outcomes>,
     control: Arc<Control>,
     configuration: Arc<Configuration>,
 }
@@ -57,6 +61,7 @@ pub struct Servers {
 pub(crate) struct ServerFailure;
 
 struct Outgoing {
+    server: String,
     endpoint: Endpoint,
     method: Method,
     headers: Vec<(String, String)>,
@@ -68,7 +73,11 @@ type Refused = (u16, &'static str, String);
 
 impl Servers {
     pub fn new(runtime: &Runtime) -> Self {
-        Self { control: runtime.control.clone(), configuration: runtime.configuration.clone() }
+        Self {
+            outcomes: runtime.outcomes.clone(),
+            control: runtime.control.clone(),
+            configuration: runtime.configuration.clone(),
+        }
     }
 
     /// The name need not be declared yet, so that a site can prepare for the next version.
@@ -126,9 +135,23 @@ impl Servers {
             response.extensions_mut().insert(ServerFailure);
             response
         };
-        Box::pin(
-            async move { timeout(waits, servers.exchange(outgoing)).await.unwrap_or_else(late).unwrap_or_else(failed) },
-        )
+        Box::pin(async move {
+            let began = time::mono();
+            let server = outgoing.server.clone();
+            let result = timeout(waits, servers.exchange(outgoing)).await.unwrap_or_else(late);
+            servers.count(&server, &result, began.elapsed());
+            result.unwrap_or_else(failed)
+        })
+    }
+
+    fn count(&self, server: &str, result: &Result<Response<Bytes>, Refused>, took: Duration) {
+        let status = result.as_ref().map(Response::status);
+        let (result, detail) = match &status {
+            Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
+            Ok(_) => (OK, ""),
+            Err((_, code, _)) => (*code, ""),
+        };
+        self.outcomes.add(&Outcome { detail, took, ..Outcome::new("outgoing calls", (SERVER, server), result) }, 1);
     }
 
     fn prepare(
@@ -170,12 +193,12 @@ impl Servers {
         // TRACE would return the secret.
         let method =
             method.parse().ok().filter(|it| ![Method::TRACE, Method::CONNECT].contains(it)).ok_or_else(invalid)?;
-        Ok(Outgoing { endpoint, method, headers, body: Bytes::copy_from_slice(content.body) })
+        Ok(Outgoing { server: name.to_owned(), endpoint, method, headers, body: Bytes::copy_from_slice(content.body) })
     }
 
     async fn exchange(
         &self,
-        Outgoing { mut endpoint, method, headers, body }: Outgoing,
+        Outgoing { mut endpoint, method, headers, body, .. }: Outgoing,
     ) -> Result<Response<Bytes>, Refused> {
         let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(unavailable)?;
         let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();

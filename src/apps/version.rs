@@ -24,6 +24,7 @@ use crate::servers;
 use crate::status::AppExport;
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
+use ringfort_observe::outcomes::{EXPORT, OK};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
@@ -31,6 +32,7 @@ use ringfort_proto::app::Switch;
 use ringfort_proto::app::tally::Tally;
 use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
+use ringfort_runtime::outcomes;
 use ringfort_runtime::worker;
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
@@ -95,7 +97,7 @@ impl Record {
     /// A job has none: it mostly fails for a server or for one event, which no rollback mends.
     fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
         let [of_calls, of_timers] = &mut self.total;
-        let is_timer = call.is_some_and(|call| matches!(call.work.export().split_once('.'), Some((_, "wake"))));
+        let is_timer = call.is_some_and(|call| call.work.is_timer());
         [if is_timer { of_timers } else { of_calls }, &mut self.recent].into_iter().filter(move |_| !role.runs_jobs())
     }
 }
@@ -312,11 +314,19 @@ impl Version {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
         };
+        let took = call.began.elapsed();
+        let counted = outcomes::Outcome::new(
+            call.work.activity(),
+            (EXPORT, call.work.export()),
+            if has_failed { "failed" } else { OK },
+        );
+        self.shared.outcomes.add(&outcomes::Outcome { took, ..counted }, 1);
+
         let mut record = self.record.lock();
         record
             .tallies(call.work.role(), Some(&call))
             .for_each(|tally| tally.count_call(call.sender, has_failed && !met_obstacle));
-        record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, call.began.elapsed());
+        record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, took);
         // A 500 is a failed method, which its own process reports. A job that was given up is refused everything.
         if let Err(CallError::Store { status }) = outcome
             && has_failed

@@ -57,9 +57,9 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
         output::line(format_args!(""));
         let row = |it: SeriesView| {
             let [minute, hour, day] = [it.last_minute, it.last_hour, it.last_day].map(|mean| it.in_words(mean));
-            [minute, hour, day, it.text]
+            [minute, hour, day, it.mean_time(), it.text]
         };
-        print_table(view.series, ["LAST MINUTE", "HOUR", "DAY", "WHAT"], row, "nothing is counted yet");
+        print_table(view.series, ["LAST MINUTE", "HOUR", "DAY", "TIME", "WHAT"], row, "nothing is counted yet");
         note_unanswered(&view.unanswered);
     })
 }

@@ -2,11 +2,10 @@
 //! machine, keeps the record in `blackbox/availability.json`, and merges the records of all machines.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{fmt, fs};
 
 use parking_lot::Mutex;
 use ringfort_base::tick;
@@ -14,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::blackbox;
+use crate::history::{HistoryFile, Stored};
 use ringfort_base::id::NodeId;
 use ringfort_base::units::lasting;
 use ringfort_base::{schema, time};
@@ -24,15 +23,14 @@ use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
-use ringfort_runtime::{Runtime, worker};
 
 const TICK: Duration = Duration::from_secs(1);
 /// A longer gap between two checks means that the process was frozen or asleep and observed nothing.
@@ -46,13 +44,12 @@ const OUTAGES_MAX: usize = 200;
 const UNWRITABLE: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
 
 pub struct Availability {
-    file: PathBuf,
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     sinks: Arc<SinkService>,
     stopping: Stopping,
-    record: Mutex<Record>,
+    record: Arc<HistoryFile<Record>>,
     is_up: AtomicBool,
     cached: Mutex<Option<(Instant, AvailabilityView)>>,
 }
@@ -92,14 +89,21 @@ impl fmt::Display for AvailabilityView {
     }
 }
 
+impl Stored for Record {
+    fn to_bytes(&self) -> Option<Vec<u8>> {
+        serde_json::to_vec(self).ok()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+}
+
 impl Availability {
     /// Reads the record, or starts a new one if it is unreadable.
     pub fn open(runtime: &Runtime, sinks: Arc<SinkService>) -> Self {
-        let file = runtime.disk.dir().join(blackbox::DIR).join("availability.json");
-        let record =
-            Mutex::new(fs::read(&file).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default());
+        let record = HistoryFile::open(runtime.disk.dir(), "availability.json");
         Self {
-            file,
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
@@ -114,7 +118,6 @@ impl Availability {
     pub async fn run(self: Arc<Self>) {
         let mut looked_ms = None;
         let mut saved = time::mono();
-        let mut saving = None::<tokio::task::JoinHandle<()>>;
         loop {
             let boot_ms = time::since_boot_ms();
             let now_ms = self.cluster.time_ms();
@@ -123,35 +126,18 @@ impl Availability {
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
             let since = if was_watching { Since::Watching } else { Since::Away };
             let is_new = !dates::is_too_early(now_ms) && self.record.lock().look(now_ms, since, cause);
-            let stops = self.stopping.has_begun();
-            // A separate task saves, so that a hung disk does not look like a frozen machine.
-            if (is_new || stops || saved.elapsed() >= SAVE_EVERY) && saving.as_ref().is_none_or(|it| it.is_finished()) {
-                (saved, saving) =
-                    (time::mono(), Some(worker::spawn("saving the availability", Arc::clone(&self).save())));
+
+            if self.stopping.has_begun() {
+                return self.record.save().await;
             }
-            if stops {
-                return;
+            if (is_new || saved.elapsed() >= SAVE_EVERY) && self.record.spawn_save() {
+                saved = time::mono();
             }
+
             tokio::select! {
                 () = self.stopping.begun() => {}
                 () = tick::next(TICK) => {}
             }
-        }
-    }
-
-    /// Does not sync, because the other machines record the same period.
-    async fn save(self: Arc<Self>) {
-        let file = self.file.clone();
-        let record = self.record();
-        let doing = "saving the availability";
-        let write = move || {
-            let next = file.with_extension("next");
-            let written =
-                fs::write(&next, serde_json::to_vec(&record).unwrap_or_default()).and_then(|()| fs::rename(next, file));
-            written.map_err(|source| NodeError::Io { doing, source })
-        };
-        if let Err(error) = worker::block(doing, write).await {
-            tracing::debug!(%error, "the record of availability is not saved");
         }
     }
 

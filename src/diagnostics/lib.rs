@@ -11,6 +11,7 @@ pub mod crashes;
 pub mod doctor;
 pub mod events;
 pub mod health;
+mod history;
 pub mod inside;
 pub mod logs;
 pub mod mail;

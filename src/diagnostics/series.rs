@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
+use crate::history::{HistoryFile, Stored};
 use ringfort_base::busy::Busy;
 use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::{tasks, time};
@@ -19,11 +19,11 @@ use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::alarm::judge::Syncs;
 use ringfort_proto::diagnostics::dates;
+use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, Telemetry, bucket_floor_us};
-use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
 /// Samples of five seconds: fifteen minutes, about 35 KiB.
@@ -406,7 +406,7 @@ pub struct Sampler {
     telemetry: Arc<Telemetry>,
     handoff: Arc<Handoff>,
     repair: Arc<Repair>,
-    series: Mutex<Series>,
+    series: Arc<HistoryFile<Series>>,
     beat: watch::Sender<u64>,
     busy: Mutex<Busy>,
     syncs: Mutex<Syncs>,
@@ -422,7 +422,7 @@ impl Sampler {
             telemetry: runtime.telemetry.clone(),
             handoff,
             repair,
-            series: Mutex::default(),
+            series: HistoryFile::open(runtime.disk.dir(), "history"),
             beat: watch::Sender::default(),
             busy: Mutex::default(),
             syncs: Mutex::default(),
@@ -457,25 +457,20 @@ impl Sampler {
         let mut sampled: Option<Instant> = None;
         let mut saved = time::mono();
         let mut stops = false;
-        let mut saving: Option<JoinHandle<()>> = None;
-        self.restore_history().await;
         loop {
             let ends = tokio::select! {
                 _at = every.tick() => false,
                 () = self.stopping.begun(), if !stops => true,
             };
-            // A hung disk must not stop the figures that reveal it.
-            if saved.elapsed() >= HISTORY_SAVED_EVERY && saving.as_ref().is_none_or(JoinHandle::is_finished) {
-                let this = self.clone();
-                (saved, saving) = (
-                    time::mono(),
-                    Some(worker::spawn("keeping the history", async move { this.save_history().await })),
-                );
+
+            if saved.elapsed() >= HISTORY_SAVED_EVERY && self.series.spawn_save() {
+                saved = time::mono();
             }
             if ends {
                 stops = true;
-                self.save_history().await;
+                self.series.save().await;
             }
+
             if sampled.is_none_or(|at| at.elapsed() >= TASK_SAMPLE_EVERY) {
                 sampled = Some(time::mono());
                 tasks::sample();

@@ -1,14 +1,15 @@
 //! Says what the requests of each route count as among the outcomes.
 
+use ringfort_observe::outcomes::{APP_CALLS, DELETES, OTHER_REQUESTS, SIGN_OFFS};
 use ringfort_proto::access::scope::Need;
 
-pub(super) const APP_CALLS: &str = "calls of the app";
 pub(super) const DOWNLOADS: &str = "downloads";
 pub(super) const ROUTED: &str = "routed requests";
 pub(super) const TURNS: &str = "requests for a run";
+pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
+pub(super) const FETCHES: &str = "fetches";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
-pub const DELETES: &str = "deletes";
 
 /// A method or any, the beginning of a route's path, its activity, and what the third segment names. The first match counts.
 const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
@@ -18,7 +19,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("", "/v1/kv/", WRITES, "bucket"),
     ("", "/v1/batch", "batches", ""),
     ("", "/v1/changes/", "new streams of changes", "bucket"),
-    ("GET", "/v1/cache/", "cache lookups", "bucket"),
+    ("GET", "/v1/cache/", CACHE_LOOKUPS, "bucket"),
     ("PUT", "/v1/cache/", "cache fills", "bucket"),
     ("", "/v1/cache/", "cache drops", "bucket"),
     ("GET", "/v1/files/{bucket}/", DOWNLOADS, "bucket"),
@@ -26,7 +27,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("PUT", "/v1/files/", "uploads", "bucket"),
     ("", "/v1/files/", DELETES, "bucket"),
     ("PUT", "/v1/presence/", "renewals of presence", "bucket"),
-    ("DELETE", "/v1/presence/", "sign-offs", "bucket"),
+    ("DELETE", "/v1/presence/", SIGN_OFFS, "bucket"),
     ("", "/v1/presence/", "presence lookups", "bucket"),
     ("POST", "/v1/queue/{queue}/take", "takes of jobs", "queue"),
     ("POST", "/v1/queue/{queue}/dead", "orders for jobs", "queue"),
@@ -37,7 +38,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("PUT", "/v1/register/", "saves", "register"),
     ("DELETE", "/v1/register/", "releases of ids", "register"),
     ("", "/v1/register/", "lookups", "register"),
-    ("GET", "/v1/documents/{name}", "fetches", "document"),
+    ("GET", "/v1/documents/{name}", FETCHES, "document"),
     ("", "/v1/documents/{name}", "changes", "document"),
     ("", "/d/", ROUTED, "document"),
     ("", "/v1/sinks/{name}/next", "pulls", "sink"),
@@ -49,7 +50,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("", "/v1/buckets/{name}/export", "exports", "bucket"),
     ("", "/v1/app/call", "calls of objects", ""),
     ("", "/app/", APP_CALLS, ""),
-    ("", "/v1/", "other requests for data", ""),
+    ("", "/v1/", OTHER_REQUESTS, ""),
 ];
 
 /// What the requests of a route count as.

@@ -3,7 +3,6 @@
 //! caller is identified once, for the matched route, in this order: control socket, bearer token, session cookie.
 
 use std::net::IpAddr;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use axum::body::HttpBody;
@@ -17,17 +16,15 @@ use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
 
 use crate::admission::Held;
-use crate::outcomes::{self, Counting};
+use crate::count::{self, RequestCount};
 use crate::peer::{self, Peer, bearer};
 use crate::problem::Problem;
-use crate::refusals::Asked;
+
 use crate::route::{Direct, RefusedRequest, Route, Row, Table, is_for_devices};
 use crate::{admission, cookie, cors, host, long_poll, origin, path, reach};
 use ringfort_admin::access::BadToken;
 use ringfort_base::{flight, time};
 use ringfort_node::Node;
-use ringfort_observe::alarm::judge::TokenRefusal;
-use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::admission::share::{Part, Pool};
 use ringfort_runtime::caller::Caller;
@@ -40,7 +37,7 @@ const TOO_FAST_PAUSE: Duration = Duration::from_millis(200);
 /// Updaters that read a file in small ranges give up at a 429, so a range waits this long for the device's rate.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Nodes listed in [`NODES`]: enough that one of them is up, and few enough for any client's header limit.
-const NODES_TOLD_MAX: usize = 4;
+const NODES_LISTED_MAX: usize = 4;
 
 /// Milliseconds since the node's last contact with the control group. Sent only if that is too long ago.
 const CONTROL_AGE: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
@@ -54,22 +51,6 @@ pub struct Gate {
     pub table: Table,
 }
 
-/// Counts a request that panics as a 500. The code that catches the panic does not know its operation.
-struct PanicCounter<'n> {
-    node: &'n Node,
-    operation: Operation,
-    started: Instant,
-}
-
-impl Drop for PanicCounter<'_> {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            let status = StatusCode::INTERNAL_SERVER_ERROR.as_u16();
-            self.node.telemetry.answered(self.operation, status, self.started.elapsed());
-        }
-    }
-}
-
 pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     // The handlers of `GET` answer `HEAD` too, for which no range is defined.
     if request.method() == axum::http::Method::HEAD {
@@ -80,10 +61,10 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
         return misdirected(problem);
     }
     let Some(matched) = request.extensions().get::<MatchedPath>().cloned() else {
-        return nothing_here(&gate, &request);
+        return no_such_path(&gate, &request);
     };
     let Some(row) = gate.table.find(request.method(), matched.as_str()) else {
-        return not_so(&gate, matched.as_str(), &request);
+        return method_not_allowed(&gate, matched.as_str(), &request);
     };
     gate.pass(row, started, request, |request| next.run(request)).await
 }
@@ -113,26 +94,26 @@ impl Gate {
     ) -> Response {
         let gate = self;
         let route = row.route;
+        let mut count = RequestCount::new(&gate.node, row, started);
         if let Some(Nested(caller)) = request.extensions().get() {
-            let asked = Asked::of_app(route, &request, caller);
-            let mut counting = Counting::new(&gate.node, row.activity.as_ref(), Some(&asked), started);
+            count.identify_app(&request, caller);
             let mut response = match admit_nested(&mut request, route) {
                 Ok(()) => run(request).await,
                 Err(problem) => problem.into_response(),
             };
-            counting.finish(&mut response, started.elapsed());
+            count.finish(&mut response, Duration::ZERO);
             return response;
         }
+
         let work = flight::begin_work(route.operation as usize);
-        let _panics = PanicCounter { node: &gate.node, operation: route.operation, started };
         drill::meet_request();
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         // A deliberate wait does not count as latency.
         let mut waited = Duration::ZERO;
         let entrance = admit(&gate.node, &mut request, route, &mut waited).await;
         let admitted = entrance.is_ok();
-        let asked = Asked::of(row, &request, from);
-        let mut counting = Counting::new(&gate.node, row.activity.as_ref(), asked.as_ref(), started);
+        count.identify(&request);
+
         let slot = match entrance {
             Ok(Entrance::Free) => Ok(None),
             Ok(Entrance::Counted) => {
@@ -146,11 +127,11 @@ impl Gate {
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run(request).await;
-                (counting.admission, counting.body) = slot.map(Held::release).unwrap_or_default();
+                (count.admission, count.body) = slot.map(Held::release).unwrap_or_default();
                 if let Some(later) = long_poll::take(&response) {
                     let began = time::mono();
                     drop(work);
-                    counting.waits = true;
+                    count.waits = true;
                     response = later.await;
                     waited = began.elapsed();
                 }
@@ -161,13 +142,9 @@ impl Gate {
             }
             Err(problem) => refuse(&gate.node, row, problem, request),
         };
+
         add_headers(&gate.node, route, (from, admitted), &mut response);
-        let took = started.elapsed().saturating_sub(waited);
-        gate.node.telemetry.answered(route.operation, response.status().as_u16(), took);
-        counting.finish(&mut response, took);
-        if let Some(asked) = &asked {
-            asked.count(&gate.node, &response);
-        }
+        count.finish(&mut response, waited);
         response
     }
 }
@@ -178,7 +155,7 @@ fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bo
         send_away(node, from, admitted && is_for_devices(route.need), response);
     }
     if route.need != Need::Nothing {
-        tell_age(node, response);
+        add_control_age(node, response);
     }
 }
 
@@ -234,13 +211,11 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
     let enough = match allowed {
         Ok(()) => node.control.check_contact(&caller, need).await.map_err(Problem::from),
         Err(problem) => {
-            note_not_enough(node, &caller, route);
+            log_forbidden(node, &caller, route);
             Err(problem)
         }
     };
-    if is_for_devices(need) {
-        node.clients.note_caller(&caller);
-    }
+
     request.extensions_mut().insert(caller);
     enough?;
     // The owner is admitted even when everyone else has to wait.
@@ -266,7 +241,7 @@ fn admit_nested(request: &mut Request, route: &Route) -> Result<(), Problem> {
 }
 
 /// Tells the caller how old a cut-off node's copy of tokens and users is.
-fn tell_age(node: &Node, response: &mut Response) {
+fn add_control_age(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.age() {
         // Rounded up, so that the header never understates the age.
         let age_ms = u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
@@ -276,14 +251,14 @@ fn tell_age(node: &Node, response: &mut Response) {
 
 /// Closes the connection, so that the client reconnects through its load balancer. An admitted device also gets the
 /// addresses of other nodes. Other callers do not, because strangers must not learn them.
-fn send_away(node: &Node, from: Option<IpAddr>, tell: bool, response: &mut Response) {
+fn send_away(node: &Node, from: Option<IpAddr>, lists_nodes: bool, response: &mut Response) {
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    if !tell {
+    if !lists_nodes {
         return;
     }
-    let told = node.membership.nodes_for(from, None).into_iter().map(|node| node.url).filter(|url| !url.contains(','));
-    let told: Vec<String> = told.take(NODES_TOLD_MAX).collect();
-    if let (false, Ok(value)) = (told.is_empty(), HeaderValue::try_from(told.join(", "))) {
+    let urls = node.membership.nodes_for(from, None).into_iter().map(|node| node.url).filter(|url| !url.contains(','));
+    let urls: Vec<String> = urls.take(NODES_LISTED_MAX).collect();
+    if let (false, Ok(value)) = (urls.is_empty(), HeaderValue::try_from(urls.join(", "))) {
         response.headers_mut().insert(NODES, value);
     }
 }
@@ -303,26 +278,20 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
         }
         return Ok(Caller::anonymous(from));
     }
+
+    let no_token = || unauthorized("this needs a token: `Authorization: Bearer …`");
     if headers.contains_key(header::AUTHORIZATION) {
-        let shut = || node.refusals.note_token(TokenRefusal::Unknown, from);
-        let bearer = &peer::token(headers).ok_or_else(|| {
-            shut();
-            unauthorized("this needs a token: `Authorization: Bearer …`")
-        })?;
+        let bearer = &peer::token(headers).ok_or_else(no_token)?;
         if fleets::is_device_token(bearer) {
-            return node.fleets.admit(bearer, from).map_err(|why| shut_out(node, why, from));
+            return node.fleets.admit(bearer, from).map_err(|why| shut_out(node, why));
         }
-        return node.access.caller_of(bearer, from).map_err(|reason| {
-            shut();
-            refused(node, reason, "this token is not valid here")
-        });
+        return node
+            .access
+            .caller_of(bearer, from)
+            .map_err(|reason| refused(node, reason, "this token is not valid here"));
     }
-    let Some(secret) = cookie::read(headers, secure(), node.cluster.who.cluster) else {
-        if is_for_devices(need) {
-            node.refusals.note_token(TokenRefusal::Missing, from);
-        }
-        return Err(unauthorized("this needs a token: `Authorization: Bearer …`"));
-    };
+
+    let secret = cookie::read(headers, secure(), node.cluster.who.cluster).ok_or_else(no_token)?;
     let caller = node.access.caller_of_session(secret, from);
     let caller = caller.map_err(|reason| refused(node, reason, "this session has ended; sign in again"))?;
     if is_change {
@@ -344,12 +313,9 @@ fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
 
 /// The refusal for a device that is not admitted.
 #[must_use]
-pub fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
+pub fn shut_out(node: &Node, why: ShutOut) -> Problem {
     match why {
-        ShutOut::Invalid(why) => {
-            node.refusals.note_token(TokenRefusal::Unknown, from);
-            refused(node, BadToken::Unknown, &why)
-        }
+        ShutOut::Invalid(why) => refused(node, BadToken::Unknown, &why),
         ShutOut::Blocked => {
             Problem::new(StatusCode::UNAUTHORIZED, "device_blocked", "an admin has blocked this device")
         }
@@ -363,11 +329,9 @@ pub fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
     }
 }
 
-fn note_not_enough(node: &Node, caller: &Caller, route: &Route) {
+fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
     let Route { method, path, need, .. } = route;
-    if caller.via == Via::Token {
-        node.refusals.note_token(TokenRefusal::NotEnough, caller.from);
-    }
+
     if let Some(dropped) = node.refusals.not_enough.admit(time::mono()) {
         let via = caller.via;
         let caller = &*caller.name;
@@ -419,20 +383,20 @@ fn cache_of(route: &Route) -> Option<HeaderValue> {
 /// The fallback for unknown paths.
 pub async fn not_here(State(gate): State<Gate>, request: Request) -> Response {
     let response = match host::check(&gate.node, &request) {
-        Ok(()) => nothing_here(&gate, &request),
+        Ok(()) => no_such_path(&gate, &request),
         Err(problem) => misdirected(problem),
     };
     std::future::ready(response).await
 }
 
-fn nothing_here(gate: &Gate, request: &Request) -> Response {
+fn no_such_path(gate: &Gate, request: &Request) -> Response {
     let detail = if request.uri().path().starts_with(path::REGISTER) {
         "nothing is served under this path; the id of a register is one path segment, so write a slash in it as %2F"
     } else {
         "nothing is served under this path; see /v1/openapi.json"
     };
     let problem = Problem::new(StatusCode::NOT_FOUND, "no_such_path", detail);
-    outcomes::count_stray(&gate.node, request, problem.code, "");
+    count::unrouted(&gate.node, request, problem.code, "");
     let refuse = gate.table.refuse_under(request.uri().path());
     let mut response = refuse(&gate.node, problem, &RefusedRequest::of(request));
     harden(&mut response, None);
@@ -448,14 +412,14 @@ pub(super) fn misdirected(problem: Problem) -> Response {
 }
 
 /// The response for a known path with the wrong method.
-fn not_so(gate: &Gate, path: &str, request: &Request) -> Response {
+fn method_not_allowed(gate: &Gate, path: &str, request: &Request) -> Response {
     let methods = gate.table.methods(path).join(", ");
     if let Some(response) = cors::preflight(&gate.node, request, &methods) {
         return response;
     }
     let detail = format!("this path takes {methods}; nothing was changed; see /v1/openapi.json");
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail);
-    outcomes::count_stray(&gate.node, request, problem.code, &format!("(`{path}` takes {methods})"));
+    count::unrouted(&gate.node, request, problem.code, &format!("(`{path}` takes {methods})"));
     let mut response = gate.table.refuse_of(path)(&gate.node, problem, &RefusedRequest::of(request));
     if let Ok(methods) = HeaderValue::from_str(&methods) {
         response.headers_mut().insert(header::ALLOW, methods);

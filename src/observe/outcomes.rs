@@ -97,6 +97,8 @@ impl Series {
         let (meaning, words) = match self.result.as_str() {
             // Tools and waiting copies of a program ask as often as they like.
             OK if self.activity == OTHER_REQUESTS => (Meaning::Idle, "succeed"),
+            // The requests and jobs that cause these calls have series of their own, which show a change of rate.
+            OK if self.kind == EXPORT || self.kind == SERVER => (Meaning::Idle, "succeed"),
             NOTHING_NEW if self.kind == "task" => (Meaning::Idle, "find nothing new"),
             OK if self.activity == SIGN_OFFS => (Meaning::Load, "succeed"),
             OK => (Meaning::Served, "succeed"),

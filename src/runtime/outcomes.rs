@@ -4,6 +4,7 @@
 pub mod extremes;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -22,19 +23,35 @@ pub struct Outcome<'t> {
     pub token: &'t str,
     pub result: &'static str,
     pub detail: &'t str,
+    /// Zero if the outcome has no duration.
+    pub took: Duration,
+}
+
+/// The outcomes of one series since the last collection.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Sum {
+    pub count: u64,
+    pub took: Duration,
+}
+
+impl Sum {
+    fn add(&mut self, count: u64, took: Duration) {
+        self.count += count;
+        self.took = self.took.saturating_add(took);
+    }
 }
 
 pub struct Outcomes {
     /// Keeps a client from choosing a name whose hash is that of another series.
     seed: u64,
-    counts: Mutex<BTreeMap<u64, (Series, u64)>>,
+    counts: Mutex<BTreeMap<u64, (Series, Sum)>>,
     pub extremes: Extremes,
 }
 
 impl<'t> Outcome<'t> {
     #[must_use]
     pub fn new(activity: &'static str, (kind, object): (&'static str, &'t str), result: &'static str) -> Self {
-        Self { activity, kind, object, token: "", result, detail: "" }
+        Self { activity, kind, object, token: "", result, detail: "", took: Duration::ZERO }
     }
 
     #[must_use]
@@ -67,17 +84,21 @@ impl Outcomes {
         let mut counts = self.counts.lock();
         let has_room = counts.len() < SERIES_MAX || counts.contains_key(&hash);
         let series = || if has_room { outcome.series() } else { Series::overflow() };
-        counts.entry(if has_room { hash } else { 0 }).or_insert_with(|| (series(), 0)).1 += count;
+        counts
+            .entry(if has_room { hash } else { 0 })
+            .or_insert_with(|| (series(), Sum::default()))
+            .1
+            .add(count, outcome.took);
     }
 
-    /// Counts an outcome if its series has begun, and says so. This saves the caller from checking its names.
+    /// Counts an outcome if its series has begun, and returns whether it has. This saves the caller from checking its names.
     pub fn add_to_known(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
-        self.counts.lock().get_mut(&hash).map(|(_, count)| *count += 1).is_some()
+        self.counts.lock().get_mut(&hash).map(|(_, sum)| sum.add(1, outcome.took)).is_some()
     }
 
     /// The counts since the last call.
-    pub fn take(&self) -> impl Iterator<Item = (Series, u64)> + use<> {
+    pub fn take(&self) -> impl Iterator<Item = (Series, Sum)> + use<> {
         std::mem::take(&mut *self.counts.lock()).into_values()
     }
 }

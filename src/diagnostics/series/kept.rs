@@ -1,20 +1,11 @@
-//! Saves the history of the charts in `blackbox/history`, so that a restart does not empty them. The file is rewritten
-//! periodically and at a stop. An unreadable file is ignored, because it only serves display. Samples travel to other
-//! nodes in the same format.
-
-use std::path::Path;
-use std::{fs, io};
+//! The stored form of the charts' history. Samples travel to other nodes in the same format.
 
 use serde::{Deserialize, Serialize};
 
-use crate::blackbox;
-use crate::series::{Sample, Sampler, Series};
+use crate::history::Stored;
+use crate::series::{Sample, Series};
 use ringfort_base::{codec, time};
-use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker;
 
-/// The file, and the one that is being written.
-const NAMES: (&str, &str) = ("history", "history.next");
 const VERSION: u8 = 1;
 /// Distinguishes these bytes from other sealed bytes.
 const CONTEXT: &[u8] = b"history";
@@ -51,29 +42,14 @@ impl Series {
     }
 }
 
-impl Sampler {
-    pub(super) async fn restore_history(&self) {
-        let path = self.disk.dir().join(blackbox::DIR).join(NAMES.0);
-        let read = worker::block("reading the history", move || Ok(fs::read(path).unwrap_or_default())).await;
-        let kept = codec::unseal(VERSION, CONTEXT, &read.unwrap_or_default()).unwrap_or_default();
-        self.series.lock().go_on(kept, time::wall_ms());
+impl Stored for Series {
+    fn to_bytes(&self) -> Option<Vec<u8>> {
+        Some(codec::seal(VERSION, CONTEXT, &self.keep()))
     }
 
-    pub(super) async fn save_history(&self) {
-        let dir = self.disk.dir().join(blackbox::DIR);
-        let kept = self.series.lock().keep();
-        let written = worker::block("keeping the history", move || {
-            let bytes = codec::seal(VERSION, CONTEXT, &kept);
-            write(&dir, &bytes).map_err(|source| NodeError::Io { doing: "keeping the history", source })
-        });
-        if let Err(error) = written.await {
-            tracing::debug!(%error, "the history is not kept");
-        }
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let mut series = Self::default();
+        series.go_on(codec::unseal(VERSION, CONTEXT, bytes).ok()?, time::wall_ms());
+        Some(series)
     }
-}
-
-/// Does not sync: a lost hour of a chart is not worth the wait.
-fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
-    fs::write(dir.join(NAMES.1), bytes)?;
-    fs::rename(dir.join(NAMES.1), dir.join(NAMES.0))
 }

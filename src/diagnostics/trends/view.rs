@@ -12,10 +12,13 @@ use crate::timeline::suspects::{Change, Suspects};
 use crate::timeline::{EntryView, Filter};
 use ringfort_base::{schema, sort, time};
 use ringfort_observe::outcomes::DELETES;
+use ringfort_observe::outcomes::history::History;
 use ringfort_observe::outcomes::history::{Merged, PARTS, Point, STEP_S, mean};
 use ringfort_observe::outcomes::trends;
 use ringfort_observe::outcomes::trends::Trend;
+use ringfort_observe::outcomes::{EXPORT, SERVER};
 use ringfort_observe::outcomes::{Measure, OK, Series, WAITING};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::questions::Unanswered;
@@ -30,6 +33,8 @@ const MEANWHILE_MAX: usize = 3;
 const HEADLINES_KEPT: Duration = Duration::from_secs(30);
 const HEADLINES_WAIT: Duration = Duration::from_millis(200);
 
+/// The period of [`SeriesView::mean_ms`].
+const MEAN_TIME_S: u64 = 300;
 const DAY_S: u64 = 86_400;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -78,6 +83,9 @@ pub struct SeriesView {
     pub last_minute: f64,
     pub last_hour: f64,
     pub last_day: f64,
+    /// The mean time of one outcome in the last five minutes. Null if there was none, or if the series has no times.
+    #[serde(default)]
+    pub mean_ms: Option<f64>,
     /// When it last was above zero.
     #[schemars(transform = schema::time)]
     pub last: String,
@@ -86,15 +94,21 @@ pub struct SeriesView {
 impl Trends {
     pub async fn view(&self) -> Result<OutcomesView, NodeError> {
         let _alone = self.comparing.lock().await;
-        let (histories, unanswered) = self.gather(0..PARTS).await;
+        let ((histories, unanswered), times) = tokio::join!(self.gather(0..PARTS), self.gather_times());
         let now_ms = time::wall_ms();
         let compare = move || {
             let merged = Merged::of(&histories);
-            let series: Vec<_> =
-                merged.curves().map(|(series, curve)| SeriesView::of(series, &curve, now_ms)).collect();
+            let times = Merged::of(&times);
+            let series: Vec<_> = merged
+                .curves()
+                .map(|(series, curve)| {
+                    SeriesView::of(series, &curve, merged.mean_ms(&times, series, MEAN_TIME_S), now_ms)
+                })
+                .collect();
             Ok((trends::find(&merged), series, merged.known_s()))
         };
         let (mut groups, series, known_s) = worker::block("comparing outcomes", compare).await?;
+
         let oldest_s = groups.iter().flatten().map(|trend| trend.age_s + trend.blur_s).max();
         let mut changes: Vec<LastingChange> = Vec::new();
         if let Some(oldest_s) = oldest_s {
@@ -107,11 +121,13 @@ impl Trends {
                 groups.iter().take(FINDINGS_MAX).filter_map(|group| LastingChange::of(group, &series, &told, now_ms)),
             );
         }
+
         // An entry that explains one finding is no news beside the others.
         let linked: Vec<String> = changes.iter().flat_map(|it| it.linked.clone()).collect();
         changes
             .iter_mut()
             .for_each(|it| it.shortly_before.retain(|near| !linked.iter().any(|told| told.ends_with(near))));
+
         let caveat = match known_s {
             _ if !unanswered.is_empty() => "What the machines that do not answer have counted.",
             _ if series.iter().any(|it| it.series == Series::overflow() && it.last_hour > 0.0) => {
@@ -123,6 +139,16 @@ impl Trends {
         };
         *self.headlines.lock() = (Some(time::mono()), changes.iter().map(|it| it.text.clone()).collect());
         Ok(OutcomesView { changes, caveat: caveat.to_owned(), series, unanswered })
+    }
+
+    /// Empty while a machine of an older release adds counts without times, which would make every mean too low.
+    async fn gather_times(&self) -> Vec<History> {
+        let state = self.control.state();
+        if self.cluster.serving().into_iter().all(|node| state.understands(node, Level::THREE)) {
+            self.gather(PARTS..2 * PARTS).await.0
+        } else {
+            Vec::new()
+        }
     }
 
     /// The sentences of the lasting changes for a live page, which must not wait for a silent machine.
@@ -169,6 +195,7 @@ impl LastingChange {
     pub fn path(&self) -> Option<String> {
         match (self.series.kind.as_str(), self.series.object.as_str()) {
             (_, "") => None,
+            (EXPORT | SERVER, _) => Some("/application".to_owned()),
             ("document", "routes") => Some("/routes".to_owned()),
             ("sink", name) if name == ringfort_proto::log::sink::SITE => Some("/site".to_owned()),
             (kind @ ("document" | "sink" | "source" | "task"), name) => Some(format!("/{kind}s/{name}")),
@@ -225,6 +252,11 @@ impl LastingChange {
 }
 
 impl SeriesView {
+    #[must_use]
+    pub fn mean_time(&self) -> String {
+        self.mean_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms"))
+    }
+
     /// One of its means, with the unit.
     #[must_use]
     pub fn in_words(&self, mean: impl Borrow<f64>) -> String {
@@ -233,7 +265,7 @@ impl SeriesView {
         format!("{}{unit}", if mean < 10.0 { mean } else { mean.round() })
     }
 
-    fn of(series: &Series, curve: &[Point], now_ms: u64) -> Self {
+    fn of(series: &Series, curve: &[Point], mean_ms: Option<f64>, now_ms: u64) -> Self {
         let over = |span_s| (mean(curve.iter().filter(|it| it.age_s < span_s)) * 100.0).round() / 100.0;
         let quiet_s = curve.iter().find(|it| it.value > 0.0).or(curve.last()).map_or(0, |it| it.age_s);
         Self {
@@ -242,6 +274,7 @@ impl SeriesView {
             last_minute: over(60),
             last_hour: over(3600),
             last_day: over(DAY_S),
+            mean_ms: mean_ms.map(|ms| (ms * 10.0).round() / 10.0),
             last: time::rfc3339((now_ms / 1000).saturating_sub(quiet_s) * 1000),
         }
     }

@@ -248,6 +248,18 @@ impl Merged {
         self.series.keys().map(|series| (series, self.curve_of(series)))
     }
 
+    /// The mean milliseconds of one outcome in the last `span_s` seconds. `times` has the sums of those milliseconds.
+    #[must_use]
+    pub fn mean_ms(&self, times: &Self, series: &Series, span_s: u64) -> Option<f64> {
+        // After an update, the counts reach further back than the times.
+        let span_s = span_s.min(times.known_s());
+        let recent = |merged: &Self| mean(merged.curve_of(series).iter().filter(|point| point.age_s < span_s));
+
+        let count = recent(self);
+        let ms = recent(times);
+        (count > 0.0 && ms > 0.0).then(|| ms / count)
+    }
+
     /// How long ago the history begins.
     #[must_use]
     pub fn known_s(&self) -> u64 {

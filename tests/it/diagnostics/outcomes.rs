@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::support::api::ask;
+use crate::support::apps::{SETUP, start_app};
 use crate::support::bundle::{says, unpacked};
 use crate::support::console::Browser;
 use crate::support::fleets::{definition, factory};
@@ -224,4 +225,33 @@ async fn a_receiver_that_takes_nothing_is_one_alarm_that_leads_to_its_sink() {
     assert!(!overview.text().contains("ringfort sink"));
     has_all(first, "/metrics", &[r#"{code="sink_behind",severity="warning"} 1"#, "ringfort_members_up 3"]).await;
     has_all(first, "/v1/outcomes", &["Successful writes in bucket `orders`", "Changes of sink `erp` that wait"]).await;
+}
+
+#[tokio::test]
+async fn the_work_of_the_app_is_counted_with_its_time() {
+    let code = r#"export const Clock = { start(me) { me.state = {}; me.wakeAt = me.now + 1; me.enqueue("q", 1); }, wake() {} };
+        export async function work(_job, ctx) {
+          await ctx.fetch("erp", "/v1/status");
+          for (const end = Date.now() + 50; Date.now() < end; );
+        }
+        export default { fetch: async (_request, ctx) => Response.json([await ctx.call("Clock", "a", "start")]) };"#;
+    let setup = format!("{SETUP}objects.Clock.bucket = 'clocks'\nqueues.q.to = 'app:work'\nservers.erp = {{}}");
+    let (vendor, node, owner) = start_app(&setup, code).await;
+    let url = node.url().await;
+    assert!(ask(&owner, "PUT", "app/servers/erp", json!({ "url": url })).await.status < 300);
+    assert_eq!(call(&vendor.device(&url, "a"), "POST", "/app/", &[], "").await.status, 200);
+
+    for (activity, object, result, least_ms) in [
+        ("calls of the app", "", "ok", 1.0),
+        ("handler calls", "fetch", "ok", 1.0),
+        ("method calls", "Clock.start", "ok", 1.0),
+        ("timers", "Clock.wake", "ok", 1.0),
+        ("job runs", "work", "ok", 50.0),
+        ("outgoing calls", "erp", "status", 1.0),
+    ] {
+        let is_wanted = |it: &&Value| it["activity"] == activity && it["object"] == object && it["result"] == result;
+        let mean_ms =
+            async || get(&node, "/v1/outcomes").await["series"].as_array()?.iter().find(is_wanted)?["mean_ms"].as_f64();
+        assert!(eventually(activity, mean_ms).await >= least_ms, "{activity}");
+    }
 }

@@ -1,30 +1,42 @@
-//! Counts the outcome of each request for data: by activity, object, token and result. A name from a request enters a
-//! series only if the cluster has an object of that name.
+//! Counts each request once, when the gate has its response. [`RequestCount::finish`] feeds every view of that count: the
+//! latency histogram, the outcome series, the table of refusals and the busiest clients.
+//!
+//! A name from a request enters a series only if the cluster has an object of that name.
 
+mod download;
+mod refusals;
+
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use axum::Extension;
-use axum::body::Body;
 use axum::extract::Request;
+use axum::http::{Method, Uri};
 use axum::http::{StatusCode, header};
 use axum::response::Response;
 use http_body_util::BodyExt;
 
-use crate::activity::{APP_CALLS, Activity, DOWNLOADS, READS, ROUTED, TURNS};
+use crate::activity::{Activity, DOWNLOADS, READS, ROUTED, TURNS};
+use crate::activity::{CACHE_LOOKUPS, FETCHES};
+use crate::count::download::Download;
 use crate::path;
+use crate::peer::{self, Peer};
+use crate::problem::Problem;
 use crate::problem::ProblemNote;
-use crate::refusals::Asked;
+use crate::route::{Route, Row, is_for_devices};
 use ringfort_admin::access::refusals::table::Shown;
 use ringfort_base::time;
 use ringfort_features::fleets;
 use ringfort_node::Node;
+use ringfort_observe::outcomes::APP_CALLS;
 use ringfort_observe::outcomes::{BROKE_OFF, EMPTY, NOTHING_NEW, OK, Series};
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::outcomes::extremes::{self, SlowRequest};
 
-/// What a handler knows about its answer beyond the status. It is an extension of the response.
+/// What a handler knows about its response beyond the status. It is an extension of the response.
 #[derive(Debug, Clone, Default)]
 pub struct Remark {
     pub activity: Option<&'static str>,
@@ -33,27 +45,42 @@ pub struct Remark {
     pub detail: String,
 }
 
-/// Follows one request. If it is dropped before [`Self::finish`], the client has gone.
-pub(super) struct Counting<'r> {
+/// Follows one request. If it is dropped before [`Self::finish`], the client has disconnected or the handler has panicked.
+pub(super) struct RequestCount<'r> {
     node: &'r Node,
-    /// `None` once it is counted, or if it does not count.
-    open: Option<(&'r Activity, &'r Asked)>,
+    row: &'r Row,
     started: Instant,
+    /// `None` for a person at the console, who sees a refusal anyway.
+    summary: Option<Summary>,
+    /// The app has sent this request. The device's call of the app already counts as traffic.
+    is_nested: bool,
+    is_finished: bool,
+    /// The time that the request has waited for a slot.
     pub(super) admission: Duration,
+    /// The time that its body took to arrive.
     pub(super) body: Duration,
-    /// The handler has given its slot back, and waits.
+    /// The request is a long poll: its handler has returned the slot, and waits.
     pub(super) waits: bool,
 }
 
+/// The parts of a request that the count needs after the handler has consumed it.
+struct Summary {
+    route: &'static Route,
+    uri: Uri,
+    is_head: bool,
+    shown: Shown,
+    from: Option<IpAddr>,
+}
+
 impl Activity {
-    fn outcome<'r>(&self, asked: &'r Asked, result: &'static str) -> Outcome<'r> {
-        let object = match self.object_at.and_then(|at| asked.uri.path().get(at..)) {
+    fn outcome<'r>(&self, summary: &'r Summary, result: &'static str) -> Outcome<'r> {
+        let object = match self.object_at.and_then(|at| summary.uri.path().get(at..)) {
             Some(rest) => rest.bytes().position(|byte| byte == b'/').and_then(|end| rest.get(..end)).unwrap_or(rest),
             None if self.name == ROUTED => routes::NAME,
             None => "",
         };
-        let token = if let Shown::Token(name) = &asked.shown { name } else { "" };
-        Outcome { activity: self.name, kind: self.kind, object, token, result, detail: "" }
+        let token = if let Shown::Token(name) = &summary.shown { name } else { "" };
+        Outcome { activity: self.name, kind: self.kind, object, token, result, detail: "", took: Duration::ZERO }
     }
 }
 
@@ -71,16 +98,24 @@ impl Remark {
     }
 }
 
+/// Counts one operation of a batch, which can fail although its request succeeds.
+pub fn operation(node: &Node, caller: &Caller, outcome: &Outcome<'_>, problem: Option<&Problem>) {
+    add(node, outcome);
+    if let Some(problem) = problem {
+        refusals::count_operation(node, caller, outcome.object, problem);
+    }
+}
+
 /// Counts an outcome whose object a request has named.
-pub fn count(node: &Node, outcome: &Outcome<'_>) {
+fn add(node: &Node, outcome: &Outcome<'_>) {
     if !node.outcomes.add_to_known(outcome) {
         node.outcomes.add(&checked(node, outcome), 1);
     }
 }
 
 /// Counts a request that fits no route, if it has a valid token. Browsers and scanners ask for unknown paths all day.
-pub(super) fn count_stray(node: &Node, request: &Request, code: &'static str, detail: &str) {
-    let Some(bearer) = &crate::peer::token(request.headers()) else { return };
+pub(super) fn unrouted(node: &Node, request: &Request, code: &'static str, detail: &str) {
+    let Some(bearer) = &peer::token(request.headers()) else { return };
     let caller = match fleets::is_device_token(bearer) {
         true => node.fleets.admit(bearer, None).ok(),
         false => node.access.caller_of(bearer, None).ok(),
@@ -102,51 +137,107 @@ fn checked<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t> {
     Outcome { object: if exists { name } else { "" }, ..*outcome }
 }
 
-impl<'r> Counting<'r> {
-    pub(super) fn new(
-        node: &'r Node,
-        activity: Option<&'r Activity>,
-        asked: Option<&'r Asked>,
-        started: Instant,
-    ) -> Self {
-        Self { node, open: activity.zip(asked), started, admission: Duration::ZERO, body: Duration::ZERO, waits: false }
+impl<'r> RequestCount<'r> {
+    pub(super) fn new(node: &'r Node, row: &'r Row, started: Instant) -> Self {
+        Self {
+            node,
+            row,
+            started,
+            summary: None,
+            is_nested: false,
+            is_finished: false,
+            admission: Duration::ZERO,
+            body: Duration::ZERO,
+            waits: false,
+        }
     }
 
-    /// `took` leaves out the time that the request has waited on purpose.
-    pub(super) fn finish(&mut self, response: &mut Response, took: Duration) {
-        let Some((activity, asked)) = self.open.take() else { return };
+    /// Records who has sent the request, after the gate has checked its credential.
+    pub(super) fn identify(&mut self, request: &Request) {
+        let caller = request.extensions().get::<Caller>();
+        let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
+        let is_for_devices = is_for_devices(self.row.route.need);
+        if is_for_devices && let Some(caller) = caller {
+            self.node.clients.note_caller(caller);
+        }
+
+        let is_program = is_for_devices
+            || request.headers().contains_key(header::AUTHORIZATION)
+            || (self.row.activity.is_some() && from.is_none());
+        if is_program {
+            self.summarize(request, Shown::of(caller, || peer::token(request.headers()).map(String::from)), from);
+        }
+    }
+
+    /// Like [`Self::identify`], for a request of the app.
+    pub(super) fn identify_app(&mut self, request: &Request, app: &Caller) {
+        self.is_nested = true;
+        self.summarize(request, Shown::Token(app.name.clone()), None);
+    }
+
+    fn summarize(&mut self, request: &Request, shown: Shown, from: Option<IpAddr>) {
+        let is_head = request.method() == Method::HEAD;
+        self.summary = Some(Summary { route: self.row.route, uri: request.uri().clone(), is_head, shown, from });
+    }
+
+    /// `waited` is the time that the request has waited on purpose, which is no latency.
+    pub(super) fn finish(&mut self, response: &mut Response, waited: Duration) {
+        self.is_finished = true;
+        let took = self.started.elapsed().saturating_sub(waited);
+        self.count_latency(response.status(), took);
+
+        let Some(summary) = &self.summary else { return };
+        if !self.is_nested && !response.status().is_success() {
+            refusals::count(self.node, summary, response);
+        }
+        if let Some(activity) = &self.row.activity {
+            self.count_outcome(activity, summary, response, took);
+        }
+    }
+
+    fn count_latency(&self, status: StatusCode, took: Duration) {
+        if !self.is_nested {
+            self.node.telemetry.answered(self.row.route.operation, status.as_u16(), took);
+        }
+    }
+
+    fn count_outcome(&self, activity: &Activity, summary: &Summary, response: &mut Response, took: Duration) {
         let node = self.node;
         let status = response.status();
-        let mut outcome = activity.outcome(asked, OK);
+        let mut outcome = activity.outcome(summary, OK);
         if activity.has_key && extremes::is_sampled(took.subsec_nanos().into()) && status.as_u16() != 401 {
-            note_key(node, asked, &outcome);
+            note_key(node, summary, &outcome);
         }
+
         let refused_token;
         if status != StatusCode::OK || self.waits || !response.extensions().is_empty() {
             self.refine(&mut outcome, response, &status);
             let state;
-            (state, refused_token) = node.refusals.identify(&asked.shown);
+            (state, refused_token) = node.refusals.identify(&summary.shown);
             // Strangers get one series, or they could fill the table. The table of refusals has the details.
             if status == StatusCode::UNAUTHORIZED && matches!(state, TokenState::None | TokenState::Unknown) {
                 return node.outcomes.add(&Outcome::new("requests", ("", ""), "no_token"), 1);
             }
             outcome.token = refused_token.as_deref().unwrap_or_default();
         }
+
+        // A call of the app returns its slot too, but its wait is the work.
         let took = if self.waits && activity.name == APP_CALLS { self.started.elapsed() } else { took };
         // A request for a run waits inside its handler.
         if node.outcomes.extremes.may_be_slow(took) && activity.name != TURNS {
             self.note_slow(&checked(node, &outcome), took);
         }
-        if activity.name == DOWNLOADS && status.is_success() && !asked.is_head {
+
+        if activity.name == DOWNLOADS && status.is_success() && !summary.is_head {
             let series = outcome.series();
             return Download::follow(node, series, response);
         }
-        count(node, &outcome);
+        add(node, &Outcome { took, ..outcome });
     }
 
     fn refine<'t>(&self, outcome: &mut Outcome<'t>, response: &'t Response, status: &'t StatusCode) {
         outcome.result = match (response.extensions().get::<ProblemNote>(), status.as_u16()) {
-            (_, 304 | 404) if self.waits && outcome.activity != APP_CALLS && outcome.activity != "cache lookups" => {
+            (_, 304 | 404) if self.waits && outcome.activity != APP_CALLS && outcome.activity != CACHE_LOOKUPS => {
                 NOTHING_NEW
             }
             (Some(problem), _) => problem.code,
@@ -170,7 +261,7 @@ impl<'r> Counting<'r> {
 
     /// Plain reads would hide what happens to the waits.
     fn rename_wait(&self, outcome: &mut Outcome<'_>) {
-        if self.waits && [READS, DOWNLOADS, "fetches"].contains(&outcome.activity) {
+        if self.waits && [READS, DOWNLOADS, FETCHES].contains(&outcome.activity) {
             outcome.activity = if outcome.kind == "document" { "waits for a version" } else { "waits for a change" };
         }
     }
@@ -194,12 +285,21 @@ impl<'r> Counting<'r> {
     }
 }
 
-impl Drop for Counting<'_> {
+impl Drop for RequestCount<'_> {
     fn drop(&mut self) {
-        let Some((activity, asked)) = self.open else { return };
-        if std::thread::panicking() {
-            return count(self.node, &activity.outcome(asked, "internal"));
+        if self.is_finished {
+            return;
         }
+        // The code that catches the panic does not know the request's operation.
+        if std::thread::panicking() {
+            self.count_latency(StatusCode::INTERNAL_SERVER_ERROR, self.started.elapsed());
+        }
+
+        let (Some(activity), Some(summary)) = (&self.row.activity, &self.summary) else { return };
+        if std::thread::panicking() {
+            return add(self.node, &activity.outcome(summary, "internal"));
+        }
+
         // Each range ends just after a common timeout.
         let detail = match self.started.elapsed().as_millis() {
             0..3_500 => "within 3 s",
@@ -208,48 +308,16 @@ impl Drop for Counting<'_> {
             35_500..65_500 => "after 36 to 65 s",
             _ => "after more than 65 s",
         };
-        let mut outcome = Outcome { detail, ..activity.outcome(asked, BROKE_OFF) };
+        let mut outcome = Outcome { detail, ..activity.outcome(summary, BROKE_OFF) };
         self.rename_wait(&mut outcome);
-        count(self.node, &outcome);
+        add(self.node, &outcome);
     }
 }
 
-fn note_key(node: &Node, asked: &Asked, outcome: &Outcome<'_>) {
+fn note_key(node: &Node, summary: &Summary, outcome: &Outcome<'_>) {
     if !checked(node, outcome).object.is_empty()
-        && let Ok((bucket, key)) = path::bucket_and_id(asked.uri.path())
+        && let Ok((bucket, key)) = path::bucket_and_id(summary.uri.path())
     {
         node.outcomes.extremes.note_key((bucket, key.as_bytes().to_vec()));
-    }
-}
-
-/// Counts a download when its body ends, which may be hours after its head.
-struct Download {
-    node: Node,
-    series: Series,
-    bytes_left: usize,
-}
-
-impl Download {
-    fn follow(node: &Node, series: Series, response: &mut Response) {
-        let length = response.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-        let mut download = Self { node: node.clone(), series, bytes_left: length.unwrap_or(0) };
-        if download.bytes_left > 0 {
-            *response.body_mut() = Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
-                download.advance(frame.data_ref().map_or(0, bytes::Bytes::len));
-                frame
-            }));
-        }
-    }
-
-    fn advance(&mut self, bytes: usize) {
-        self.bytes_left = self.bytes_left.saturating_sub(bytes);
-    }
-}
-
-impl Drop for Download {
-    fn drop(&mut self) {
-        let result = if self.bytes_left == 0 { OK } else { "unfinished" };
-        let outcome = Outcome::new(DOWNLOADS, ("bucket", &self.series.object), result);
-        count(&self.node, &Outcome { token: &self.series.token, ..outcome });
     }
 }

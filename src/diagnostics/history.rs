@@ -1,0 +1,81 @@
+//! Keeps a history in memory, and in a file below `blackbox` so that it survives a restart. The charts, the outcomes and the
+//! availability all use this type.
+//!
+//! A history only serves diagnosis. Its file is therefore not synced, and an unreadable one starts a new history.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::blackbox;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+pub(crate) trait Stored: Default + Send + 'static {
+    /// `None` while there is nothing to save.
+    fn to_bytes(&self) -> Option<Vec<u8>>;
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self>;
+}
+
+pub(crate) struct HistoryFile<T> {
+    path: PathBuf,
+    history: Mutex<T>,
+    /// Held during a save.
+    saving: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl<T: Stored> HistoryFile<T> {
+    /// Reads the file, so it blocks.
+    pub(crate) fn open(data: &Path, name: &str) -> Arc<Self> {
+        let path = data.join(blackbox::DIR).join(name);
+        let history =
+            match fs::read(&path).and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into())) {
+                Ok(history) => history,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
+                Err(error) => {
+                    tracing::info!(%error, name, "a history is unreadable, and starts anew");
+                    T::default()
+                }
+            };
+        Arc::new(Self { path, history: Mutex::new(history), saving: Arc::default() })
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+        self.history.lock()
+    }
+
+    /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns false if the previous
+    /// save is still running.
+    pub(crate) fn spawn_save(self: &Arc<Self>) -> bool {
+        let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else { return false };
+        let this = Arc::clone(self);
+        worker::spawn("saving a history", async move {
+            this.write().await;
+            drop(saving);
+        });
+        true
+    }
+
+    pub(crate) async fn save(self: &Arc<Self>) {
+        let _saving = self.saving.lock().await;
+        Arc::clone(self).write().await;
+    }
+
+    async fn write(self: Arc<Self>) {
+        let doing = "saving a history";
+        let write = move || {
+            let Some(bytes) = self.lock().to_bytes() else { return Ok(()) };
+            let next = self.path.with_extension("next");
+            fs::write(&next, bytes)
+                .and_then(|()| fs::rename(next, &self.path))
+                .map_err(|source| NodeError::Io { doing, source })
+        };
+
+        if let Err(error) = worker::block(doing, write).await {
+            tracing::debug!(%error, "a history is not saved");
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Counts a download when its body ends, which may be hours after its head.
+
+use axum::body::Body;
+use axum::http::header;
+use axum::response::Response;
+use http_body_util::BodyExt;
+
+use super::add;
+use crate::activity::DOWNLOADS;
+use ringfort_node::Node;
+use ringfort_observe::outcomes::{OK, Series};
+use ringfort_runtime::outcomes::Outcome;
+
+pub(super) struct Download {
+    node: Node,
+    series: Series,
+    bytes_left: usize,
+}
+
+impl Download {
+    pub(super) fn follow(node: &Node, series: Series, response: &mut Response) {
+        let length = response.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+        let mut download = Self { node: node.clone(), series, bytes_left: length.unwrap_or(0) };
+        if download.bytes_left > 0 {
+            *response.body_mut() = Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
+                download.advance(frame.data_ref().map_or(0, bytes::Bytes::len));
+                frame
+            }));
+        }
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+    }
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        let result = if self.bytes_left == 0 { OK } else { "unfinished" };
+        let outcome = Outcome::new(DOWNLOADS, ("bucket", &self.series.object), result);
+        add(&self.node, &Outcome { token: &self.series.token, ..outcome });
+    }
+}

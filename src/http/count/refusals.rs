@@ -1,0 +1,103 @@
+//! Decides which responses are refusals, and counts them for the alarms and for the table of refused requests.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use super::Summary;
+use crate::path;
+use crate::problem::{Problem, ProblemNote};
+use crate::route::is_for_devices;
+use ringfort_admin::access::refusals::table::Shown;
+use ringfort_node::Node;
+use ringfort_observe::alarm::judge::TokenRefusal;
+use ringfort_observe::alarm::rejections::{Fault, Rejection};
+use ringfort_observe::refusals::Last;
+use ringfort_runtime::caller::Caller;
+
+pub(super) fn count(node: &Node, Summary { route, uri, shown, from, .. }: &Summary, response: &Response) {
+    let status = response.status();
+    let Some(ProblemNote { code, detail, reason }) = response.extensions().get() else { return };
+    let names_bucket =
+        matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}")) || route.path.starts_with("/v1/buckets/");
+    let bucket = if names_bucket { path::segment(uri.path(), 2).ok() } else { None };
+
+    if let Some(why) = token_refusal(code, shown) {
+        node.refusals.note_token(why, *from);
+    }
+    if !is_of_token(status) {
+        let (Some(fault), true) = (fault_of(status, code), is_for_devices(route.need)) else { return };
+        node.refusals.note_rejection(Rejection {
+            code,
+            fault,
+            text: detail,
+            bucket: bucket.as_deref(),
+            from: *from,
+            counted: true,
+        });
+    }
+
+    let last = Last { from: *from, route: Some((route.method, route.path)), reason: reason.clone() };
+    node.refusals.count(code, shown, bucket.as_deref(), last);
+}
+
+/// Counts an operation that was refused inside a request that succeeded.
+pub(super) fn count_operation(node: &Node, caller: &Caller, bucket: &str, problem: &Problem) {
+    if !is_ordinary(problem.status, problem.code) {
+        let last = Last { from: caller.from, route: Some(("POST", "/v1/batch")), reason: problem.reason.clone() };
+        node.refusals.count(problem.code, &Shown::of(Some(caller), || None), Some(bucket), last);
+    }
+}
+
+/// A blocked device has another code, because it should raise no alarm.
+fn token_refusal(code: &str, shown: &Shown) -> Option<TokenRefusal> {
+    match (code, shown) {
+        ("unauthorized", Shown::Nothing { .. }) => Some(TokenRefusal::Missing),
+        ("unauthorized", Shown::Invalid(..)) => Some(TokenRefusal::Unknown),
+        ("forbidden", Shown::Token(_)) => Some(TokenRefusal::NotEnough),
+        _ => None,
+    }
+}
+
+fn is_of_token(status: StatusCode) -> bool {
+    matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+}
+
+/// Whose fault a refusal is. `None` if it is ordinary, or has its own alarm.
+fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
+    let fault = if status.is_server_error() { Fault::Ours } else { Fault::Theirs };
+    (!is_of_token(status) && !is_ordinary(status, code)).then_some(fault)
+}
+
+/// Whether healthy programs get this response all the time.
+fn is_ordinary(status: StatusCode, code: &str) -> bool {
+    matches!(status, StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED)
+        || matches!(
+            code,
+            // Checking whether a value exists is a normal request.
+            "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
+            // Steps of a computation for the cache.
+            | "still_computing" | "sources_changed"
+            // A bound on a strong field is a condition.
+            | "too_low" | "too_high"
+            // A take is also how a gateway learns where a device belongs.
+            | "held"
+            // The app has an alarm of its own.
+            | "app_failed"
+        )
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::StatusCode;
+
+    use super::fault_of;
+    use ringfort_observe::alarm::rejections::Fault;
+
+    #[test]
+    fn to_ask_for_what_is_not_there_is_nobodys_fault_and_to_ask_for_no_bucket_is() {
+        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_key"), None);
+        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_bucket"), Some(Fault::Theirs));
+        assert_eq!(fault_of(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"), Some(Fault::Ours));
+        assert_eq!(fault_of(StatusCode::UNAUTHORIZED, "unauthorized"), None);
+    }
+}
